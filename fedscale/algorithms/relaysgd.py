@@ -81,6 +81,7 @@ class RelaySGD(fs.Algorithm):
 
     def aggregate(self, server: fs.Server, updates: list[fs.Update]) -> None:
         """Average the models that have arrived, and keep the messages for the next relay."""
+        # In gossip, every node aggregates for itself: `server` and `server.client` are that node.
         combined = self.combine([update["relay"] for update in updates])
         server.model.load_state_dict(combined["mean"])
         _own, *others = updates  # The first update is the node's own.

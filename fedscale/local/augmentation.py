@@ -1,11 +1,8 @@
 """Random crops and flips of training images, as if applied before a model's preprocessing.
 
-They run on the device, on the cached inputs, unless preprocessing resizes or embeds the images.
-
-`clients.model` is the `Learner`, whose `inputs` method converts dataset images to the cached
-inputs. `_keeps_pixels` says whether that conversion leaves every pixel in its place.
-`clients._unrestricted` gives access to the training set, which a private run hides from custom
-hooks.
+There are two ways to apply them. If preprocessing leaves every pixel in its place, the cached,
+preprocessed inputs are cropped on the device. If it resizes or embeds the images, the dataset's raw
+images are cropped on the host and then preprocessed again.
 """
 
 from __future__ import annotations
@@ -66,7 +63,8 @@ def _source_positions(
 def _input_height_axis(clients: Clients) -> int | None:
     """Return the height's axis in the model's inputs, or None if they cannot be cropped."""
     model = clients.model
-    arrays = clients._unrestricted.dataset.train.images
+    # A differentially private run hides the training set from hooks; `_unrestricted` has it.
+    arrays = clients._unrestricted.dataset.train.images  # one array per source dataset
     if not isinstance(model, Learner) or not all(model._keeps_pixels(array) for array in arrays):
         return None
     first = arrays[0]
@@ -85,6 +83,9 @@ def _reflect(positions: np.ndarray, size: int) -> np.ndarray:
 
 class Augmenter:
     """Loads mini-batches of randomly cropped and flipped images, seeded per client and round."""
+
+    _last_moves: tuple[np.ndarray, np.ndarray]
+    """The shifts and flips of the last batch, which `targets` repeats on segmentation masks."""
 
     def __init__(
         self,
@@ -106,11 +107,12 @@ class Augmenter:
         self.clients = clients
         self.load_inputs = load_inputs
         self.height_axis = _input_height_axis(clients)
-        if load_inputs is None or self.height_axis is None:
-            # The raw images are needed, so map each position to its index in the training set.
-            flat = np.concatenate([*positions])
-            self.samples = np.empty(flat.max(initial=0) + 1, np.int64)
-            self.samples[flat] = np.concatenate([*samples])
+        crops_raw_images = load_inputs is None or self.height_axis is None
+        if crops_raw_images:
+            # `self.samples[position]` is the index of that image in the training set.
+            all_positions = np.concatenate([*positions])
+            self.samples = np.empty(all_positions.max(initial=0) + 1, np.int64)
+            self.samples[all_positions] = np.concatenate([*samples])
         self.generators = [
             seeds.component_stream(
                 clients.run.seed, "<augmentation>", clients.step.seed_round, clients.ids[index]
@@ -128,13 +130,14 @@ class Augmenter:
         batches = zip(self.generators, counts, strict=False)
         # Each image draws its vertical shift, its horizontal shift and its flip.
         draws = np.concatenate([rng.random((count, 3)) for rng, count in batches])
-        num_shifts = 2 * local.random_crop + 1
+        num_shifts = 2 * local.random_crop + 1  # from −random_crop to +random_crop pixels
         shifts = (draws[:, :2] * num_shifts).astype(np.int64) - local.random_crop
         flips = (draws[:, 2] < _FLIP_PROBABILITY) & local.random_flip
         self._last_moves = shifts, flips
-        if self.load_inputs is None or self.height_axis is None:
-            return self._from_raw_images(positions, shifts, flips)
-        return _crop_and_flip_tensor(self.load_inputs(positions), shifts, flips, self.height_axis)
+        if self.load_inputs is not None and self.height_axis is not None:
+            cached = self.load_inputs(positions)
+            return _crop_and_flip_tensor(cached, shifts, flips, self.height_axis)
+        return self._from_raw_images(positions, shifts, flips)
 
     def _from_raw_images(
         self, positions: np.ndarray, shifts: np.ndarray, flips: np.ndarray
@@ -143,14 +146,15 @@ class Augmenter:
         inputs: Tensor | None = None
         train = self.clients._unrestricted.dataset.train
         # Each group comes from one source dataset, because these may differ in image size.
+        # `rows` says where the group's images belong in the batch.
         for rows, images in train.groups(self.samples[positions]):
             augment = partial(crop_and_flip, shifts=shifts[rows], flips=flips[rows])
             if images.dtype == np.uint8:
                 augmented = augment(images)
             else:
                 augmented = _float_images.transform(images, augment)
-            part = self.clients.model.inputs(augmented)
-            if len(part) == len(positions):
+            part = self.clients.model.inputs(augmented)  # the model's preprocessing
+            if len(part) == len(positions):  # The group is the whole batch.
                 return part.contiguous()
             if inputs is None:
                 inputs = part.new_empty((len(positions), *part.shape[1:]))

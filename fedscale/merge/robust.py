@@ -102,32 +102,36 @@ class RobustMerge(Merge):
         if not names or (server and not neighbourhood.step.train):
             return Payload()
         models = flatten(neighbourhood.received, names)  # (senders, parameters)
-        others = Payload({k: v for k, v in neighbourhood.received.items() if k not in names})
-        finite = models.norm(dim=1).isfinite()
-        if others:
-            finite &= flatten(others, others).isfinite().all(dim=1)
-        origins = flatten(
+        # These are the buffers and the `sent.*` entries.
+        untrained = Payload({k: v for k, v in neighbourhood.received.items() if k not in names})
+        is_finite = models.norm(dim=1).isfinite()  # (senders,)
+        if untrained:
+            is_finite &= flatten(untrained, untrained).isfinite().all(dim=1)
+        origins = flatten(  # (receivers, parameters)
             self.server_origin(neighbourhood) if server else neighbourhood.before, names
         )
-        finite = finite.cpu()
-        results = []
+        is_finite = is_finite.cpu()
+
+        results = []  # one single-row payload per receiver
         for place, client in enumerate(neighbourhood.ids):
+            # `sources` are the rows of `models` to which this receiver gives a nonzero weight.
             sources = neighbourhood.sender_indices(place)
-            sources = sources[finite[sources]]
+            sources = sources[is_finite[sources]]
             if not len(sources):  # Without a finite message, the client keeps its previous model.
                 results.append(neighbourhood.before.at(slice(place, place + 1)))
                 continue
-            # Updates are relative to `origin`: in gossip, the client's own trained model if that is
-            # among the sources.
-            own = sources[neighbourhood.senders[sources] == client]
-            origin = models[own[0]] if len(own) and not server else origins[place]
+            # An update is a model minus `origin`. In gossip, that is the client's own trained model
+            # if it is among the sources.
+            own_rows = sources[neighbourhood.senders[sources] == client]
+            origin = models[own_rows[0]] if len(own_rows) and not server else origins[place]
             # Receivers with the same weights (`alike`), as with a server, draw the same buckets.
             rng = neighbourhood.rng(0 if neighbourhood.step.alike else client)
             rows = sources.to(models.device, non_blocking=True)
             updates = bucket_means(models[rows].sub_(origin), self.bucket_size, rng)
+            # `checked_vector` rejects a result that does not have the shape of `origin`.
             model = origin + checked_vector(self.aggregate(updates, len(sources)), origin)
-            untrained = _merge_untrained(others.at(rows), neighbourhood.weights[place, sources])
-            results.append(unflatten(model[None], neighbourhood.received, names) | untrained)
+            rest = _merge_untrained(untrained.at(rows), neighbourhood.weights[place, sources])
+            results.append(unflatten(model[None], neighbourhood.received, names) | rest)
         return Payload(
             {name: torch.cat([row[name] for row in results]) for name in neighbourhood.received}
         )
@@ -148,6 +152,7 @@ def bucket_means(updates: torch.Tensor, size: int, rng: np.random.Generator) -> 
     """Shuffle the client updates (one per row) and average groups of up to `size` of them."""
     if size == 1:
         return updates
+    # An update's bucket is its rank in a random order, divided by `size`.
     buckets = torch.from_numpy(rng.permutation(len(updates)).argsort() // size)
     buckets, counts = (
         x.to(updates.device, non_blocking=True) for x in (buckets, buckets.bincount())
@@ -252,7 +257,8 @@ class GeometricMedian(RobustMerge):
 
     def aggregate(self, updates: torch.Tensor, senders: int) -> torch.Tensor:
         """Approximate the geometric median of the updates by smoothed Weiszfeld iterations."""
-        # The iteration stalls at an input, and a gossip client's own model is at zero.
+        # The iteration normally starts at zero, but it cannot leave a point that equals an update.
+        # In gossip, the client's own update is zero, so it starts at the coordinate-wise median.
         stalls = updates.norm(dim=1).min() <= self.smoothing
         center = median(updates) if stalls else torch.zeros_like(updates[0])
         for _ in range(self.iterations):

@@ -22,7 +22,10 @@ from fedscale.payload import Outputs, Payload
 from fedscale.tasks.base import Task
 
 Batch = tuple[Tensor, Tensor, Sequence[int]]
-"""The inputs, targets and batch sizes of the clients that still train, which are the first."""
+"""One step's concatenated inputs, concatenated targets and batch size per client.
+
+It covers only the clients that have steps left, which are the first rows of the payload.
+"""
 
 
 class Learner:
@@ -160,8 +163,10 @@ class Learner:
         `entries` holds one client's initial payload. Only prompt tuning needs it, because runs with
         different numbers of prompts share a learner.
         """
+        # There is one cached factory per number of prompts, and None stands for no prompts.
         count = len(entries["prompts"]) if entries and "prompts" in entries else None
-        # Subclasses call no common constructor, and some are frozen dataclasses.
+        # The cache is created here and through `vars`, because subclasses call no common
+        # constructor, and some are frozen dataclasses.
         factories: dict[int | None, ModuleFactory] = vars(self).setdefault("_factories", {})
         if count not in factories:
             factories[count] = self._module_factory(entries or {})
@@ -222,32 +227,35 @@ class Learner:
         """
         clients = len(next(iter(payload.values())))
         # Where samples differ in their number of targets, such as tokens, every target counts once.
-        weights = self.task.targets_per_sample(labels)
-        # `total` is the function that sums each client's losses over a batch.
-        total = self.total if weights is None else self._weighted_total
+        # For other tasks, `target_counts` is None.
+        target_counts = self.task.targets_per_sample(labels)
+        sum_losses = self.total if target_counts is None else self._weighted_total
 
         def run() -> tuple[Tensor, Tensor]:
-            size = chunk or self.scored_at_once(payload, inputs)
+            """Return the scores and the mean loss per sample, on the plain path or in groups."""
+            batch_size = chunk or self.scored_at_once(payload, inputs)
             if plain := self._plain:
-                weighted = None if weights is None else total
-                return plain.evaluate(payload, inputs, labels, size, keep, weighted)
-            sharing = self.clients_per_pass(clients, inputs[: max(1, size)])
+                # With None, the plain path computes the model's ordinary loss itself.
+                loss_override = None if target_counts is None else sum_losses
+                return plain.evaluate(payload, inputs, labels, batch_size, keep, loss_override)
+            sharing = self.clients_per_pass(clients, inputs[: max(1, batch_size)])
             return score(
                 self,
-                total,
+                sum_losses,
                 payload,
                 inputs,
                 labels,
-                chunk=size,
+                chunk=batch_size,
                 ahead=self.ahead,
                 keep=keep,
                 sharing=sharing,
             )
 
+        # If the device runs out of memory, `run` is called again.
         scores, loss = retry_with_smaller_passes(run, self.device)
-        if weights is not None:
+        if target_counts is not None:
             # Convert the mean per sample into a mean per target.
-            loss = loss / weights.double().mean().cpu()
+            loss = loss / target_counts.double().mean().cpu()
         return scores, loss.to(self.dtype)
 
     def _weighted_total(self, logits: Tensor, labels: Tensor) -> Tensor:

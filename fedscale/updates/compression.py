@@ -1,10 +1,13 @@
 """Lossy compression of the parameters that clients send.
 
-The engine calls `_on_send` after local training, and `_after_merge` after aggregation. Their
-arguments, `outgoing` and `neighbourhood`, hold `Payload`s: dicts of tensors with one row per
-client, in which `kept.*` names state that is not communicated. `before` is the payload from before
-training. `payload.trained` selects the trainable parameters, `under(PREFIX)` adds a prefix to all
-names, and `inside(PREFIX)` selects the names with it and removes it.
+The engine calls `_on_send` after local training, and `_after_merge` after aggregation. With a
+server, `_compress_upload` compresses each update. In gossip, `_update_estimates` compresses the
+change of a model's public estimate x̂, the neighbours aggregate these estimates, and the consensus
+step follows in `_after_merge`.
+
+The tensors are in `Payload`s: dicts with one row per client, in which `kept.*` names state that is
+not communicated. `payload.trained` selects the trainable parameters, `under(PREFIX)` adds a prefix
+to all names, and `inside(PREFIX)` selects the names with it and removes it.
 
 In gossip, a round's `step.order` says which model a client shares: the trained one with "adapt",
 and the one from before training with "combine".
@@ -135,16 +138,23 @@ class Compression(UpdateTransform):
         refuse(self, conflicts)
 
     def _on_send(self, outgoing: Outgoing) -> None:
-        """Compress the updates, and state the size of the result."""
+        """Compress the updates of a group of clients, and record the bytes of each.
+
+        `outgoing.before` and `outgoing.after` hold the clients' tensors from before and after
+        training, and `outgoing.store` overwrites entries of `after`.
+        """
         run = outgoing.clients.run
         step = outgoing.clients.step
-        names = parameters(outgoing.sent)
-        if names and not has_server(run, step):
-            self._update_estimates(outgoing, names)
-        elif names and run.regime.server and step.train:
-            self._compress_upload(outgoing, names)
-        else:
+        names = parameters(outgoing.sent)  # the trainable parameters that clients send
+        if not names:
             return
+        if not has_server(run, step):
+            self._update_estimates(outgoing, names)
+        elif run.regime.server and step.train:
+            self._compress_upload(outgoing, names)
+        else:  # Nothing was trained, or this is a server round of a protocol that mostly gossips.
+            return
+        # `size` may be a user's code, so its errors are reported with the component's name.
         with outgoing.hooks.attribute_errors(self, "size"):
             count = sum(outgoing.after[name][0].numel() for name in names)
             outgoing.parameter_bytes = float(self.size(count))
@@ -154,15 +164,16 @@ class Compression(UpdateTransform):
 
         With error feedback, add the previous compression error first and store the new one.
         """
-        values = flatten(outgoing.after, names)
+        values = flatten(outgoing.after, names)  # (clients, parameters)
         active = outgoing.clients.active
         residual_names = [f"{RESIDUAL}.{name}" for name in names]
         has_feedback = residual_names[0] in outgoing.before
-        for row in np.flatnonzero(active & has_feedback).tolist():
-            values[row] += flat_row(outgoing.before, residual_names, row)
+        if has_feedback:
+            for row in np.flatnonzero(active).tolist():
+                values[row] += flat_row(outgoing.before, residual_names, row)
         errors = self._approximate(outgoing, values, outgoing.before, names, active)
         outgoing.store(unflatten(values, outgoing.after, names))
-        outgoing.altered = active
+        outgoing.altered = active  # the mask of the clients whose updates were changed
         if has_feedback:
             _store_rows(outgoing, errors, residual_names, active)
 
@@ -172,17 +183,19 @@ class Compression(UpdateTransform):
         ids = np.asarray(outgoing.clients.ids)
         values = flatten(outgoing.after if step.order == "adapt" else outgoing.before, names)
         num_messages = step.message_counts.at(ids)
-        self._approximate(
-            outgoing, values, outgoing.before.inside(ESTIMATE), names, num_messages > 0
-        )
-        _store_rows(outgoing, values, [f"{ESTIMATE}.{name}" for name in names], num_messages > 0)
-        if "neighbours" not in outgoing.cache:
+        is_sending = num_messages > 0
+        # This turns each sender's row of `values` from x into the new x̂.
+        self._approximate(outgoing, values, outgoing.before.inside(ESTIMATE), names, is_sending)
+        _store_rows(outgoing, values, [f"{ESTIMATE}.{name}" for name in names], is_sending)
+
+        # Whoever may mix with a client later needs every change to its estimate. `audience` is the
+        # number of copies that count as traffic, if there are more than this round's messages.
+        if "neighbours" not in outgoing.cache:  # The cache lasts for the whole run.
             outgoing.cache["neighbours"] = _possible_neighbours(
                 outgoing.clients.run, outgoing.warnings
             )
-        if (neighbours := outgoing.cache["neighbours"]) is not None:
-            # Whoever may mix with a client later needs every change to its estimate.
-            outgoing.audience = np.maximum(num_messages, neighbours[ids] * (num_messages > 0))
+        if (neighbour_counts := outgoing.cache["neighbours"]) is not None:
+            outgoing.audience = np.maximum(num_messages, neighbour_counts[ids] * is_sending)
 
     def _approximate(
         self,
@@ -200,6 +213,7 @@ class Compression(UpdateTransform):
         Return the compression errors.
         """
         errors = torch.zeros_like(values)
+        # `compress(vector, client ID)` calls `self.compress` with that client's random generator.
         compress = self._per_client(outgoing, "compress")
         with outgoing.hooks.seed_hook(self, "compress", outgoing.clients):
             for row in np.flatnonzero(selected).tolist():
@@ -215,7 +229,11 @@ class Compression(UpdateTransform):
         return {name: f"{ESTIMATE}.{name}" for name in names}
 
     def _before_custom_merge(self, neighbourhood: Any) -> None:
-        """Turn each estimate x̂ⱼ into x + γ (x̂ⱼ − x̂), whose weighted mean is CHOCO-SGD's step."""
+        """Prepare the received models for a custom `Algorithm.aggregate`, which expects models.
+
+        Each sender's estimate x̂ⱼ becomes x + γ (x̂ⱼ − x̂), where x and x̂ are the receiver's own model
+        and estimate, from `neighbourhood.payload`. The weighted mean of these is CHOCO-SGD's step.
+        """
         if has_server(neighbourhood.run, neighbourhood.step):
             return
         gamma = self.gamma or self.default_gamma
@@ -243,8 +261,10 @@ class Compression(UpdateTransform):
             neighbourhood.payload if neighbourhood.step.order == "adapt" else neighbourhood.before
         )
         # A receiver that gives weight to no other sender keeps its model exactly.
-        others = neighbourhood.senders != torch.tensor(neighbourhood.ids)[:, None]
-        alone = np.flatnonzero(~((neighbourhood.weights != 0) & others).any(dim=1)).tolist()
+        # Both masks are (receivers, senders).
+        is_other = neighbourhood.senders != torch.tensor(neighbourhood.ids)[:, None]
+        mixes_with_other = (neighbourhood.weights != 0) & is_other
+        alone = np.flatnonzero(~mixes_with_other.any(dim=1)).tolist()
         for name in neighbourhood.received.trained:
             estimate = neighbourhood.payload[f"{ESTIMATE}.{name}"]
             result[name] = estimate.lerp(merged[name], gamma) + (models[name] - estimate)
@@ -268,18 +288,21 @@ def _possible_neighbours(run: RunSettings, warnings: set[str]) -> np.ndarray | N
     The result is None if every round has the same neighbours.
     """
     population = run.data.clients
+    # A protocol with a custom `steps` may connect any clients, whatever the graph.
     if run.graph is not None and not has_custom_hook(run.regime, "steps"):
         all_participate = "all clients" in run.regime.offers
-        edges = round_edges(run).pairs
-        # A protocol with `cycles`, such as SSD-FL, keeps one graph but does not use all of its
-        # edges in every round. Nor does one that samples clients or drops links.
+        edges = round_edges(run).pairs  # (edges, 2) client IDs
+        # A protocol with `cycles`, such as SSD-FL, keeps one graph but alternates between its edges
+        # within and between clusters.
         has_fixed_graph = run.regime.cycles or not run.graph.resample
-        if all_participate and not run.regime.cycles and not run.graph.link_drop:
+        uses_every_edge = all_participate and not run.regime.cycles and not run.graph.link_drop
+        if uses_every_edge:
+            # Resampling may give the same graph in every round, as for a complete graph.
             draws = (round_edges(run, round).pairs for round in range(1, run.rounds + 1))
             if has_fixed_graph or all(np.array_equal(edges, pairs) for pairs in draws):
                 return None
         if has_fixed_graph:
-            return np.bincount(edges.ravel(), minlength=population)
+            return np.bincount(edges.ravel(), minlength=population)  # each client's degree
     warnings.add(
         "neighbours can change between rounds, so compressed messages go to all other clients; "
         "set graph.resample=false to save bytes"

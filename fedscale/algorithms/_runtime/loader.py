@@ -42,10 +42,14 @@ class Samples(Dataset[tuple[Any, Tensor]]):
         drawn: Callable[[int], None] = lambda size: None,
         at_once: int = 0,
     ) -> None:
-        """Wrap `load`, which returns the batch in the given stored rows, from 0 to `size` − 1.
+        """Wrap a function that loads batches.
 
-        `arrange` returns the row of each position in the dataset, and `drawn` is told the number
-        of samples that indexing reads. A loader may start by loading `at_once` samples.
+        Args:
+            size: the number of samples.
+            load: returns the batch `(x, y)` in the given rows, which lie from 0 to `size` − 1.
+            arrange: returns the row of each position. Without it, rows and positions are equal.
+            drawn: is told the number of samples that each indexing operation reads.
+            at_once: the number of samples that a `Loader` may load in its first block of batches.
         """
         self.size = size
         self.load = load
@@ -128,13 +132,15 @@ def sample_order(run: Any, split: Any, rows: np.ndarray, owner: int | None) -> n
     if len(rows) < 2 or is_builtin_class(type(run.algorithm)):
         return order
     groups = np.stack([split.labels[rows], split.domains[rows]], 1)
-    # A stretch is a run of consecutive samples with one class and domain.
+    # A stretch consists of consecutive samples with the same class and domain.
     stretches = 1 + (groups[1:] != groups[:-1]).any(1).sum()
-    # Public samples without labels may be sorted too.
-    # The samples are sorted if no class and domain occurs in two stretches.
-    is_sorted = stretches == len(np.unique(groups, axis=0)) and (stretches > 1 or owner is None)
+    # The samples are sorted if no class and domain occurs in two stretches. A single stretch counts
+    # only for the public samples, which may be sorted although they have no labels to show it.
+    is_public = owner is None
+    is_sorted = stretches == len(np.unique(groups, axis=0)) and (stretches > 1 or is_public)
+    # If every sample is a stretch of its own, the first ones are already diverse.
     if is_sorted and stretches < len(rows):
-        name = "<public order>" if owner is None else "<sample order>"
+        name = "<public order>" if is_public else "<sample order>"
         seeds.component_stream(run.seed, name, 0, owner or 0).shuffle(order)
     return order
 
@@ -170,7 +176,7 @@ class Loader(DataLoader[tuple[Any, Tensor]]):
             standard_loader = DataLoader(
                 self.dataset, self.batch_size, shuffle, drop_last=self.drop_last
             )
-            vars(self).update(vars(standard_loader) | vars(self))
+            vars(self).update(vars(standard_loader) | vars(self))  # Existing attributes stay.
         return object.__getattribute__(self, name)
 
     def __len__(self) -> int:
@@ -180,27 +186,29 @@ class Loader(DataLoader[tuple[Any, Tensor]]):
         return math.ceil(size / self.batch_size)
 
     def __iter__(self) -> Iterator[tuple[Any, Tensor]]:  # type: ignore[override]
+        # `order` lists rows. A shuffled epoch needs no positions, so it permutes the rows directly.
         if self.rng is None:
             order = self.dataset.rows
         else:
             order = np.arange(len(self.dataset))
             self.rng.shuffle(order)
-        size = self.batch_size
-        order = order[: len(self) * size]  # This applies `drop_last`.
+        batch_size = self.batch_size
+        order = order[: len(self) * batch_size]  # This applies `drop_last`.
 
         # Preprocessing a block of several small batches at once is faster.
         start = 0
-        block_batches = max(1, self.dataset.at_once // size)
+        block_batches = max(1, self.dataset.at_once // batch_size)
         while start < len(order):
-            x, y = self.dataset.load(order[start : start + block_batches * size])
-            if len(order) <= size:  # The only batch needs no splitting.
+            x, y = self.dataset.load(order[start : start + block_batches * batch_size])
+            if len(order) <= batch_size:  # The only batch needs no splitting.
                 self.drawn(len(order))
                 yield x, y
                 return
-            # A sample with several inputs is a tuple or dict of tensors.
+            # Cut the block into batches. With several inputs, `x` is a tuple or dict of tensors,
+            # which are cut separately and then put into the same structure again.
             leaves, structure = ([x], None) if isinstance(x, Tensor) else tree_flatten(x)
             # Unlike the views of `split`, these batches may be changed in place independently.
-            batches = (tensor.unsafe_split(size) for tensor in (*leaves, y))
+            batches = (tensor.unsafe_split(batch_size) for tensor in (*leaves, y))
             for *tensors, targets in zip(*batches, strict=True):
                 self.drawn(targets.shape[0])
                 inputs = tensors[0] if structure is None else tree_unflatten(tensors, structure)
@@ -226,8 +234,10 @@ def samples_of(
         labels = context.run.task.targets(split.at(rows), context.problem.dataset)
         return context.inputs(split, rows), torch.as_tensor(labels)
 
-    def load(positions: np.ndarray) -> tuple[Any, Tensor]:
-        x, y = (load_rows(values, positions) for values in tensors())
+    def load(chosen: np.ndarray) -> tuple[Any, Tensor]:
+        """Return the batch in the `chosen` rows of `tensors()`, as the model takes it."""
+        x, y = (load_rows(values, chosen) for values in tensors())
         return models.factory.inputs(x), as_targets(y.to(models.device))
 
-    return Samples(len(rows), load, partial(sample_order, context.run, split, rows, None))
+    arrange = partial(sample_order, context.run, split, rows, owner=None)
+    return Samples(len(rows), load, arrange)

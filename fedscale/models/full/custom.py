@@ -154,6 +154,7 @@ class ModuleBackbone(Backbone):
 
         It includes the model's settings and the seed, which determines the frozen weights.
         """
+        # Runs share a learner only if they agree on everything that it was built from.
         settings = tuple(self.model_dump().items())
         algorithm = getattr(run, "algorithm", None)
         # A run without an algorithm may cache features, so None is a third case.
@@ -164,11 +165,11 @@ class ModuleBackbone(Backbone):
             self.origin,  # where a custom model was loaded from
             settings,
             run.seed,
-            run.merge.head,
+            run.merge.head,  # whether classifier heads are aggregated or personal
             run.head.from_statistics,  # whether the classifier is fitted in closed form
             run.lora,
             has_own_update,
-            _plain_reason(run),
+            _plain_reason(run),  # why the run must take the plain path, or ""
         )
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Learner:
@@ -194,6 +195,7 @@ class ModuleBackbone(Backbone):
         try:
             with explain_out_of_memory(self, problem):
                 learner = self.learner(run, problem, run.precision, "cpu")
+            # Check that the LoRA settings fit the layers of the learner's model, its `network`.
             if run.lora is not None and hasattr(learner, "network"):
                 learner.network._check_lora_targets()
             return learner
@@ -228,7 +230,9 @@ class FactoryBackbone(CallableComponent, ModuleBackbone):
         """Refuse a built-in model that cannot fit into memory, then test it on a few samples."""
         from fedscale.models.full._sizing import check_weights
 
-        if not (self.source or self.origin):  # A custom factory may need real tensors.
+        # A user's model is a factory (`source`) or a backbone class from their code (`origin`).
+        is_built_in = not (self.source or self.origin)
+        if is_built_in:  # This check allocates no weights, but a user's model may need real ones.
             check_weights(self, self.build, run, problem)
         return super().check_data(run, problem)
 
@@ -242,9 +246,11 @@ class FactoryBackbone(CallableComponent, ModuleBackbone):
             check_arguments(arguments, known, f"the model {self.display_name}")
             return self.model_copy(update=arguments)
         declared = parameters(self.source[0])
-        if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in declared.values()):
+        takes_kwargs = any(each.kind is each.VAR_KEYWORD for each in declared.values())
+        if not takes_kwargs:
             check_arguments(arguments, declared, self.display_name)
         backbone = self.model_copy()
+        # `build` passes these on. They are not settings, so `vars` bypasses pydantic.
         vars(backbone)["_arguments"] = arguments
         return backbone
 
@@ -307,9 +313,13 @@ def backbone_class_for(found: object) -> type[ModuleBackbone] | None:
 
 @lru_cache(maxsize=256)
 def _factory_component(factory: Any) -> type[ModuleBackbone] | None:
+    """Return the backbone class for a function or a module class, which may be in a `partial`."""
     inner: Any = factory.func if isinstance(factory, partial) else factory
-    may_be_module = "torch" in sys.modules and isinstance(inner, type)
-    if isinstance(inner, FunctionType) or (may_be_module and issubclass(inner, torch.nn.Module)):
+    is_module_class = (
+        "torch" in sys.modules and isinstance(inner, type) and issubclass(inner, torch.nn.Module)
+    )
+    if isinstance(inner, FunctionType) or is_module_class:
+        # The optional parameters become settings, except for these two, which `build` supplies.
         return component_from_callable(FactoryBackbone, factory, ("num_classes", "shape"))
     return None
 

@@ -76,11 +76,15 @@ class ClientDropout(TorchFunctionMode):
     def __init__(
         self, keys: Sequence[int], place: Tensor | None, parts: tuple[int, int] = (0, 0)
     ) -> None:
-        """Store each client's dropout seed (`keys`) and the current client's index (`place`).
+        """Store the seeds and the layout of the batch.
 
-        Under vmap, `place` is a batched tensor with one index per client. None means that the
-        batch consists of equally many samples of each client in turn. With `parts`, which is (batch
-        size, part size), one client's batch gets the masks that its parts get in separate passes.
+        Args:
+            keys: each client's dropout seed.
+            place: under vmap, a batched tensor with each client's index in `keys`. Without vmap it
+                is None, and the batch consists of equally many samples of each client in turn.
+            parts: (batch size, part size) if a single client trains on an ordinary module (the
+                plain path), and otherwise (0, 0). With a nonzero part size, the batch gets the same
+                masks as if it were run in separate forward passes of that many samples.
         """
         super().__init__()
         self.keys = keys
@@ -97,10 +101,11 @@ class ClientDropout(TorchFunctionMode):
         x, p, training = _dropout_arguments(*args, **(kwargs or {}))
         if not training or not p:
             return x
-        # Only training on the plain path (one client on an ordinary module) gives a batch size.
-        plain_training = self.parts[0] > 0
+        batch_size, _ = self.parts
+        plain_training = batch_size > 0
         if plain_training and _is_checkpointed():
-            # The recomputation restores the global generator.
+            # Checkpointing repeats this call in the backward pass and must get the same mask. It
+            # restores only the global generator, so PyTorch's own dropout has to draw the mask.
             return func(*args, **(kwargs or {}))
         shape = tuple(x.shape)
         if func is not F.dropout:  # The others drop whole channels.
@@ -117,12 +122,13 @@ class ClientDropout(TorchFunctionMode):
 
         Each draw has its own seed: there is one per client, or one per part of a client's batch.
         """
-        self.shapes.append(shape)
+        self.shapes.append(shape)  # `len(self.shapes)` now numbers this call.
         if self.place is None:  # Each client has an equal share of dimension 0.
             shape = (shape[0] // len(self.keys), *shape[1:])
         batch_size, part_size = self.parts
         draws: list[tuple[int, tuple[int, ...]]]  # (key, shape)
         if 0 < part_size < batch_size and shape[0] == batch_size:
+            # A separate pass from sample `start` would have the client's key plus `start`.
             draws = []
             for start in range(0, batch_size, part_size):
                 samples = min(part_size, batch_size - start)

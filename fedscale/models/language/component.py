@@ -95,6 +95,7 @@ class Language(HuggingFaceBackbone):
         trained on instruction data.
         """
         metadata = run.data.dataset_metadata
+        # Without metadata, the dataset is unknown and may be instruction data.
         if self.model.causal and (not metadata or example_columns(metadata.preprocessing)):
             return {}
         return {"template": "it applies to causal models on instruction data"}
@@ -191,6 +192,7 @@ class Language(HuggingFaceBackbone):
         """
         # If the dataset defines the clients, `read` concatenates (packs) each client's texts.
         packed = self.model.causal and run.data._keeps_natural_clients
+        # `answers` is the number of test prompts for which the generation task scores answers.
         answers = getattr(run.task, "answers", 0)
         return self.length, self.template, packed, answers, self.shares_weights
 
@@ -226,7 +228,9 @@ class Language(HuggingFaceBackbone):
         )
 
     def _chat_format(self, data: Dataset) -> ChatFormat:
+        """Return the template that renders this instruction dataset as text."""
         columns = example_columns(data.preprocessing)
+        # The columns hold either conversations, or prompts and their responses.
         is_chat = len(columns) == 1 or name_key(columns[-1]) in CHAT_COLUMNS
         return ChatFormat.choose(library.load_tokenizer(self.model), self.template, is_chat)
 
@@ -243,6 +247,7 @@ class Language(HuggingFaceBackbone):
 
         chat = ChatFormat.choose(library.load_tokenizer(self.model), self.template)
         ids = [chat.encode_prompt(messages)]
+        # `network.model` is the `transformers` model, and `prompts` has the soft prompts, if any.
         return inference.generate_answers(self.model, network.model, prompts, chat, ids, **how)[0]
 
     def encoded(self, texts: Sequence[str]) -> np.ndarray:
@@ -253,7 +258,7 @@ class Language(HuggingFaceBackbone):
 
     def written(self, network: Any, prompts: Any, text: str, **how: Any) -> str:
         """Return `text` and its continuation; `how` is passed to transformers' `generate`."""
-        if not self.model.causal:
+        if not self.model.causal:  # The base class raises the error that it cannot generate text.
             return super().written(network, prompts, text)
         from fedscale.models.language import inference
 
@@ -336,7 +341,7 @@ class Language(HuggingFaceBackbone):
         from fedscale.models.prompted.learner import PromptLearner
         from fedscale.models.prompted.promptless import Promptless
 
-        if not self.shares_weights:
+        if not self.shares_weights:  # The encoder is trained like any other `nn.Module`.
             return self._kind.learner(self, run, problem, precision, device)
         if self.model.causal or self.train == "lora":
             return LanguageLearner(run, problem, precision, device)

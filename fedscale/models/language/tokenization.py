@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
@@ -81,6 +81,7 @@ class SequenceSplit(Split):
         `sources` gives each sequence's index in `examples`, in ascending order.
         """
         index = np.array(sources, np.int64)
+        # `at` selects samples, here with each example repeated once per sequence.
         split = _split_from_sequences(examples.at(index), sequences, length)
         sizes = np.bincount(index, minlength=len(examples))
         groups = Partition.from_sizes(np.arange(len(index)), sizes)
@@ -214,28 +215,48 @@ def next_token_dataset(
         )
     splits = []
     for split in (data.train, data.test):
-        rows = np.arange(len(split)) if split.rows is None else split.rows
+        # Without packing, every text forms a group of its own.
         groups = _packing_groups(split) if pack else np.arange(len(split))[:, None]
-        sequences = []
-        sources = []
-        for members in groups:
-            stream = np.concatenate([part for row in rows[members] for part in (found[row], [end])])
-            for sequence in _cut_into_sequences(stream, length, bos):
-                sequences.append(sequence)
-                sources.append(members[0])
+        sequences, sources = _sequences_of_groups(
+            split, groups, found, eos=end, length=length, bos=bos
+        )
         if not sequences:
             raise ValueError(
                 "there is too little text; the training and test sets each need at least two "
                 "tokens, so add more text to the dataset"
             )
-        if pack:
+        if pack:  # A sequence takes the class and client of its group.
             splits.append(_split_from_sequences(split.at(np.array(sources)), sequences, length))
-        else:
+        else:  # The split remembers the texts, so that partitioning keeps each one whole.
             splits.append(SequenceSplit.of(split, sequences, sources, length))
     train, test = splits
     size = f"{length}" if pack else f"up to {length}"
     note = f"{len(train):,} sequences of {size} tokens for training, {len(test):,} for testing"
     return replace(data, train=train, test=test, vocabulary=vocabulary), note
+
+
+def _sequences_of_groups(
+    split: Split,
+    groups: Iterable[np.ndarray],
+    tokenized: TokenizedTexts,
+    *,
+    eos: int,
+    length: int,
+    bos: Sequence[int],
+) -> tuple[list[np.ndarray], list[int]]:
+    """Join the texts of each group, with `eos` after each, and cut the result into sequences.
+
+    A group lists indices in `split`. Also return, for each sequence, the first index of its group.
+    """
+    rows = np.arange(len(split)) if split.rows is None else split.rows
+    sequences = []
+    sources = []
+    for members in groups:
+        stream = np.concatenate([part for row in rows[members] for part in (tokenized[row], [eos])])
+        for sequence in _cut_into_sequences(stream, length, bos):
+            sequences.append(sequence)
+            sources.append(members[0])
+    return sequences, sources
 
 
 def _cut_into_sequences(
@@ -264,6 +285,7 @@ def _packing_groups(split: Split) -> list[np.ndarray]:
 
 
 def _split_from_sequences(sources: Split, sequences: Sequence[np.ndarray], length: int) -> Split:
+    """Pad sequences into a split; each gets the label, domain and client of its source sample."""
     tokens: Any = np.full((len(sequences), length), PADDING_ID, np.int64)
     for row, sequence in enumerate(sequences):
         tokens[row, : len(sequence)] = sequence
@@ -306,7 +328,7 @@ def tokenize_dataset(data: Dataset, tokenizer: Any, marked: bool, cache: Path) -
     texts: Any = data.train.images[0]
     backend = getattr(tokenizer, "backend_tokenizer", None)
     path = None
-    if backend is not None:
+    if backend is not None:  # Only a fast tokenizer can be serialized for the cache key.
         key = hashlib.sha256(backend.to_str().encode() + bytes([marked]))
         key.update(np.ascontiguousarray(texts.content).data)
         key.update(texts.ends.tobytes())

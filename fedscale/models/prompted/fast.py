@@ -84,6 +84,8 @@ class FastPrompted:
         self.dtype = DTYPES[precision]
         backbone.eval().requires_grad_(requires_grad=False).to(self.device)
         layers = _convert_layers(backbone, self.dtype, self.device)
+        # `norm_pre` is the initial LayerNorm or None. `embed` includes it for the image tokens, so
+        # only the prompts still need it. `blocks` excludes `last`, and `norm` is the final norm.
         self.embed, self.norm_pre, self.blocks, self.last, self.norm = layers
         self.width = self.norm.width
         self.spec = spec
@@ -119,8 +121,8 @@ class FastPrompted:
         """
         if not self.blocks:
             return tokens
-        y = self.blocks[0].norm.forward(tokens)[0]
-        qkv = self.blocks[0].qkv.forward(y.flatten(0, 1))
+        normed = self.blocks[0].norm.forward(tokens)[0]  # without the tape
+        qkv = self.blocks[0].qkv.forward(normed.flatten(0, 1))
         return torch.cat([tokens, qkv.view(*tokens.shape[:2], -1)], 2)
 
     def features(
@@ -140,40 +142,44 @@ class FastPrompted:
         sizes = [1] * len(tokens) if counts is None else [int(n) for n in counts]
         if prompts is None:
             prompts = tokens.new_empty(len(sizes), 0, self.width, dtype=torch.float32)
-        rows: Tensor = _Backbone.apply(tokens, prompts, sizes, self)
-        return F.layer_norm(rows, (self.width,), self.norm.weight, self.norm.bias, self.norm.eps)
+        outputs: Tensor = _Backbone.apply(tokens, prompts, sizes, self)
+        return F.layer_norm(outputs, (self.width,), self.norm.weight, self.norm.bias, self.norm.eps)
 
     def _forward(
-        self, tokens: Tensor, prompts: Tensor, counts: list[int], keep: bool
+        self, tokens: Tensor, prompts: Tensor, counts: list[int], keep_tapes: bool
     ) -> tuple[Tensor, Tape]:
-        """Return the CLS outputs and the layers' tapes: the values that `_backward` needs.
+        """Return the CLS outputs, and the tapes of `norm_pre`, `blocks` and `last` in that order.
 
-        Unless `keep` is true, the tapes of the blocks are discarded to save memory.
+        Without `keep_tapes`, the tapes of `blocks` are discarded to save memory.
         """
         batch = len(tokens)
         width = self.width
-        # Tokens of this width do not have the first block's qkv appended yet.
-        if tokens.shape[2] == width:
+        # After `project`, `tokens[..., :width]` is the embedding of each image token, and
+        # `tokens[..., width:]` is its qkv in the first block.
+        lacks_qkv = tokens.shape[2] == width
+        if lacks_qkv:
             tokens = self.project(tokens)
-        inserted = prompts.to(self.dtype)
+        client_prompts = prompts.to(self.dtype)
         tapes: list[Tape] = []
         if self.norm_pre is not None:
-            inserted, tape = self.norm_pre.forward(inserted)
+            client_prompts, tape = self.norm_pre.forward(client_prompts)
             tapes.append(tape)
-        x = _insert_prompts(tokens[..., :width], inserted, counts)
+        # `x` has one row per token of every image, prompts included.
+        x = _insert_prompts(tokens[..., :width], client_prompts, counts)
         for block in self.blocks:
             if block is self.blocks[0]:
                 # Before the first attention layer, a client's prompts are equal for all its images.
-                normed, norm_tape = block.norm.forward(inserted)
+                # Their qkv is therefore computed once per client and inserted into the images' qkv.
+                normed, norm_tape = block.norm.forward(client_prompts)
                 prompt_qkv = block.qkv.forward(normed.flatten(0, 1))
-                prompt_qkv = prompt_qkv.view(*inserted.shape[:2], tokens.shape[2] - width)
+                prompt_qkv = prompt_qkv.view(*client_prompts.shape[:2], tokens.shape[2] - width)
                 x, mix_tape = block.mix(
                     x, _insert_prompts(tokens[..., width:], prompt_qkv, counts), batch
                 )
                 tape = norm_tape, mix_tape
             else:
                 x, tape = block.forward(x, batch)
-            if keep:
+            if keep_tapes:
                 tapes.append(tape)
         x, tape = self.last.forward(x, batch)
         return x, (*tapes, tape)
@@ -227,12 +233,12 @@ class _Backbone(torch.autograd.Function):
     ) -> Tensor:
         prompts_need_grad = ctx.needs_input_grad[1]
         x, ctx.tapes = model._forward(tokens, prompts, counts, prompts_need_grad)
-        ctx.call = counts, prompts.shape[1], model
+        ctx.backward_arguments = counts, prompts.shape[1], model
         return x.float()
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[None, Tensor, None, None]:
-        counts, prompt_count, model = ctx.call
+        counts, prompt_count, model = ctx.backward_arguments
         grad_prompts = model._backward(ctx.tapes, grads[0].to(model.dtype), counts, prompt_count)
         return None, grad_prompts, None, None
 
@@ -263,6 +269,5 @@ def _sum_by_client(grad: Tensor, counts: list[int]) -> Tensor:
     """
     if len(set(counts)) == 1:
         return grad.unflatten(0, (-1, counts[0])).sum(1, dtype=torch.float32).to(grad.dtype)
-    return torch.stack([part.sum(0, dtype=torch.float32) for part in grad.split(counts)]).to(
-        grad.dtype
-    )
+    sums = torch.stack([part.sum(0, dtype=torch.float32) for part in grad.split(counts)])
+    return sums.to(grad.dtype)
