@@ -3,6 +3,9 @@
 Clients are given by number, from 0, or by their names in the dataset. A file may have a header, an
 index column as pandas and R write it, and columns of remarks. A `Line` is a line number with that
 line's cells, and a `TextTable` has a header, such lines, and notes that become warnings.
+
+`_by_number` and `_by_name` each make a table of the input and define how a cell becomes a client's
+number. `_parse` then finds the columns of an edge's two ends, sender and receiver, and reads them.
 """
 
 from __future__ import annotations
@@ -41,7 +44,10 @@ _Edges = tuple[np.ndarray, list[str]]
 
 @lru_cache(maxsize=4)
 def read_edges(path: str, digest: str, text: str, clients: int, names: NodeNames) -> _Edges:
-    """Return the (sender, receiver) rows of the file `path`, or else of `text`, and warnings."""
+    """Return the (sender, receiver) rows of the file `path`, or else of `text`, and warnings.
+
+    `digest` is the SHA-256 that the file must have, and `clients` is the number of clients.
+    """
     source = f"graph.file={path}" if path else f"graph.edges={text:.40}"
     try:
         content = read_unchanged(path, digest, comments=True) if path else text
@@ -70,6 +76,8 @@ def _by_number_or_name(content: list[Line] | str, clients: int, names: NodeNames
 
 
 def _by_number(content: list[Line] | str, clients: int) -> _Edges:
+    """Read the edges of a file's lines or of a text, with clients given by number."""
+
     def number(cell: str, ends: list[str]) -> int:
         value = int(cell) if cell.isdecimal() else to_number(cell)
         if re.fullmatch(r"[1-9]\d{0,2}[.,]000", cell) and any(map(str.isdecimal, ends)):
@@ -85,8 +93,11 @@ def _by_number(content: list[Line] | str, clients: int) -> _Edges:
         rows = [(n, edge.split("-")) for n, edge in enumerate(content.split(), 1)]
         return _parse(TextTable([], rows, []), number, "edge")
     table = split_header(content, _end_columns)
-    is_lone_header = _end_columns(table.header) and not re.search(r"\d", "".join(table.header))
-    if not table.rows and (table.notes or not is_lone_header):  # Names were taken for titles.
+    # A file without rows is valid only if it consists of a header such as "source,target". Any
+    # other such file probably has clients' names, which were taken for titles.
+    names_the_ends = _end_columns(table.header) and not re.search(r"\d", "".join(table.header))
+    is_only_header = names_the_ends and not table.notes
+    if not table.rows and not is_only_header:
         raise ValueError(
             f"no line has two client IDs from 0 to {clients - 1}; number the clients, or set "
             "data.partition=natural to use their names"
@@ -95,7 +106,8 @@ def _by_number(content: list[Line] | str, clients: int) -> _Edges:
 
 
 def _by_name(content: list[Line] | str, clients: int, names: NodeNames) -> _Edges:
-    index = NameIndex([*names.training, *names.held_out])
+    """Read the edges of a file's lines or of a text, with clients given by name."""
+    index = NameIndex([*names.training, *names.held_out])  # `find` gives a name's number, or None.
 
     def number(cell: str, ends: list[str]) -> int:
         found = index.find(cell)
@@ -110,6 +122,7 @@ def _by_name(content: list[Line] | str, clients: int, names: NodeNames) -> _Edge
         return bool(_end_columns(cells)) and all(index.find(cell) is None for cell in cells)
 
     def value(cell: str) -> float | None:
+        """Count a name as a number, since `split_header` finds the rows by their numbers."""
         found = index.find(cell)
         return to_number(cell) if found is None else found
 
@@ -138,14 +151,16 @@ def _split_names(edge: str, index: NameIndex) -> list[str]:
 def _end_columns(header: list[str]) -> list[int]:
     """Return the positions of the sender's and the receiver's column; [] if they are not named."""
     title_words = [set(re.findall(r"[a-z]+|\d+", _split_camel_case(title))) for title in header]
-    senders, receivers = [
-        [
-            n
-            for n, words in enumerate(title_words)
-            if words & end_words and not header[n].isdecimal()
+
+    def columns_with(end_words: set[str]) -> list[int]:
+        # The title "node 1" names an end, but a bare "1" is a client.
+        return [
+            position
+            for position, words in enumerate(title_words)
+            if words & end_words and not header[position].isdecimal()
         ]
-        for end_words in _END_TITLES
-    ]
+
+    senders, receivers = map(columns_with, _END_TITLES)
     is_unambiguous = len(senders) == len(receivers) == 1 and senders != receivers
     return [*senders, *receivers] if is_unambiguous else []
 
@@ -154,45 +169,71 @@ def _split_camel_case(title: str) -> str:
     return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", title).lower()
 
 
-def _parse(table: TextTable, client: Callable[[str, list[str]], int], unit: str) -> _Edges:
-    """Return the edges of a table. `client` converts one of an edge's two cells to a number."""
-    header, rows, notes = table
-    if rows and rows[0][1] == ["", "0", "1"]:  # pandas numbers unnamed columns
+def _complete_header(header: list[str], rows: list[Line]) -> tuple[list[str], list[Line]]:
+    """Return the header and the rows of a table, with the titles that pandas and R leave out."""
+    first_cells = rows[0][1] if rows else []
+    if first_cells == ["", "0", "1"]:  # This is the header with which pandas numbers its columns.
         header = ["", "sender", "receiver"]
         rows = rows[1:]
+    # R starts each row with its number, from 1, and writes no title for that column.
     if header and rows and all(len(cells) == len(header) + 1 for _, cells in rows):
         numbered = [cells[0] for _, cells in rows] == [str(index + 1) for index in range(len(rows))]
-        header = ["", *header] if numbered else header  # R writes no header for its row names
+        header = ["", *header] if numbered else header
+    return header, rows
+
+
+def _choose_columns(
+    header: list[str], rows: list[Line], notes: list[str]
+) -> tuple[list[int], list[int]]:
+    """Return the positions of the two ends' columns, and of the index and remarks to ignore.
+
+    Warnings are appended to `notes`.
+    """
     has_index = len(header) > 2 and header[0].lower() in ("", "id", "index", "unnamed: 0")
-    if not (ends := _end_columns(header)):
+    index_columns = [0] if has_index else []
+    ends = _end_columns(header)
+    if not ends:
         ends = [1, 2] if has_index else [0, 1]
         if header:
             notes.append(
                 f"the header {', '.join(header)[:60]!r} is not understood, so column {ends[0] + 1} "
                 f"is read as the sender and column {ends[1] + 1} as the receiver; name them so"
             )
-    remark_columns = [  # Columns of text cannot be weights.
-        index
-        for index in range(has_index, len(header))
-        if index not in ends
-        and not any(re.search(r"\d", "".join(row[index : index + 1])) for _, row in rows)
-    ]
-    if titles := [repr(header[index]) for index in remark_columns if header[index]]:
+
+    def has_digits(position: int) -> bool:
+        return any(re.search(r"\d", cells[position]) for _, cells in rows if position < len(cells))
+
+    # A column without digits cannot hold weights, so it is safe to ignore.
+    others = [position for position in range(len(header)) if position not in ends + index_columns]
+    remark_columns = [position for position in others if not has_digits(position)]
+    if titles := [repr(header[position]) for position in remark_columns if header[position]]:
         notes.append(f"these columns are ignored: {', '.join(titles):.200}")
+    return ends, index_columns + remark_columns
+
+
+def _parse(table: TextTable, client: Callable[[str, list[str]], int], row_noun: str) -> _Edges:
+    """Return the edges of a table.
+
+    `client(cell, ends)` converts `cell`, which is one of an edge's two cells `ends`, to a number.
+    Error messages call a row `row_noun`: "line" in a file, and "edge" in a text.
+    """
+    header, rows, notes = table
+    header, rows = _complete_header(header, rows)
+    ends, ignored_columns = _choose_columns(header, rows, notes)
     pairs = []
-    understood = {*ends, *remark_columns, *range(has_index)}
+    understood = {*ends, *ignored_columns}
     for line_number, cells in rows:
         ids = [cells[index] if index < len(cells) else "" for index in ends]
         try:
             pairs += [client(cell, ids) for cell in ids]
         except ValueError as error:
-            raise ValueError(f"in the edge list, {unit} {line_number} {error}") from None
+            raise ValueError(f"in the edge list, {row_noun} {line_number} {error}") from None
         # Any other cell must be empty, NetworkX's empty attributes "{}", or a weight of 1.
         for index, cell in enumerate(cells):
             if index not in understood and cell not in ("", "{}") and to_number(cell) != 1:
                 column = f" in the column {header[index]!r}" if index < len(header) else ""
                 raise ValueError(
-                    f"in the edge list, {unit} {line_number} has more than two values "
+                    f"in the edge list, {row_noun} {line_number} has more than two values "
                     f"({cell[:40]!r}{column}); remove weights and attributes, and keep only the "
                     "two client IDs"
                 )

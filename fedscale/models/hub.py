@@ -118,15 +118,20 @@ def fetch_optional(repo: str, *names: str) -> dict[str, Path]:
             continue
         except OfflineError:  # Use what is cached, and do not try the remaining names.
             if not cached_files:
-                if not (cached_path(repo, WEIGHTS_FILE) or cached_path(repo, SHARD_INDEX)):
+                if not _has_cached_weights(repo):
                     raise
                 _warn_assumed_absent(repo, " or ".join(names), "the Hub cannot be reached")
             break
-        except HubError as error:
+        except HubError as error:  # Another failure is tolerated only if some file is cached.
             if not cached_files:
                 raise
             _warn_assumed_absent(repo, name, str(error))
     return files
+
+
+def _has_cached_weights(repo: str) -> bool:
+    """Return whether a model's weights file, or the index of its shards, is on disk."""
+    return bool(cached_path(repo, WEIGHTS_FILE) or cached_path(repo, SHARD_INDEX))
 
 
 def weights_sha256(repo: str, name: str = WEIGHTS_FILE) -> str:
@@ -153,13 +158,19 @@ def weight_files(repo: str) -> list[str]:
     if cached_path(repo, WEIGHTS_FILE):
         return [WEIGHTS_FILE]
     if not cached_path(repo, SHARD_INDEX):
+        # Neither is on disk. Ask the Hub for the single file first, and then for the index.
         try:
-            _with_fallback(_sha256, repo, WEIGHTS_FILE)  # tests whether the file exists
+            _with_fallback(_sha256, repo, WEIGHTS_FILE)  # called only to test that the file exists
             return [WEIGHTS_FILE]
         except MissingFileError:
             if not fetch_optional(repo, SHARD_INDEX):
                 raise
-    shards = read_config(repo, SHARD_INDEX).get("weight_map")
+    return _shard_names(repo)
+
+
+def _shard_names(repo: str) -> list[str]:
+    """Return the sorted names of the files that a sharded model's index lists."""
+    shards = read_config(repo, SHARD_INDEX).get("weight_map")  # tensor name → file name
     names = sorted({*map(str, shards.values())}) if isinstance(shards, dict) else []
     if not names or not all(re.fullmatch(r"[\w.-]+\.safetensors", name) for name in names):
         raise HubError(f"{SHARD_INDEX} does not list safetensors shards; save the model again")
@@ -243,12 +254,14 @@ def _with_fallback(action: Callable[[str, str], _Result], repo: str, name: str) 
         return action(repo, name)
     except (MissingFileError, OfflineError) as error:
         fallback = FALLBACKS.get(name)
-        if not fallback or (isinstance(error, OfflineError) and not cached_path(repo, fallback)):
+        if not fallback:
             raise
+        if isinstance(error, OfflineError) and not cached_path(repo, fallback):
+            raise  # Offline, only a cached file can take its place.
         try:
             return action(repo, fallback)
         except MissingFileError:
-            raise error from None
+            raise error from None  # Report the file that was requested.
 
 
 def _local_file(repo: str, name: str) -> Path | None:
@@ -277,6 +290,7 @@ def _local_file(repo: str, name: str) -> Path | None:
 
 
 def _fetch(repo: str, name: str) -> Path:
+    """Return the path of exactly this file, and download it if it is not on disk."""
     if file := _local_file(repo, name):
         return file
     from huggingface_hub import constants, hf_hub_download
@@ -295,6 +309,7 @@ def _fetch(repo: str, name: str) -> Path:
 
 
 def _sha256(repo: str, name: str) -> str:
+    """Return a file's SHA-256, if possible from the Hub or the cache, without reading the file."""
     file = _local_file(repo, name)
     if file is None:
         _check_connection(repo)
@@ -302,8 +317,8 @@ def _sha256(repo: str, name: str) -> str:
         if _SHA256.fullmatch(etag):  # the Hub's ETag of a large file is its SHA-256
             return etag
         file = _fetch(repo, name)
-    # A snapshot links to blobs/<SHA-256>. Follow only that link: the blob may itself link to a
-    # shared file named after its Xet hash, which also has 64 hexadecimal digits.
+    # A cached file is a link to blobs/<SHA-256>. Follow only that link: the blob may itself link to
+    # a file named after its hash in Xet, the Hub's storage, which also has 64 hexadecimal digits.
     if file.is_symlink() and not local_folder(repo):
         blob = file.readlink()
         if blob.parent.name == "blobs" and _SHA256.fullmatch(blob.name):
@@ -312,6 +327,7 @@ def _sha256(repo: str, name: str) -> str:
 
 
 def _metadata(repo: str, name: str) -> Any:
+    """Ask the Hub for a file's metadata, which includes its `size` and `etag`."""
     from huggingface_hub import get_hf_file_metadata, hf_hub_url
 
     repo_id, revision = split_revision(repo)

@@ -4,6 +4,9 @@ The files come from spreadsheets and measurement tools, so titles and units are 
 example, the title "Uplink (kbit/s)" names the column `upload` with the unit "kbit/s". Values are
 converted to the default units of a `Device`: GFLOP/s, Mbit/s, seconds, and a fraction for the
 availability.
+
+`_parse` reads a whole table. It uses `_columns` for the header, `_title` for one cell of the header
+and `_value` for one cell of a row. Notes are warnings for the user.
 """
 
 from __future__ import annotations
@@ -74,8 +77,10 @@ def _factor(name: str, unit: str) -> float | None:
     """Return the factor from `unit` to the column's default unit; None if it is not understood."""
     unit = unit.replace(" ", "")
     lower = unit.lower()
-    if not unit or name == "client":
-        return None if unit else 1
+    if not unit:
+        return 1
+    if name == "client":  # Client IDs have no unit.
+        return None
     if name == "availability":
         return 0.01 if lower in ("%", "percent", "pct") else None
     if name in ("latency", "round trip"):
@@ -88,9 +93,11 @@ def _factor(name: str, unit: str) -> float | None:
     if not rate:
         return None
     prefix, quantity = rate.groups()  # For "kbit/s", these are "k" and "bit".
+    # A lone "b" means bytes in "MB/s" and bits in "Mb/s". The units "mb/s" and "MB/S" are
+    # ambiguous, whereas "mbps" and "MBPS" are read as bits.
     has_one_case = unit in (lower, unit.upper())
     if quantity == "b" and has_one_case and not lower.endswith("ps"):
-        return None  # Only the case of the letters distinguishes MB/s from Mb/s.
+        return None
     has_capital_b = unit[rate.start(2) : rate.end(2)] == "B" and not unit.isupper()
     is_bytes = quantity.startswith("byte") or has_capital_b
     return _PREFIXES[prefix] * (8 if is_bytes else 1) / 1e6
@@ -109,17 +116,22 @@ def _title(title: str) -> tuple[str, str] | None:
     return None
 
 
-def _columns(header: list[str], notes: list[str]) -> dict[str, tuple[int, str]]:
-    """Return the position and the unit of each known column, and add a note on the others."""
+def _match_titles(header: list[str]) -> dict[str, tuple[int, str]]:
+    """Return the position and the unit of the columns that the header names, by key of `_NAMES`.
+
+    Raises:
+        ValueError: A column occurs twice, has an unknown unit, or seems to be misspelled.
+    """
     columns: dict[str, tuple[int, str]] = {}
-    first_words = [[*re.findall(r"[^\W_]+", title.lower()), ""][0] for title in header]
-    # A title that starts with a column's own name takes precedence over one with an alias.
+    first_words = [_first_word(title) for title in header]
+    # The first title for a column wins, so titles that start with a column's own name ("upload")
+    # are read before those with an alias ("uplink").
     for position in sorted(range(len(header)), key=lambda n: first_words[n] not in _NAMES):
         title = header[position]
         word = first_words[position]
         if found := _title(title):
             column, column_unit = found
-            if column in columns and word == column != "client":
+            if column in columns and word == column and column != "client":
                 raise ValueError(f"the CSV file has two {word} columns; remove one")
             columns.setdefault(column, (position, column_unit))
         elif word in _NAMES.keys() - {"client"}:
@@ -129,6 +141,19 @@ def _columns(header: list[str], notes: list[str]) -> dict[str, tuple[int, str]]:
             )
         elif close := difflib.get_close_matches(word, Device._fields, n=1, cutoff=0.75):
             raise ValueError(f"the CSV column {title!r} is unknown; did you mean {close[0]}?")
+    return columns
+
+
+def _first_word(title: str) -> str:
+    """Return a title's first run of letters and digits in lower case, or "" if it has none."""
+    words = re.findall(r"[^\W_]+", title.lower())
+    return words[0] if words else ""
+
+
+def _columns(header: list[str], notes: list[str]) -> dict[str, tuple[int, str]]:
+    """Return the position and the unit of each known column, and add a note on the others."""
+    columns = _match_titles(header)
+    # "bandwidth" and "round trip" only stand in for more specific columns that are missing.
     if both := columns.pop("bandwidth", None):
         columns = {"upload": both, "download": both} | columns
     if "latency" in columns:
@@ -154,24 +179,18 @@ def _columns(header: list[str], notes: list[str]) -> dict[str, tuple[int, str]]:
 def _parse(table: TextTable) -> DeviceFile:
     """Convert a table, whose rows are (line number, cells) pairs, to devices."""
     header, rows, notes = table
-    if rows and not re.search(r"\d|#", "".join(rows[0][1])):  # The units have their own row.
-        units = rows[0][1] + [""] * len(header)
+    first_row = "".join(rows[0][1]) if rows else ""
+    if rows and not re.search(r"\d|#", first_row):  # The units have their own row.
+        header = _append_units(header, units=rows[0][1])
         rows = rows[1:]
-        # Each unit is appended to its title, unless the title already has that unit.
-        header = [
-            title if (_title(title) or ("", ""))[1] == unit.strip("()[]") else f"{title} {unit}"
-            for title, unit in zip(header, units, strict=False)
-        ]
-    # In a space-separated file, "latency (ms)" has become two titles, which are joined again. The
-    # search gives 0 if no title after the first starts with a bracket.
-    while index := next((n for n, title in enumerate(header) if n and title[:1] in ("(", "[")), 0):
-        header[index - 1 : index + 1] = [" ".join(header[index - 1 : index + 1])]
+    _join_bracketed_units(header)
     columns = _columns(header, notes)
-    devices = []
-    clients = []
     if not rows:
         raise ValueError("the CSV file of devices has only a header; add one row per device")
-    client_column = columns.pop("client", None)
+    client_position = columns.pop("client")[0] if "client" in columns else None
+
+    devices = []
+    clients = []
     has_decimal_commas = any(re.fullmatch(r"\d+,\d+", cell) for _, cells in rows for cell in cells)
     for number, row in rows:
         cells = row + [""] * len(header)  # A short row lacks its last values.
@@ -184,25 +203,21 @@ def _parse(table: TextTable) -> DeviceFile:
                     "this row of the CSV file has more cells than columns; write decimals with a "
                     "point (1.5, not 1,5) and give every column a header"
                 )
-            values = {
-                name: _value(name, cells[position], unit, has_decimal_commas)
-                for name, (position, unit) in columns.items()
-            }
-            # The latency is one-way.
-            values.setdefault("latency", values.pop("round trip", 0) / 2)
-            devices.append(Device(**values))
-            devices[-1].validate()
+            devices.append(_device(cells, columns, has_decimal_commas))
         except ValueError as error:
             raise ValueError(f"line {number}: {error}") from None
-        clients.append(cells[client_column[0]] if client_column else "")
-    strict = bool(client_column and header[client_column[0]].lower().startswith("client"))
+        clients.append("" if client_position is None else cells[client_position])
+
+    strict = client_position is not None and header[client_position].lower().startswith("client")
     if strict and "" in clients and any(to_number(client) is not None for client in clients):
+        line_number, _ = rows[clients.index("")]
         raise ValueError(
-            f"line {rows[clients.index('')][0]} of the CSV file has no client ID; fill it in, or "
+            f"line {line_number} of the CSV file has no client ID; fill it in, or "
             "remove the client column to assign the devices in row order"
         )
     longest = max((device.latency for device in devices), default=0)
-    _, latency_unit = columns.get("latency", columns.get("round trip", (0, "")))
+    latency_column = columns.get("latency") or columns.get("round trip")
+    latency_unit = latency_column[1] if latency_column else ""
     if longest >= 5 and not latency_unit:  # Such values are probably milliseconds.
         notes.append(
             f"the latencies are read as up to {longest:g} seconds; add (ms) or (s) to the header"
@@ -210,10 +225,45 @@ def _parse(table: TextTable) -> DeviceFile:
     return DeviceFile(devices, clients if any(clients) else [], notes, strict)
 
 
+def _append_units(header: list[str], units: list[str]) -> list[str]:
+    """Append to each title its cell in a row of units, unless the title already has that unit."""
+    padded_units = units + [""] * len(header)
+    titles = []
+    for title, unit in zip(header, padded_units, strict=False):
+        _, title_unit = _title(title) or ("", "")
+        titles.append(title if title_unit == unit.strip("()[]") else f"{title} {unit}")
+    return titles
+
+
+def _join_bracketed_units(header: list[str]) -> None:
+    """Join, in place, titles such as "latency" and "(ms)" that a space-separated file has split."""
+    position = 1
+    while position < len(header):
+        if header[position].startswith(("(", "[")):
+            unit = header.pop(position)
+            header[position - 1] += f" {unit}"
+        else:
+            position += 1
+
+
+def _device(cells: list[str], columns: dict[str, tuple[int, str]], decimal_commas: bool) -> Device:
+    """Return the validated device that one row describes."""
+    values = {
+        name: _value(name, cells[position], unit, decimal_commas)
+        for name, (position, unit) in columns.items()
+    }
+    round_trip = values.pop("round trip", 0)
+    values.setdefault("latency", round_trip / 2)  # The latency is one-way.
+    device = Device(**values)
+    device.validate()
+    return device
+
+
 def _value(name: str, cell: str, unit: str, decimal_commas: bool) -> float:
     """Convert a cell to the column's default unit. A unit in the cell replaces the header's."""
     # For example, "20 Mbit/s" gives ("20", "Mbit/s"), and "20" gives ("20", "").
     digits, own_unit = re.split(r"(?<=\d)\s*(?=[^\d\s.,'’]+$|$)|$", cell, maxsplit=1)
+    # "1,500" may be 1.5 or 1500, and so may "1.500" in a file with decimal commas.
     separators = ",." if decimal_commas else ","
     if re.fullmatch(rf"[1-9]\d{{0,2}}[{separators}]\d{{3}}", digits):
         raise ValueError(

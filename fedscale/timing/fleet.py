@@ -2,6 +2,9 @@
 
 `run.devices` is the component that describes the hardware, and `local` the one with the settings of
 local training: `epochs`, `batch_size`, and `steps`, a limit on mini-batches (0 for none).
+
+A `Fleet` draws each client's device from that component, which it keeps as `settings`.
+`Fleet.device` gives the `Rates` of one client, and `Fleet.devices` those of several.
 """
 
 from __future__ import annotations
@@ -81,12 +84,15 @@ class Fleet:
         self.run = run
         self.samples = samples
         self.settings = devices or effective_devices(run)
+        # In bytes per second. A `server_bandwidth` of 0 means unlimited.
         self.server_rate = self.settings.server_bandwidth * BYTES_PER_MBIT or math.inf
         self.device = lru_cache(CACHED_DEVICES)(self._draw)
         """Returns the `Rates` of one client, given its ID."""
-        self._varies = bool(self.settings.jitter) or overrides_hook(self.settings, "slowdown")
+        # The speed varies between updates with `jitter`, or with a custom `slowdown` method.
+        self._has_slowdown = bool(self.settings.jitter) or overrides_hook(self.settings, "slowdown")
 
     def _draw(self, client: int) -> Rates:
+        """Draw a client's device from its seed, and convert it from GFLOP/s and Mbit/s."""
         try:
             device = self.settings.device(client, self.stream("hardware", 0, client))
             if not isinstance(device, Device):
@@ -97,8 +103,10 @@ class Fleet:
             device.validate()
         except Exception as error:
             raise self.error(f"client {client}: {error}") from error
-        speed, upload, download, *others = map(float, device)
-        return Rates(speed * 1e9, upload * BYTES_PER_MBIT, download * BYTES_PER_MBIT, *others)
+        speed, upload, download, latency, availability = map(float, device)
+        return Rates(
+            speed * 1e9, upload * BYTES_PER_MBIT, download * BYTES_PER_MBIT, latency, availability
+        )
 
     def stream(self, purpose: str, index: int = 0, client: int = 0) -> np.random.Generator:
         """Return a seeded random generator for the device simulation, independent of training."""
@@ -119,7 +127,7 @@ class Fleet:
         `update` is the sequence number of the local update, which seeds the slowdown.
         """
         factor = 1.0
-        if self._varies:
+        if self._has_slowdown:
             try:
                 factor = float(self.settings.slowdown(client, self.stream("load", update, client)))
                 if not 0 < factor < math.inf:
@@ -137,17 +145,17 @@ class Fleet:
         period = self.settings.period
         if availability in (0, 1):
             return time if availability else math.inf
-        current = int(time // period)
-        current += (current + 1) * period <= time  # Division may round a boundary down.
-        # The search for an online period starts inside block number `draw`, after `skipped`
-        # periods.
-        draw, skipped = divmod(current, PERIODS_PER_DRAW)
+        current_period = int(time // period)
+        has_ended = (current_period + 1) * period <= time  # Division may round a boundary down.
+        current_period += has_ended
+        # The states are drawn in blocks of periods. The search starts within the current block.
+        block, skipped = divmod(current_period, PERIODS_PER_DRAW)
         while True:
-            online = self.stream("online", draw, client).random(PERIODS_PER_DRAW) < availability
+            online = self.stream("online", block, client).random(PERIODS_PER_DRAW) < availability
             if online[skipped:].any():
-                first = draw * PERIODS_PER_DRAW + skipped + int(online[skipped:].argmax())
-                return max(time, first * period)
-            draw = draw + 1
+                first_online = block * PERIODS_PER_DRAW + skipped + int(online[skipped:].argmax())
+                return max(time, first_online * period)
+            block = block + 1
             skipped = 0
 
     def require_available(self) -> None:
@@ -179,7 +187,7 @@ class Fleet:
 
         `samples` is the number of training samples that each client has time to process.
         """
-        sizes = np.maximum(1, self.samples[ids])
+        sizes = np.maximum(1, self.samples[ids])  # the sizes of the training sets, not the budgets
         batch = self.run.local.batch_size
         # The small constant keeps a rounding error from costing a whole sample.
         allowed = np.clip(samples + 1e-6, 0, self.processed(ids)).astype(np.int64)
@@ -193,17 +201,19 @@ def processed_samples(local: Any, sizes: Any, limits: Any = None) -> Any:
     if limits is None and not local.steps:
         return sizes * local.epochs
     per_epoch = np.maximum(1, -(-sizes // local.batch_size))  # Mini-batches, rounded up
-    epochs, batches = np.divmod(local.steps if limits is None else limits, per_epoch)
-    return np.minimum(epochs * sizes + batches * local.batch_size, sizes * local.epochs)
+    max_batches = local.steps if limits is None else limits
+    full_epochs, extra_batches = np.divmod(max_batches, per_epoch)
+    return np.minimum(full_epochs * sizes + extra_batches * local.batch_size, sizes * local.epochs)
 
 
 def step_samples(local: Any, step: Step, ids: Any, sizes: np.ndarray) -> np.ndarray:
     """Return the samples that the clients `ids`, of the given `sizes`, train on in a step."""
-    # If clients mix after every mini-batch, the step trains only on this one, numbered from 1. The
-    # last mini-batch of an epoch can be smaller.
+    # If clients mix after every mini-batch, the step trains only on mini-batch number `batch`,
+    # counted from 1. Otherwise `batch` is 0.
     if batch := step._position.batch:
-        per_epoch = np.maximum(1, -(-sizes // local.batch_size))
-        return np.minimum(local.batch_size, sizes - (batch - 1) % per_epoch * local.batch_size)
+        per_epoch = np.maximum(1, -(-sizes // local.batch_size))  # Mini-batches, rounded up
+        used_in_epoch = (batch - 1) % per_epoch * local.batch_size
+        return np.minimum(local.batch_size, sizes - used_in_epoch)  # The last one can be smaller.
     limits = None if step.step_limits is None else step.step_limits.at(ids)
     return np.asarray(processed_samples(local, sizes, limits))
 

@@ -40,10 +40,13 @@ def find(name: str) -> NamedDataset | None:
     A local file or folder of that name takes precedence, unless it is the downloaded copy. The
     name `shakespeare` always selects the built-in dataset.
     """
-    if name not in NAMED or name in plays.NAMES or not os.path.exists(name):
-        return NAMED.get(name)
-    folder = sources.find(NAMED[name].source)
-    return NAMED[name] if folder and folder.samefile(name) else None
+    if name not in NAMED:
+        return None
+    dataset = NAMED[name]
+    if name in plays.NAMES or not os.path.exists(name):
+        return dataset
+    downloaded = sources.find(dataset.source)  # the dataset's folder, or None
+    return dataset if downloaded and downloaded.samefile(name) else None
 
 
 def files_of(dataset: NamedDataset, folder: Path) -> list[File]:

@@ -52,7 +52,7 @@ def entry_path(sha: str, options: ReadOptions) -> Path:
     columns = "\n".join([options.label, *filter(None, [options.text])])
     columns_tag = hashing.hash_text(columns)[:8] if columns else ""
     option_tags = ""
-    if options.amounts:
+    if options.amounts:  # Integer labels are regression targets.
         option_tags += "amounts"
     if options.masks:
         option_tags += "masks"
@@ -62,9 +62,9 @@ def entry_path(sha: str, options: ReadOptions) -> Path:
         option_tags += f"client{hashing.hash_text(options.client)[:8]}"
     if options.layout:
         option_tags += f"layout{hashing.hash_text(options.layout)[:16]}"
-    return root() / "-".join(
-        filter(None, [CACHE_VERSION, sha[:32], columns_tag, str(options.side or ""), option_tags])
-    )
+    image_size_tag = str(options.side or "")
+    tags = [CACHE_VERSION, sha[:32], columns_tag, image_size_tag, option_tags]
+    return root() / "-".join(filter(None, tags))
 
 
 def ensure_cached(
@@ -90,25 +90,16 @@ def ensure_cached(
     usual, by_client = (Path(f"{entry_path(sha, options)}.{end}") for end in ("files", "natural"))
     if natural and (by_client / "facts.json").is_file():
         return _link_by_hash(by_client, options)
-    if (usual / "facts.json").is_file() and not (natural and read_metadata(usual).two_readings):
-        return _link_by_hash(usual, options)
+    if (usual / "facts.json").is_file():
+        needs_other_reading = natural and read_metadata(usual).two_readings
+        if not needs_other_reading:
+            return _link_by_hash(usual, options)
+
     train, test = read()
     folder = by_client if natural and train.two_readings else usual
     sha_of_read_files = hash_read(train.files | (test or train).files) if hash_read else sha
     hashes = sha_of_read_files, sha
-    # A reader records which of these settings it used. One that it did not use is an error.
-    if options.layout and not train.layout:
-        raise BadDataError(NOT_A_FOLDER.format(options.layout))
-    if options.label and not train.label:
-        raise BadDataError(
-            f"data.label={options.label}: this setting selects the label column of a table, but "
-            "this dataset has no columns; remove the setting"
-        )
-    if options.client not in ("", NO_CLIENTS) and not train.client:
-        raise BadDataError(
-            f"data.client={options.client}: this dataset has no such column or folder level; "
-            "remove the setting"
-        )
+    _reject_unused_options(options, train)
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with FileLock(folder.parent / f".{folder.name}.lock"):
@@ -116,6 +107,7 @@ def ensure_cached(
                 # Remove partial entries left by killed processes.
                 for left_over in folder.parent.glob(f".{folder.name}.*.part"):
                     shutil.rmtree(left_over)
+                # The entry is written elsewhere and renamed, so it appears only when complete.
                 with tempfile.TemporaryDirectory(".part", f".{folder.name}.", root()) as scratch:
                     complete = Path(scratch) / "complete"
                     complete.mkdir()
@@ -129,15 +121,32 @@ def ensure_cached(
     return _link_by_hash(folder, options)
 
 
+def _reject_unused_options(options: ReadOptions, train: RawSplit) -> None:
+    """Raise a BadDataError for a setting that the reader has not used, as recorded in `train`."""
+    if options.layout and not train.layout:
+        raise BadDataError(NOT_A_FOLDER.format(options.layout))
+    if options.label and not train.label:
+        raise BadDataError(
+            f"data.label={options.label}: this setting selects the label column of a table, but "
+            "this dataset has no columns; remove the setting"
+        )
+    if options.client not in ("", NO_CLIENTS) and not train.client:
+        raise BadDataError(
+            f"data.client={options.client}: this dataset has no such column or folder level; "
+            "remove the setting"
+        )
+
+
 def _link_by_hash(folder: Path, options: ReadOptions) -> DatasetMetadata:
     """Return a cached dataset's metadata, and make the dataset findable by its recorded hash.
 
-    Cache folders are named after the hash of all source files. The recorded hash leaves out the
-    files that are not read, and changes if a bug fix changes how the others are read. A symbolic
-    link under that name points to the latest folder, whose warnings name today's unread files.
+    A cache folder is named after the hash of all source files. Runs record another hash, which
+    covers only the files that are read, and changes if a bug fix changes how they are read. A
+    symbolic link named after that hash points to `folder`. It replaces a link to an older folder,
+    whose warnings about unread files may be out of date.
     """
     metadata = read_metadata(folder)
-    for sha in metadata._hashes:
+    for sha in metadata._hashes:  # the recorded hash, and that of earlier releases if it differs
         link = entry_path(sha, options)
         if not link.is_symlink() or link.readlink().name != folder.name:
             new = link.with_name(f".{link.name}.{uuid.uuid4().hex}")
@@ -155,28 +164,31 @@ def _write(
     test: RawSplit | None,
 ) -> None:
     """Write a cache entry. `hashes` are those of the files that were read, and of all files."""
+    rows: dict[str, Any] = {}  # the arrays of rows.npz
 
     def store(items: np.ndarray | Decoder | Texts) -> np.ndarray | Texts:
+        """Write the samples to items.npy. `convert_splits` calls this and keeps the result."""
         if isinstance(items, Decoder):
             return _decode_to_file(folder / "items.npy", name, items)
         if isinstance(items, Texts):
             if options.side:
                 raise BadDataError(TEXT_NOT_IMAGES.format(options.side))
             np.save(folder / "items.npy", items.content)
-            rows["ends"] = items.ends
+            rows["ends"] = items.ends  # where each text ends in the concatenated bytes
             return items
         np.save(
             folder / "items.npy", resize_to_square(items, options.side) if options.side else items
         )
         return map_array(folder / "items.npy")
 
-    rows: dict[str, Any] = {}
     # `corrected` and `data.revision` say whether earlier releases read these files differently.
     data, corrected = convert_splits(
         train, test, store, options.text, options.amounts, options.side, options._encoding
     )
     # Earlier releases identified the data by the hash of all files, including unread ones.
-    sha, earlier = (_corrected_hash(sha, corrected, data.revision) for sha in hashes)
+    sha_of_read_files, sha_of_all_files = hashes
+    sha = _corrected_hash(sha_of_read_files, corrected, data.revision)
+    earlier = _corrected_hash(sha_of_all_files, corrected, data.revision)
     rows |= {"labels": data.labels, "testing": data.testing}
     if data.clients is not None:
         rows |= {"clients": data.clients, "client_names": data.client_names}

@@ -124,6 +124,7 @@ class Frame:
             is_number = kinds.is_integer(kind) or kinds.is_floating(kind) or kinds.is_boolean(kind)
             return bool(is_number) and not column.null_count
 
+        # A table of only numbers is hashed as one matrix, and any other as strings with its names.
         if all(is_complete_numbers(column) for column in columns):
             yield np.stack([column.to_numpy().astype(np.float32) for column in columns], axis=1)
             return
@@ -164,6 +165,7 @@ class Frame:
         return False
 
     def _training_rows(self, column: pa.ChunkedArray) -> pa.ChunkedArray:
+        """Return the leading rows that decide how a column is used."""
         return column[: self.train or len(column)]
 
     def text(self, asked: str = "") -> str:
@@ -190,8 +192,11 @@ class Frame:
                     "column that contains strings"
                 )
             return match
+        return self._detect_text_column()
 
-        # Collect the columns of free text, unless some column makes this tabular data.
+    def _detect_text_column(self) -> str:
+        """Return the column of free text, or "" if there is none or some column is a feature."""
+        names = self.columns.column_names
         texts = []
         for name, raw in zip(names, self.columns.columns, strict=True):
             column = _infer_type(name, raw)
@@ -200,6 +205,7 @@ class Frame:
                 return ""
             if _is_string(column) and not _is_id(name) and _has_high_cardinality(train):
                 texts.append(name)
+        # A column with one of the usual names in `TEXT_COLUMNS` takes precedence.
         by_key = {name_key(name): name for name in texts}
         if match := next((by_key[name] for name in TEXT_COLUMNS if name in by_key), None):
             return match
@@ -228,38 +234,44 @@ class Frame:
         notes: list[str] = []
         ignored: dict[str, str] = {}
         missing_counts: dict[str, int] = {}
-        dates = parsing.FileFormat.of(self.columns).dates
+        date_formats = parsing.FileFormat.of(self.columns).dates  # by column, where known
         for name, raw in zip(self.columns.column_names, self.columns.columns, strict=True):
             column = _infer_type(name, raw)
             if reason := _reason_to_ignore(name, column, self._training_rows(column)):
                 ignored[name or "an unnamed column"] = reason
                 continue
             encoder = ColumnEncoder.fit(name, column, training)
-            if encoder.origin is not None:
-                encoder = replace(encoder, date_format=dates.get(name) or parsing.date_format(raw))
+            if encoder.origin is not None:  # The column holds dates.
+                date_format = date_formats.get(name) or parsing.date_format(raw)
+                encoder = replace(encoder, date_format=date_format)
             encoders.append(encoder)
             encoded_columns.append(encoder.encode(column))
             if encoder.categories is not None:
                 names += [f"{name}={category}" for category in encoder.categories]
                 notes += _category_notes(name, column, len(encoder.categories))
-                continue
-            names.append(name)
-            if count := pc.sum(pc.is_null(column, nan_is_null=True)).as_py():
-                missing_counts[name] = count
+            else:
+                names.append(name)
+                if count := pc.sum(pc.is_null(column, nan_is_null=True)).as_py():
+                    missing_counts[name] = count
         if not encoded_columns:
             raise BadDataError(
                 f"no column is usable as a feature: {format_ignored(ignored)}; add a numeric or "
                 "categorical column"
             )
         if missing_counts:
-            worst = sorted(missing_counts, key=lambda name: -missing_counts[name])
-            counts = join_first([f"{missing_counts[name]:,} in column {name}" for name in worst], 6)
-            notes.append(f"missing values ({counts}) are replaced by the training mean")
+            notes.append(_missing_values_note(missing_counts))
         if ignored:
             notes.append(f"ignored columns: {format_ignored(ignored)}")
         items = np.concatenate(encoded_columns, axis=1)
         used = tuple(encoder.name for encoder in encoders)
         return Features(items, tuple(names), used, ignored, tuple(notes), tuple(encoders))
+
+
+def _missing_values_note(missing_counts: dict[str, int]) -> str:
+    """Return the warning on imputed values, which lists the columns with the most first."""
+    worst = sorted(missing_counts, key=lambda name: -missing_counts[name])
+    counts = join_first([f"{missing_counts[name]:,} in column {name}" for name in worst], 6)
+    return f"missing values ({counts}) are replaced by the training mean"
 
 
 def _category_notes(name: str, column: pa.ChunkedArray, count: int) -> Iterator[str]:
@@ -271,6 +283,7 @@ def _category_notes(name: str, column: pa.ChunkedArray, count: int) -> Iterator[
 
 
 def _hint(name: str, column: pa.ChunkedArray) -> str:
+    """Return the advice to append to a message about a column of free text, or else ""."""
     return f"; set data.text={name} to train on its texts" if is_prose(name, column) else ""
 
 
@@ -335,7 +348,10 @@ def _has_high_cardinality(train: pa.ChunkedArray) -> bool:
 
 
 def _reason_to_ignore(name: str, column: pa.ChunkedArray, train: pa.ChunkedArray) -> str:
-    """Return why a table column is unusable as a feature, such as "an ID"; otherwise ""."""
+    """Return why a table column is unusable as a feature, such as "an ID"; otherwise "".
+
+    `train` holds the training rows of `column`.
+    """
     import pyarrow.compute as pc
     import pyarrow.types as kinds
 
@@ -352,13 +368,14 @@ def _reason_to_ignore(name: str, column: pa.ChunkedArray, train: pa.ChunkedArray
             if re.match(r"\d{1,2}/\d{1,2}/\d{4}", first):
                 return f"dates like {first} may be day-first or month-first; write 2024-12-31"
             return f"{distinct:,} distinct strings{_hint(name, column)}"
-        return "" if distinct > 1 or train.null_count else "constant"
+        varies = distinct > 1 or train.null_count > 0  # An empty cell counts as another value.
+        return "" if varies else "constant"
     if kinds.is_timestamp(column.type) or kinds.is_date(column.type):
         return ""
     if kinds.is_boolean(column.type):
         return ""
     if not (kinds.is_integer(column.type) or kinds.is_floating(column.type)):
-        return f"{column.type}"
+        return f"{column.type}"  # The reason is the unsupported type itself.
     return "row numbers" if _is_row_number(train) else ""
 
 

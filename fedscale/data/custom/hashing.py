@@ -38,7 +38,8 @@ def hash_files(
     The hash is cached under `root` and recomputed only if a name, size or change time differs.
     `known` collects the hash of each file by path, so that a second call need not read it again.
     """
-    # The stamp covers only the files' metadata, and names the file that caches the content hash.
+    # The stamp covers only the dataset's location (`place`) and the files' metadata. It names the
+    # file that caches the content hash.
     stamp = hashlib.sha256(place.encode())
     for file in files:
         stamp.update(
@@ -80,17 +81,21 @@ def hash_arrays(*arrays: np.ndarray | None) -> str:
 
 
 def _chunks(arrays: Sequence[np.ndarray | None]) -> Iterator[bytes | memoryview]:
+    """Yield the bytes to hash: each array's dtype and shape, then its rows, a few at a time."""
     for array in arrays:
         if array is None:
             yield b"none"
             continue
         dtype = array.dtype
-        if dtype.kind == "O":  # strings: pad one chunk at a time, since one text may be very long
+        if dtype.kind == "O":
+            # Strings are padded to the longest one, but only chunk by chunk, which saves memory.
             dtype = np.dtype(f"U{max(1, *map(len, array))}")
         yield f"{dtype.str}{array.shape}".encode()
-        step = max(1, CHUNK // max(1, array[:1].size * dtype.itemsize))
-        for start in range(0, len(array), step):
-            yield np.ascontiguousarray(array[start : start + step], dtype).view(np.uint8).data
+        row_bytes = array[:1].size * dtype.itemsize
+        rows_per_chunk = max(1, CHUNK // max(1, row_bytes))
+        for start in range(0, len(array), rows_per_chunk):
+            rows = array[start : start + rows_per_chunk]
+            yield np.ascontiguousarray(rows, dtype).view(np.uint8).data
 
 
 def content_arrays(items: np.ndarray | Frame | Texts) -> Iterator[np.ndarray]:
@@ -112,14 +117,19 @@ def hash_splits(tables: tuple[RawSplit, RawSplit | None]) -> str:
             continue
         # Segmentation masks are hashed like samples, and other labels as strings, like client IDs.
         has_masks = isinstance(table.labels, EncodedImages) or table.labels.ndim > 2
-        for part in (table.items, table.labels) if has_masks else (table.items,):
-            if not isinstance(part, EncodedImages):
+        like_samples = (table.items, table.labels) if has_masks else (table.items,)
+        like_strings = (table.clients,) if has_masks else (table.labels, table.clients)
+        for part in like_samples:
+            if isinstance(part, EncodedImages):
+                for source in map(part.get, range(len(part))):  # an image's path, or its bytes
+                    if isinstance(source, str):
+                        content.update(hash_file(source))
+                    else:
+                        content.update(source or b"none")
+            else:
                 for array in content_arrays(part):
                     content.update(hash_arrays(array).encode())
-                continue
-            for source in map(part.get, range(len(part))):  # an image's path or its bytes
-                content.update(hash_file(source) if isinstance(source, str) else source or b"none")
-        for column in (table.clients,) if has_masks else (table.labels, table.clients):
+        for column in like_strings:
             content.update(
                 b"none" if column is None else "\0".join(map(str, column.tolist())).encode()
             )

@@ -5,6 +5,9 @@ multi-label data get stand-in classes for this purpose, and keep their true labe
 Notes are messages for the user: an `Info` is only printed, and a plain string is also saved as a
 warning. `normalize_name` applies Unicode normalization, and `name_key` also ignores case and
 spacing.
+
+The code tests NumPy's `dtype.kind`: "b" is Boolean, "i" and "u" are signed and unsigned integers,
+"f" is floating point, "U" is a string, "S" a byte string and "O" a Python object.
 """
 
 from __future__ import annotations
@@ -101,13 +104,8 @@ def _encode_classes(all_labels: np.ndarray, train_size: int, known: Sequence[str
     The first `train_size` labels belong to the training set. `known` names the integer labels.
     """
     if all_labels.dtype.kind == "f":
-        if np.abs(all_labels).max(initial=0) >= 2.0**63:
-            raise BadDataError(
-                "some labels are too large to be class indices (2^63 or more); set "
-                "task.name=regression if they are quantities to predict"
-            )
-        all_labels = all_labels.astype(np.int64)
-    classes, numbers = _factorize(all_labels)
+        all_labels = _to_integers(all_labels)
+    classes, numbers = _factorize(all_labels)  # the sorted distinct labels, and each sample's index
     are_integers = all_labels.dtype.kind == "i"
     has_negatives = are_integers and len(all_labels) and all_labels.min() < 0
     if has_negatives and classes.tolist() != [-1, 1]:  # ±1 is a common coding of two classes.
@@ -117,19 +115,18 @@ def _encode_classes(all_labels: np.ndarray, train_size: int, known: Sequence[str
         )
 
     names = [str(name) for name in classes]
-    if known and are_integers and len(known) > classes[-1]:
+    if known and are_integers and len(known) > classes[-1]:  # Even the largest label has a name.
         names = [known[number] for number in classes]
-    # The earliest releases kept such spellings apart, so merging them counts as a correction.
+    # Names that are equal after Unicode normalization are merged. The earliest releases kept them
+    # apart, so this counts as a correction.
     corrected = all_labels.dtype.kind == "U" and _has_equal_spellings(names)
     if corrected:
         names, new_numbers = merge_spellings(names)
         numbers = new_numbers[numbers]
 
-    # The test file of UCI Adult has the label ">50K." where the training file has ">50K".
     notes = []
     normalized = [normalize_name(name) for name in names]
-    present = set(normalized) - {""}
-    dotted = [name for name in normalized if name.endswith(".") and name.rstrip(".") in present]
+    dotted = _dotted_duplicates(normalized)
     if dotted:
         undotted = [name.rstrip(".") if name in dotted else name for name in normalized]
         names, new_numbers = merge_spellings(undotted)
@@ -143,7 +140,27 @@ def _encode_classes(all_labels: np.ndarray, train_size: int, known: Sequence[str
     _check_classes(names, numbers[:train_size])
     notes += _label_warnings(names, numbers, are_integers)
     final_names = tuple(normalize_name(name) for name in names)
-    return EncodedLabels(final_names, numbers, tuple(notes), corrected, revision=1 if dotted else 0)
+    revision = 1 if dotted else 0  # Merging dotted labels is bug fix number 1 of the readers.
+    return EncodedLabels(final_names, numbers, tuple(notes), corrected, revision=revision)
+
+
+def _to_integers(labels: np.ndarray) -> np.ndarray:
+    """Convert whole floating-point labels to int64, unless some are too large for it."""
+    if np.abs(labels).max(initial=0) >= 2.0**63:
+        raise BadDataError(
+            "some labels are too large to be class indices (2^63 or more); set "
+            "task.name=regression if they are quantities to predict"
+        )
+    return labels.astype(np.int64)
+
+
+def _dotted_duplicates(names: list[str]) -> list[str]:
+    """Return the names that are another of the `names` followed by one or more dots.
+
+    For example, the test file of UCI Adult has ">50K." where the training file has ">50K".
+    """
+    present = set(names) - {""}
+    return [name for name in names if name.endswith(".") and name.rstrip(".") in present]
 
 
 def _has_equal_spellings(names: Any) -> bool:
@@ -151,14 +168,14 @@ def _has_equal_spellings(names: Any) -> bool:
     return len({normalize_name(name) for name in names}) < len(names)
 
 
-def _check_classes(names: Sequence[str], training: np.ndarray) -> None:
+def _check_classes(names: Sequence[str], training_numbers: np.ndarray) -> None:
     """Raise `BadDataError` unless there are two or more classes, each with a training sample."""
     if len(names) < 2:
         raise BadDataError(
             f"the dataset has {len(names)} class ({join_first(names)}); at least 2 are needed for "
             "classification, so check that the right labels were selected"
         )
-    unseen = np.flatnonzero(np.bincount(training, minlength=len(names)) == 0)
+    unseen = np.flatnonzero(np.bincount(training_numbers, minlength=len(names)) == 0)
     if len(unseen):
         raise BadDataError(
             f"class {names[unseen[0]]} is in the test set but not in the training set; check its "
@@ -174,6 +191,7 @@ def _factorize(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     if values.dtype.kind == "i" and len(values) and 0 <= values.min() <= values.max() < len(values):
         # Small integers are counted, which is faster than sorting them.
         present = np.bincount(values) > 0
+        # A value's code is its rank among the values that are present.
         codes = values if present.all() else (np.cumsum(present) - 1)[values]
         return np.flatnonzero(present), codes.astype(np.int64)
     if values.dtype.kind in "OU":  # sorting only the distinct strings is much faster
@@ -197,6 +215,7 @@ def match_classes(
         The reference names followed by any new ones; the index in that list of each name in
         `other`, or None if no index changes; and a note for the user.
     """
+    # No index changes without a reference, or if the reference starts with the same names.
     if not reference or tuple(reference[: len(other)]) == tuple(other):
         return tuple(reference or other), None, ""
     names = list(reference)
@@ -204,7 +223,9 @@ def match_classes(
     index = {name_key(name): number for number, name in enumerate(names)}
     index |= {name: number for number, name in enumerate(names)}
     codes = np.array([index.get(name, index.get(name_key(name), -1)) for name in other], np.int64)
-    if (codes < 0).all() and not (disjoint and len(other)):
+    shares_no_name = (codes < 0).all()
+    may_all_be_new = disjoint and len(other) > 0
+    if shares_no_name and not may_all_be_new:
         note = (
             f"the class names {join_first(other)} have nothing in common with "
             f"{join_first(names)}, so classes are matched by index; check that they correspond"
@@ -228,7 +249,7 @@ def renumber(labels: np.ndarray, codes: np.ndarray | None, count: int) -> np.nda
     Raises:
         BadDataError: a label has no class name.
     """
-    if codes is None or labels.dtype.kind in "OSU":
+    if codes is None or labels.dtype.kind in "OSU":  # Strings are names, not indices.
         return labels
     if _is_binary_matrix(labels) and labels.shape[1] == len(codes):
         reordered = np.zeros((len(labels), count), labels.dtype)
@@ -314,7 +335,8 @@ def encode_regression(
     # A small training set gets fewer bins. Each edge is the largest target of its bin.
     ordered = np.sort(values[:training])
     bins = max(2, min(QUANTILE_BINS, len(ordered) // QUANTILE_BINS))
-    edges = ordered[(np.arange(1, bins) * len(ordered)) // bins - 1]
+    bin_ends = (np.arange(1, bins) * len(ordered)) // bins
+    edges = ordered[bin_ends - 1]
     # With ties, an edge may equal the maximum, which would leave the last bin empty.
     edges = np.unique(edges[edges < ordered[-1]])
     if not len(edges):
@@ -382,7 +404,7 @@ def merge_spellings(names: Sequence[str]) -> tuple[list[str], np.ndarray]:
 
 def _label_warnings(names: Sequence[str], numbers: np.ndarray, integers: bool) -> Iterator[str]:
     """Warn about labels that look like regression targets, typos or inconsistent spellings."""
-    # There are many classes, with fewer than 20 samples each on average.
+    # Integers look like quantities if there are many, with fewer than 20 samples each on average.
     if integers and len(names) > max(MANY_CLASSES, len(numbers) / 20):
         yield (
             f"the labels are {len(names):,} distinct integers, each treated as a class; set "
@@ -415,6 +437,7 @@ def _validate_labels(column: Any) -> np.ndarray:
         labels = labels[:, 0]
     if _is_binary_matrix(labels) and _is_one_hot(labels):
         labels = labels.argmax(1)
+    # Missing values are reported before a wrong shape, also in a matrix of floats.
     may_be_missing = labels.ndim == 1 or (labels.ndim > 1 and labels.dtype.kind == "f")
     if may_be_missing and (missing := count_missing(labels)):
         raise BadDataError(
