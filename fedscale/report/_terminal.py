@@ -39,15 +39,18 @@ def print_comparison(
         table = _without_irrelevant_metrics(table)
         table = _with_paper_names(table)
     shown = layout.render(table, title, console.width)
+    # The stubs are the columns that identify a row: the name and the swept settings.
     _fitting.print_table(console, shown, num_stubs=1 + len(keys), optional=layout._SECONDARY)
 
 
 def _group_keys(table: pd.DataFrame, keys: Sequence[str], ordered_key: str) -> list[str]:
     """Return the settings in which rows must agree to be ranked together, such as the dataset."""
     swept = table[~table["reference"]]
+    # `_matching_keys` are the settings in which a row must agree with its baseline.
     shared = {ordered_key, *differences._matching_keys(swept, keys)}
     conditions = differences._condition_keys(swept, keys)
-    # If only the conditions were swept, then they are what the table compares.
+    # The conditions form groups only if some rows share them. Otherwise every group would have one
+    # row, and the conditions are what the table compares.
     if conditions and swept.duplicated(conditions).any():
         shared.update(conditions)
     return [key for key in keys if key in shared]
@@ -70,7 +73,7 @@ def _best_first(table: pd.DataFrame, group_keys: Sequence[str]) -> pd.DataFrame:
             "reference": table["reference"],
             "group": group,
             "is_unscored": score.isna(),
-            "task": task_scores.notna().to_numpy().argmax(axis=1),
+            "task": task_scores.notna().to_numpy().argmax(axis=1),  # the index of the row's task
             "has_lost_seeds": table["diverged"] + table["failed"] > 0,
             "negated_score": -score,
         }
@@ -87,8 +90,8 @@ def _without_irrelevant_metrics(table: pd.DataFrame) -> pd.DataFrame:
     def is_relevant(metric: str) -> bool:
         if table[metric].isna().all():
             return False
-        is_recorded = swept[metric].notna().groupby(swept["name"]).any()
-        return metric in _ALWAYS_RELEVANT or bool(is_recorded.all())
+        is_recorded_by_method = swept[metric].notna().groupby(swept["name"]).any()
+        return metric in _ALWAYS_RELEVANT or bool(is_recorded_by_method.all())
 
     metrics = table.attrs["noted"]
     dropped = [metric for metric in metrics if not is_relevant(metric)]
@@ -96,19 +99,28 @@ def _without_irrelevant_metrics(table: pd.DataFrame) -> pd.DataFrame:
     table.attrs["noted"] = [metric for metric in metrics if metric not in dropped]
     if table["consensus_error"].fillna(0).eq(0).all():  # The clients share the server's model.
         table["consensus_error"] = float("nan")
+    # A score's `_own` column is measured on the clients' local data. It is shown if any row has it.
     local_scores = table[[f"{score}_own" for score in table.attrs["scores"]]]
     table.attrs["shows_local"] = bool(local_scores.notna().to_numpy().any())
     return table
 
 
-def _with_paper_names(table: pd.DataFrame) -> pd.DataFrame:
-    """Write "FedAvg" for "fedavg" in the rows, caption and footnotes. The user's labels stay."""
-    titles = {}  # the name in the saved files → the name in the terminal
+def _paper_titles(table: pd.DataFrame) -> dict[str, str]:
+    """Map the displayed names of methods to their titles, such as "fedavg" to "FedAvg"."""
+    titles = {}
     for name in table["name"].unique():
+        # `format_value` applies the user's label, if any, and marks a stored baseline.
         shown = format_value(name)
         is_labelled = shown not in (name, f"{name} (stored)")
         if not is_labelled and method_title(name) != name:
-            titles[shown] = method_title(name) + shown.removeprefix(name)
+            stored_mark = shown.removeprefix(name)  # " (stored)" or ""
+            titles[shown] = method_title(name) + stored_mark
+    return titles
+
+
+def _with_paper_names(table: pd.DataFrame) -> pd.DataFrame:
+    """Write "FedAvg" for "fedavg" in the rows, caption and footnotes. The user's labels stay."""
+    titles = _paper_titles(table)
 
     def retitle(name: str) -> str:
         return titles.get(format_value(name), name)

@@ -8,7 +8,8 @@ the sweep declares. `finals` has one row per completed run.
 
 A `Panel` describes a plotted metric: its `column` in `table`, its column `recorded` in `rounds`,
 and the `factor` that converts it for display. `canvas` creates a figure with two panels, titled by
-`describe`, and `finish` adds the legend.
+`describe`, and `finish` adds a legend of the lines in one of them. `records_of` selects the rows
+that belong to one line, and `legends.color` replaces a default colour by the user's, if any.
 """
 
 from __future__ import annotations
@@ -101,7 +102,7 @@ def sweep_curve(
     Raises:
         ValueError: The key is unknown or no run has completed.
     """
-    if y:
+    if y:  # Filling forward puts each run's last recorded value into its final round.
         rounds = rounds.assign(**{_CHOSEN: rounds.groupby("run_id")[y].ffill()})
     table = sweep_table(rounds, key, runs=runs, order=order)
     finals = summarize_runs(rounds)
@@ -117,15 +118,21 @@ def sweep_curve(
         axes.set_ylabel(panel.label)
         axes.set_xlabel(axis_label(key))
         set_x_scale(axes, list(curve.position.items()))
-        if panel.is_score:
-            continue
-        if is_wide(panel.factor * table[panel.column]):
-            axes.set_yscale("log")
-        elif not table[panel.column].min() < 0:  # Unlike `>= 0`, this also holds for NaN.
-            axes.set_ylim(0, 1.04 * axes.get_ylim()[1])  # Leave a margin above the data.
+        if not panel.is_score:
+            _set_diagnostic_scale(axes, table, panel)
     legend = "mean ± standard deviation; faint dots: single runs" if table["runs"].max() > 1 else ""
     score_axes = all_axes[1 if y else 0]  # A method may lack `y`, but every method has a score.
     return finish(figure, score_axes, legend, _not_completed(table, [key, *others]))
+
+
+def _set_diagnostic_scale(axes: Axes, table: pd.DataFrame, panel: Panel) -> None:
+    """Make the y axis logarithmic for a wide range, or else start it at 0 if that hides nothing."""
+    if is_wide(panel.factor * table[panel.column]):
+        axes.set_yscale("log")
+        return
+    has_negatives = table[panel.column].min() < 0
+    if not has_negatives:
+        axes.set_ylim(0, 1.04 * axes.get_ylim()[1])  # Leave a margin above the data.
 
 
 def _line_keys(table: pd.DataFrame, x_key: str, varying: Sequence[str]) -> list[str]:
@@ -133,7 +140,8 @@ def _line_keys(table: pd.DataFrame, x_key: str, varying: Sequence[str]) -> list[
     others = [name for name in varying if name != x_key]
     if not x_key.endswith(".name"):
         return others
-    # Settings that follow from the component on the x axis must not split a line.
+    # The x axis selects a component, as `graph.name` does. A setting of it, such as `graph.degree`,
+    # that has only one value per component is implied by the x axis and must not split a line.
     by_component = table.groupby(x_key, dropna=False)
     settings = [name for name in others if name.startswith(x_key.removesuffix("name"))]
     implied = [name for name in settings if by_component[name].nunique(dropna=False).max() == 1]
@@ -148,7 +156,8 @@ def _with_chosen(default: list[Panel], y: str) -> list[Panel]:
 class _Curve:
     """Plots a metric against one swept setting.
 
-    Each combination of a method and the other swept settings gets a separate line.
+    `key` is that setting, and `others` are the other swept settings. Each combination of a method
+    and their values gets a separate line.
     """
 
     def __init__(
@@ -161,13 +170,17 @@ class _Curve:
         # A number is its own x coordinate, whereas a category's is its index.
         self.categorical = any(value != where for value, where in self.position.items())
         self.lines = table.groupby(["reference", *self.line_keys], dropna=False)
-        points = table[table[key].notna() & (table["runs"] > 0)]  # The others are horizontal bands.
-        count = len(points.drop_duplicates(["reference", *self.line_keys]))
+        self.offsets = self._line_offsets(table)
+
+    def _line_offsets(self, table: pd.DataFrame) -> np.ndarray:
+        """Return each line's shift along x, which puts the markers of one category side by side."""
+        # Rows that lack the setting become horizontal bands, which need no shift.
+        points = table[table[self.key].notna() & (table["runs"] > 0)]
+        num_lines = len(points.drop_duplicates(["reference", *self.line_keys]))
         max_offset = 0.0
-        if self.categorical and points[key].duplicated().any():
-            # Markers of one category stand side by side, well apart from the next category.
-            max_offset = min(0.3, 0.09 * (count - 1))
-        self.offsets = np.linspace(-1, 1, count) * max_offset
+        if self.categorical and points[self.key].duplicated().any():
+            max_offset = min(0.3, 0.09 * (num_lines - 1))  # Categories are 1 apart.
+        return np.linspace(-1, 1, num_lines) * max_offset
 
     def draw(self, axes: Axes, panel: Panel) -> None:
         """Plot the metric that `panel` names: its mean over seeds, and a faint dot for each run."""
@@ -183,7 +196,8 @@ class _Curve:
             color = legends.color(names_of(name, values), color)
             mean = panel.factor * rows[panel.column]
             # Costs have no column with a standard deviation.
-            std = panel.factor * rows.get(f"{panel.column}_std", 0 * rows[panel.column])
+            zeros = 0 * rows[panel.column]
+            std = panel.factor * rows.get(f"{panel.column}_std", zeros)
             std = std.fillna(0.0)
             if rows[self.key].isna().all():
                 _horizontal_band(axes, mean.iloc[0], std.iloc[0], color, name)
@@ -249,15 +263,16 @@ def configuration_scatter(
         title: The figure's title.
         y: The name of the column that `sweep_curve` plots instead of the primary metric.
     """
-    figure, panels = canvas(title, shared=False)
-    # Look up the title and display factor of the first task's metric by its name.
-    score = measures.score({"task.measures": table.attrs["scores"][0]})
+    figure, all_axes = canvas(title, shared=False)
+    # `measures.score` takes a run's settings, and gives the metric's name, title and factor.
+    first_score_name = table.attrs["scores"][0]
+    score = measures.score({"task.measures": first_score_name})
     column = _CHOSEN if y else score.name
     factor = 1.0 if y else score.factor
     best_word = "highest" if y else "best"  # It is unknown whether a higher `y` is better.
     done = table[table["runs"] > 0]
     x_keys = [*keys, *keys][:2]  # A single setting is drawn in both panels.
-    for axes, key in zip(panels, x_keys, strict=True):
+    for axes, key in zip(all_axes, x_keys, strict=True):
         position = x_positions(done[key].dropna())
         colors = cycle(COLORS)
         for (reference, name), rows in done.groupby(["reference", "name"]):
@@ -283,7 +298,7 @@ def configuration_scatter(
         axes.set_ylabel(plot_text(y) or score_label(score, f"on the {split} set"))
         set_x_scale(axes, list(position.items()))
     note = "one point per configuration: mean ± standard deviation over seeds"
-    return finish(figure, panels[0], note, _not_completed(table, keys))
+    return finish(figure, all_axes[0], note, _not_completed(table, keys))
 
 
 def rounds_curve(
@@ -323,7 +338,7 @@ def rounds_curve(
     figure, all_axes = canvas(describe(done))
     for axes, panel in zip(all_axes, _with_chosen(panels(done), y), strict=True):
         rows = done
-        if panel.column == _CHOSEN:
+        if panel.column == _CHOSEN:  # Plot every round of a completed run that has recorded `y`.
             rows = rounds.assign(**{_CHOSEN: rounds[y]})
             rows = rows[rows["status"].eq("completed") & rows[y].notna()]
         _draw_rounds(axes, rows, table, keys, panel)
@@ -367,20 +382,21 @@ def _draw_rounds(
     styles = line_styles(table[["name", *keys]].iloc[:num_swept])
     styles += [(GREYS[index % len(GREYS)], "--") for index in range(len(table) - num_swept)]
     # A benchmark's stored baselines were not trained in this sweep, and are drawn more faintly.
+    # `own_rows` selects the other rows, which the sweep has trained itself.
     has_stored = len(_baselines.own_rows(done)) < len(done)
     for row, (color, style) in zip(table.to_dict("records"), styles, strict=True):
         reference = bool(row["reference"])
         values = [row[name] for name in ("name", *keys)]
-        part = records_of(done, reference, ["name", *keys], values)
-        if part.empty:
+        line_rounds = records_of(done, reference, ["name", *keys], values)
+        if line_rounds.empty:
             continue
-        shown = ["name", *keys] if shows_names or reference else keys
-        label = legend_text([row[name] for name in shown], shown, [row["runs"]])
-        is_own = len(_baselines.own_rows(part)) > 0
+        label_keys = ["name", *keys] if shows_names or reference else keys
+        label = legend_text([row[name] for name in label_keys], label_keys, [row["runs"]])
+        is_own = len(_baselines.own_rows(line_rounds)) > 0
         emphasis = _emphasis(is_own, rcParams["lines.linewidth"]) if has_stored else {}
         mean_band(
             axes,
-            part.groupby("round")[panel.recorded],
+            line_rounds.groupby("round")[panel.recorded],
             panel.factor,
             color=legends.color(names_of(label, values), color),
             linestyle=style,

@@ -6,7 +6,8 @@ and charts. The keys of the dictionaries here are the names that the script read
 `rounds` and `runs` are the tables from `fedscale.load`, with one row per round and per run. Their
 dotted columns, such as `local.lr`, hold the run's settings. `clients` has one row per run,
 evaluation and client. Sites are clients that have names, such as hospitals. Stored baselines are
-results that come with a benchmark and were not trained in this sweep.
+results that come with a benchmark and were not trained in this sweep. A sweep's objective is a
+metric by which it ranks its runs in place of the task's score.
 """
 
 from __future__ import annotations
@@ -76,6 +77,7 @@ def write(results: files.Place, names: Sequence[str]) -> str:
     }
     # Escape "<" so that text in the results cannot close the enclosing script element.
     text = json.dumps(content, separators=(",", ":"), allow_nan=False).replace("<", "\\u003c")
+    # The data replaces the empty JSON object in a script element of the template.
     page = TEMPLATE.read_text(encoding="utf-8").replace(">{}</script>", f">{text}</script>", 1)
     sections = answers_html(results, names) + searches.html(results, names)
     page = page.replace("<!-- searches -->", sections, 1)
@@ -86,25 +88,18 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     """Return the JSON-serializable data that the report shows for one sweep."""
     runs = _load_shown(place, "runs")
     rounds = _load_shown(place, "rounds")
+    # `until_best` drops the evaluations that early stopping has discarded.
     clients = _finals.until_best(_load_shown(place, "clients"))
     evaluated = rounds[scores.round_scores(rounds).notna()]
     titles = _metric_titles(runs, evaluated)
     score = scores.primary_metrics(runs)[0]
     table = tuning.comparison_table(place, rounds, runs)
     objective = table.attrs["ranked_by"]
-    # The page selects the first metric, so the objective comes first.
-    measures = sorted(titles, key=lambda column: not objective or column != objective.column)
+    measures = list(titles)
+    if objective:  # The page selects the first metric, so the objective moves to the front.
+        measures.sort(key=lambda column: column != objective.column)
 
-    # The page stores each setting once if all runs share it, and otherwise with each run.
-    record_columns = schemas.SCHEMAS["runs"].names
-    settings = runs[
-        [column for column in runs.columns if column not in record_columns] + ["precision"]
-    ]
-    constant = [
-        key for key in settings if settings[key].notna().all() and settings[key].nunique() == 1
-    ]
-    own_settings = settings.drop(columns=constant).to_dict("records")
-
+    common_settings, own_settings = _split_settings(runs)
     curves = _by_run(evaluated[["run_id", *titles]])
     num_reported = _finals.until_best(evaluated)["run_id"].value_counts().to_dict()
     costs = _by_run(_cumulative_costs(rounds).loc[evaluated.index])
@@ -113,6 +108,7 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     networks = _topologies(place, runs, sites)
 
     def run_data(run: Mapping[Any, Any], own: Mapping[Any, Any]) -> dict[str, Any]:
+        """Return the page's data for a row of `runs`, whose unshared settings are `own`."""
         run_id = run["run_id"]
         return {
             "id": run_id,
@@ -150,9 +146,22 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
         "keys": [*table.loc[:, "reference":"runs"].columns[1:-1]],
         "measures": measures,
         "titles": titles,
-        "common": {str(key): _json_value(settings[key].iloc[0]) for key in constant},
+        "common": common_settings,
         "runs": [run_data(run, own) for run, own in zip(named_runs, own_settings, strict=True)],
     }
+
+
+def _split_settings(runs: pd.DataFrame) -> tuple[dict[str, Any], list[dict[Any, Any]]]:
+    """Return the settings that all runs share, and the remaining settings of each run."""
+    # The columns outside the table's schema are settings. Of those inside, `precision` is one too.
+    record_columns = schemas.SCHEMAS["runs"].names
+    setting_columns = [column for column in runs.columns if column not in record_columns]
+    settings = runs[[*setting_columns, "precision"]]
+    constant = [
+        key for key in settings if settings[key].notna().all() and settings[key].nunique() == 1
+    ]
+    own = settings.drop(columns=constant).to_dict("records")
+    return {str(key): _json_value(settings[key].iloc[0]) for key in constant}, own
 
 
 def _load_shown(place: files.Place, table: str) -> pd.DataFrame:
@@ -199,12 +208,14 @@ def _times(
 
 
 def _cells(rendered: Table, title: str, runs: pd.DataFrame | None = None) -> dict[str, Any]:
-    """Convert a Rich table for the page. Its caption names the subsets that the `runs` use."""
+    """Convert a Rich table for the page. Its caption names the data subsets of `runs`."""
     caption = str(rendered.caption)
-    subset = "" if runs is None else _subsets.caption(runs)
+    subset_note = "" if runs is None else _subsets.caption(runs)
+    if subset_note not in caption:  # An empty note is part of every caption.
+        caption = _subsets.extend_caption(caption, subset_note)
     return {
         "title": title,
-        "caption": caption if subset in caption else _subsets.extend_caption(caption, subset),
+        "caption": caption,
         "headers": [str(column.header) for column in rendered.columns],
         "rows": [
             [{"text": str(cell), "bold": getattr(cell, "style", "") == "bold"} for cell in row]
@@ -216,15 +227,16 @@ def _cells(rendered: Table, title: str, runs: pd.DataFrame | None = None) -> dic
 def _metric_titles(runs: pd.DataFrame, evaluated: pd.DataFrame) -> dict[str, str]:
     """Return the display name of every plottable column that has at least one value."""
     split = scores.split_name(runs)
-    tasks = scores.primary_metrics(runs)
+    task_scores = scores.primary_metrics(runs)
+    # There is one title pattern for each of `SCORE_SUFFIXES`.
     patterns = ("{}", "local {}", "{} of the averaged model", "{} of the worst client")
     titles = {
         f"{score.name}_{suffix}": pattern.format(f"{split} {score.title}")
-        for score in tasks
+        for score in task_scores
         for suffix, pattern in zip(SCORE_SUFFIXES, patterns, strict=True)
     }
     if "per-client" in split:  # `data.local_test` changes what some of these columns mean.
-        for score in tasks:
+        for score in task_scores:
             titles[f"{score.name}_own_mean"] = f"{score.title}, unweighted mean over clients"
             titles[f"{score.name}_averaged"] = f"{score.title} on the global test set"
             titles[f"{score.name}_worst_tenth"] = f"{score.title} of the worst tenth of clients"
@@ -294,10 +306,12 @@ def _topologies(
     """
     networks: dict[str, dict[str, Any]] = {}
     runs = runs[runs["data.clients"] <= MAX_NODES]
+    # The table `clusters` has a run's candidate clusterings, and marks the one that was `chosen`.
     rows = load(place, "clusters", {"run_id": runs["run_id"]})
     rows = rows[rows["chosen"].astype(bool) & rows["links"].notna()]
     for run_id, links, clusters in rows[["run_id", "links", "clusters"]].itertuples(index=False):
         networks[run_id] = _topology(links, clusters)
+
     rebuilt: dict[tuple[Any, ...], dict[str, Any] | None] = {}
     graph_keys = [name for name in runs.columns if name.startswith("graph.")]
     for row in runs.to_dict("records"):

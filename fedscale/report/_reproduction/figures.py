@@ -4,8 +4,9 @@
 row is a line or a colour, and each column has a `Heading`, a tuple of labels. A `Position` is a
 row's label followed by a heading. `item.kind` selects the function in `_PLOTS` that draws a panel.
 
-`sample` gives a cell's values by seed, with their `mean` and `std`, and `results.histories` holds
-the evaluations of each run that has ended.
+The cell at a position has a `config`, a `measure`, and `run_ids` by seed. `sample` gives its values
+by seed, with their `mean` and `std`, and `results.histories` holds the evaluations of each run that
+has ended.
 """
 
 from __future__ import annotations
@@ -30,11 +31,7 @@ _MARKERS = "osv^Dp"
 
 def draw(results: Results, item: Item) -> Figure:
     """Return one of the paper's figures, with published values as stars."""
-    panels: dict[Heading, list[Heading]] = {}
-    for heading in item.columns:
-        # Except for curves, the last level of a heading lies on the panel's x axis.
-        title = heading if item.kind == "curves" else heading[:-1]
-        panels.setdefault(title, []).append(heading)
+    panels = _headings_by_panel(item)
     across = 3 if len(panels) % 3 == 0 else min(len(panels), 2)
     down = math.ceil(len(panels) / across)
     figure = Figure(figsize=(10, 0.8 + 2.6 * down), layout="constrained")  # 0.8 for the legend
@@ -44,13 +41,36 @@ def draw(results: Results, item: Item) -> Figure:
         axes.spines[["top", "right"]].set_visible(False)
         _PLOTS[item.kind](axes, results, item, headings)
         axes.set_ylabel(_label(results, item, headings[-1]))
-        positions = [(row, *heading) for row in item.rows for heading in headings]
-        cells = [results.experiments.cell(item, position) for position in positions]
-        run_ids = [run_id for cell in cells for run_id in cell.run_ids.values()]
-        has_run = any(run_id in results.histories for run_id in run_ids)
-        if not has_run or not axes.has_data():
-            text = "no finite value" if has_run else "not run"
-            axes.text(0.5, 0.6, text, ha="center", color="grey", transform=axes.transAxes)
+        _note_if_empty(axes, results, item, headings)
+    _add_legend(figure, item)
+    return figure
+
+
+def _headings_by_panel(item: Item) -> dict[Heading, list[Heading]]:
+    """Return the headings of the columns that each panel shows, by the panel's title."""
+    panels: dict[Heading, list[Heading]] = {}
+    for heading in item.columns:
+        # A column of curves has its own panel. Other columns share one if their headings differ
+        # only in the last label.
+        title = heading if item.kind == "curves" else heading[:-1]
+        panels.setdefault(title, []).append(heading)
+    return panels
+
+
+def _note_if_empty(axes: Axes, results: Results, item: Item, headings: Sequence[Heading]) -> None:
+    """Write into a panel that shows no results why it has none."""
+    positions = [(row, *heading) for row in item.rows for heading in headings]
+    cells = [results.experiments.cell(item, position) for position in positions]
+    run_ids = [run_id for cell in cells for run_id in cell.run_ids.values()]
+    has_run = any(run_id in results.histories for run_id in run_ids)
+    if has_run and axes.has_data():
+        return
+    text = "no finite value" if has_run else "not run"
+    axes.text(0.5, 0.6, text, ha="center", color="grey", transform=axes.transAxes)
+
+
+def _add_legend(figure: Figure, item: Item) -> None:
+    """Add a legend with one entry per row, and one for the stars if the figure has any."""
     handles = [
         Line2D([], [], color=COLORS[index], marker=_MARKERS[index], label=row)
         for index, row in enumerate(item.rows)
@@ -58,15 +78,17 @@ def draw(results: Results, item: Item) -> Figure:
     if any(line.get_marker() == "*" for axes in figure.axes for line in axes.lines):
         handles.append(Line2D([], [], color="black", marker="*", linestyle="", label="published"))
     figure.legend(handles=handles, loc="outside lower center", ncols=len(handles), frameon=False)
-    return figure
 
 
 def _label(results: Results, item: Item, heading: Heading) -> str:
-    cell = results.experiments.cell(item, (next(iter(item.rows)), *heading))
+    """Return the axis label of the metric in a column."""
+    first_row = next(iter(item.rows))
+    cell = results.experiments.cell(item, (first_row, *heading))
     return MEASURES[cell.measure].label
 
 
 def _mark_published(axes: Axes, results: Results, item: Item, position: Position, x: float) -> None:
+    """Draw the paper's value for a position, if there is one, as a star in its row's colour."""
     value = published(results.experiments, item, position)
     if value is not None:
         color = COLORS[[*item.rows].index(position[0])]
@@ -74,15 +96,16 @@ def _mark_published(axes: Axes, results: Results, item: Item, position: Position
 
 
 def _curves(axes: Axes, results: Results, item: Item, headings: Sequence[Heading]) -> None:
+    """Draw each row's learning curve, averaged over seeds. The panel has a single heading."""
     for index, row in enumerate(item.rows):
         position = (row, *headings[0])
         cell = results.experiments.cell(item, position)
         if curves := [curve for curve in results.curves(cell) if len(curve)]:
-            # A mean over fewer seeds at some points would bend the curve.
+            # Keep the points that all seeds have, since a mean over fewer would bend the curve.
             shared = pd.concat(curves, axis=1, join="inner", ignore_index=True)
-            grouped = shared.stack().groupby(level=0)
+            values_by_x = shared.stack().groupby(level=0)
             mean_band(
-                axes, grouped, unit=1, color=COLORS[index], marker=_MARKERS[index], markersize=3
+                axes, values_by_x, unit=1, color=COLORS[index], marker=_MARKERS[index], markersize=3
             )
             axes.set_xlabel(str(curves[0].index.name))
         # A run without rounds only forms clusters, so it has no last round to mark.
@@ -92,6 +115,7 @@ def _curves(axes: Axes, results: Results, item: Item, headings: Sequence[Heading
 
 
 def _finals(axes: Axes, results: Results, item: Item, headings: Sequence[Heading]) -> None:
+    """Draw each row's final values as bars or as a line, with one x tick per heading."""
     ticks = np.arange(len(headings), dtype=float)
     bar_width = 0.8 / len(item.rows)  # A group of bars spans 0.8, centred on its tick.
     for index, row in enumerate(item.rows):
@@ -111,6 +135,7 @@ def _finals(axes: Axes, results: Results, item: Item, headings: Sequence[Heading
 
 
 def _scatter(axes: Axes, results: Results, item: Item, headings: Sequence[Heading]) -> None:
+    """Draw each row as one point, whose coordinates are its values under the two headings."""
     x_heading, y_heading = headings
     for index, row in enumerate(item.rows):
         x = sample(results, item, (row, *x_heading))
