@@ -51,6 +51,7 @@ class FedRep(fs.Algorithm):
         body, head = fs.body_and_head(model)
         client.train(model, parameters=head.values(), epochs=self.head_epochs)
         client.train(model, parameters=body.values())
+        # Split the model again, in case training has replaced a buffer with a new tensor.
         body, head = fs.body_and_head(model)
         client.state["head"] = head
         return {"model": body}

@@ -8,6 +8,9 @@ client, or a single row that all share. `Entries` may also hold tensors.
 `step` is the plan of the round: `cohort` is the mask of the sampled clients, `describe` asks for
 the feature statistics of a closed-form head, and `remember` keeps the optimizer state (the
 moments).
+
+`LocalTrainer.train` divides the clients into groups. For each group, `LocalTrainer.run` obtains a
+`LocalResult`, from `_train` or from the algorithm, and `_send` transforms it and counts its cost.
 """
 
 from __future__ import annotations
@@ -63,7 +66,7 @@ class LocalResult:
         notes: the custom metrics that components logged, by result column.
         sent: the names of the tensors that go to the aggregation.
         fits: the number of local training loops, such as 2 for Ditto's two models.
-        has_loss: whether a loss that is not finite means divergence, or that none was measured.
+        has_loss: whether an algorithm has measured a loss. If not, NaN does not mean divergence.
         withheld: the tensors in `sent` that are unchanged, and that a real client would not send.
         start: the tensors from which the clients started; they replace those in their state.
         extra_bytes: the size of what a client sends besides its tensors.
@@ -152,7 +155,7 @@ class LocalTrainer:
             block = read(ids)
             if result := self._run_if_it_fits(ids, block):
                 store(ids, block, result)
-            else:
+            else:  # The GPU ran out of memory, so all remaining clients form smaller groups.
                 gc.collect()  # Reference cycles may still hold the failed attempt's tensors.
                 context.max_clients = len(ids) // 2
                 remaining = np.concatenate([ids, *groups])
@@ -182,7 +185,8 @@ class LocalTrainer:
                 self.report.train_seconds += time.perf_counter() - started
 
             # `update` stops early if the results are large, and later chunks are then smaller too.
-            size = results[-1][0].stop  # Each result is a pair (slice of the chunk, `LocalResult`).
+            last_part = results[-1][0]  # Each result is a pair (slice of the chunk, `LocalResult`).
+            size = last_part.stop
             clients = clients[size:]
             for part, result in results:
                 block = {
@@ -195,14 +199,16 @@ class LocalTrainer:
     def _run_if_it_fits(self, ids: np.ndarray, block: Block) -> LocalResult | None:
         """Train a group, or return None if the GPU has too little memory and the group can split.
 
-        The learner has then already tried its smallest passes.
+        The learner, which computes the model's passes, has then already tried its smallest ones.
         """
         try:
             return self.run(ids, block)
         except ClientFailedError as error:
-            if len(ids) == 1 or self.context.dense or not is_out_of_memory(error):
-                raise
-            return None
+            # `dense` means that all of the worker's clients must be processed at once.
+            can_split = len(ids) != 1 and not self.context.dense
+            if can_split and is_out_of_memory(error):
+                return None
+            raise
 
     def run(self, ids: np.ndarray, block: Block, update: LocalResult | None = None) -> LocalResult:
         """Train the active clients among `ids`, starting from the parameters and state in `block`.
@@ -219,8 +225,8 @@ class LocalTrainer:
         try:
             if update:
                 result = update
-                idle = np.full(len(ids), not update.has_loss)
-                check_finite(context.run, step, ids, result.loss, idle, result.changed)
+                lacks_loss = np.full(len(ids), not update.has_loss)
+                check_finite(context.run, step, ids, result.loss, lacks_loss, result.changed)
             elif step.train:
                 result = self._train(step, ids, block)
                 self.report.effort.add(result.effort)
@@ -252,8 +258,8 @@ class LocalTrainer:
         report = self.report
         # `UPLOADS` is the prefix of what an algorithm sends besides the model.
         model_names = [name for name in result.sent if not name.startswith(UPLOADS)]
-        sent = [name for name in model_names if name not in result.withheld]
-        outgoing = self._transform(ids, block, result, sent) if transforms(run) else None
+        transmitted = [name for name in model_names if name not in result.withheld]
+        outgoing = self._transform(ids, block, result, transmitted) if transforms(run) else None
 
         after = broadcast(block | result.changed, len(ids))
         download = result.download
@@ -265,7 +271,7 @@ class LocalTrainer:
             self.step,
             ids=ids,
             block=after,
-            sent=sent,
+            sent=transmitted,
             outgoing=outgoing,
             extra=result.extra_bytes,
             model=download,
@@ -278,11 +284,13 @@ class LocalTrainer:
             report.bytes_downloaded += counted_received
 
         report.gradient_steps += result.steps
-        report.losses.append(result.loss[~is_faulty(run, ids)])
+        report.losses.append(result.loss[~is_faulty(run, ids)])  # Faulty clients are Byzantine.
         report.notes.append(result.notes)
-        if result.links is not None:  # An empty link to itself marks a node that chose receivers.
+        if result.links is not None:
+            # A link is (sender, receiver, bytes). One of 0 bytes to itself marks a client that has
+            # chosen its receivers.
             report.links.append((ids[0], ids[0], 0))
-        if run.devices is not None:
+        if run.devices is not None:  # The run simulates the clients' hardware.
             self._record_workload(ids, result, traffic)
 
     def _record_workload(self, ids: np.ndarray, result: LocalResult, traffic: Traffic) -> None:
@@ -303,8 +311,9 @@ class LocalTrainer:
                 # A delay is (client ID, bytes sent, bytes received, operations).
                 report.delays.append((ids[0], counted_sent, counted_received, 0))
         loops = np.full(len(ids), result.fits)
-        work = np.stack([ids, loops, upload, download])
-        report.work.append(work[:, self.step.cohort.at(ids)])
+        work = np.stack([ids, loops, upload, download])  # one column per client
+        is_sampled = self.step.cohort.at(ids)
+        report.work.append(work[:, is_sampled])
 
     def _transform(
         self, ids: np.ndarray, block: Block, result: LocalResult, sent: list[str]
@@ -333,8 +342,8 @@ class LocalTrainer:
 
         changed = _detached(outgoing.changed)
         result.changed |= changed
-        idle = np.ones(len(ids), bool)  # The losses have already been checked.
-        check_finite(context.run, self.step, ids, result.loss, idle, changed)
+        skip_loss = np.ones(len(ids), bool)  # The losses have already been checked.
+        check_finite(context.run, self.step, ids, result.loss, skip_loss, changed)
         return outgoing
 
     def _find_culprit(self, ids: np.ndarray, block: Block) -> np.ndarray:
@@ -346,6 +355,7 @@ class LocalTrainer:
             return ids
         # Each `client` is an array with the ID of one sampled client.
         for client in ids[self.step.cohort.at(ids), None]:
+            # The mask `alone` is true for only this client.
             alone = SparseVector(self.step.cohort.size, client, np.ones(1, bool))
             try:
                 self._train(self.step.replace(active=alone), ids, block)
@@ -359,13 +369,15 @@ class LocalTrainer:
         """Call the local update of a group of clients."""
         context = self.context
         run = context.run
-        is_custom = bool(run.local.origin or run.optimizer.origin)
-        convert = blocks.tensors if is_custom else blocks.views  # Custom code may write in place.
+        is_custom = bool(run.local.origin or run.optimizer.origin)  # `origin` is None if built in.
+        # Custom code may write in place, so it gets copies instead of views.
+        convert = blocks.tensors if is_custom else blocks.views
         payload = convert(block, context.device, len(ids))
         start: Entries = {}
         if not is_custom and context.update_device == context.device:
             start = dict(payload)  # The transforms can use the tensors that are on the device.
 
+        # `view` bundles the group's tensors and data into the `Clients` object that hooks receive.
         clients = context.view(ids, payload, step, uses_data=True)
         clients.trains = True
         returned = call_hook(run.local, "train", clients)
@@ -379,14 +391,14 @@ class LocalTrainer:
         if is_custom:
             entries |= _modified_in_place(clients, block, changed)
 
-        if clients.fits:
+        if clients.fits:  # The results of the hook's calls of `clients.fit`, a training loop
             loss = clients.fits[-1].loss.numpy()
             idle = clients.fits[-1].steps.numpy() == 0
         else:
             loss = np.full(len(ids), np.nan, np.float32)
             idle = np.ones(len(ids), bool)
         check_finite(run, step, ids, loss, idle, entries)
-        if step.remember or run.optimizer.carry:
+        if step.remember or run.optimizer.carry:  # A later step continues with these moments.
             entries |= _detached(clients.moments)
         return LocalResult(
             changed=entries,
@@ -400,16 +412,16 @@ class LocalTrainer:
 
 
 def _effort_of(clients: Clients) -> Effort:
-    """Return the effort of the calls of `Clients.fit`, which applies all conditions."""
+    """Count the samples and the trainable weights in the calls of `Clients.fit`."""
     run = clients.run
-    # Conditions are the training settings that all methods should apply, such as weight decay.
     if not clients.fits:  # A custom update may have computed gradients in another way.
         is_unknown = run.local.origin is not None and clients.active.any()
         return Effort(np.nan if is_unknown else 0)
     passes = 2 if overrides_hook(run.optimizer, "perturb") else 1  # SAM takes two per step.
     samples = passes * sum(fit._samples for fit in clients.fits)
-    weights = max(sum(rows[0].numel() for rows in fit.params.values()) for fit in clients.fits)
-    return Effort(samples, weights, applied=set(ALL_CONDITIONS))
+    num_weights = max(sum(rows[0].numel() for rows in fit.params.values()) for fit in clients.fits)
+    # Conditions are the training settings that all methods should apply, such as weight decay.
+    return Effort(samples, num_weights, applied=set(ALL_CONDITIONS))
 
 
 def _detached(payload: Payload) -> Entries:
@@ -422,6 +434,7 @@ def _modified_in_place(clients: Clients, block: Block, returned: Payload) -> Blo
     Raises:
         DenseLayoutError: the change may also be meant for clients that were not sampled.
     """
+    # Names that start with `KEPT` are state that stays on the client.
     candidates = {
         name: value
         for name, value in clients.payload.items()
@@ -430,9 +443,11 @@ def _modified_in_place(clients: Clients, block: Block, returned: Payload) -> Blo
     edits = blocks.modified(candidates, block)
     local = clients.run.local
     step = clients.step
-    # `mixing.row` exists only with a server, and `KEPT` marks state that stays on the client.
-    skips_clients = step.mixing.row is not None and len(step.cohort.ids) < step.cohort.size
+    has_server = step.mixing.row is not None
+    skips_clients = has_server and len(step.cohort.ids) < step.cohort.size
     private = [name for name in edits if name.startswith(KEPT)]
+    # `chunked` means that the hook has seen only some of the worker's clients, and `cohort_aware`
+    # declares that it works on any such subset.
     if private and skips_clients and clients.chunked and not type(local).cohort_aware:
         raise DenseLayoutError(
             f"{local.as_setting} needs all clients in one call because its train() method modifies "
@@ -463,8 +478,9 @@ def check_finite(
     changed: Entries,
 ) -> None:
     """Raise a DivergedError for the first client whose rows or measured loss are not finite."""
-    finite = idle | np.isfinite(loss)
-    # A finite sum shows that all tensors are finite, and needs only one wait for the GPU.
+    finite = idle | np.isfinite(loss)  # `idle` marks the clients whose loss is not checked.
+    # A finite sum shows that all tensors are finite, and needs only one wait for the GPU. Then only
+    # the NumPy arrays remain to be checked.
     total = sum(value.sum() for value in changed.values() if torch.is_tensor(value))
     if cmath.isfinite(total):
         changed = {name: value for name, value in changed.items() if not torch.is_tensor(value)}

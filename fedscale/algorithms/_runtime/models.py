@@ -4,6 +4,11 @@ The engine stores models as a `Block`: a dict of arrays, called entries, with on
 The entries' names can differ from the keys of a module's state dict, and `ModuleFactory` translates
 between the two. The `Learner` is the engine's implementation of the run's model. Frozen weights are
 shared by all copies of the module and have no entries.
+
+`Models.state_dict` and `Models.copy` lead from a block to a state dict and a module. In the other
+direction, `checked` and `state_of` validate what a hook returns, and `write`, `rows` and `complete`
+copy it into a block. Their argument `name` is what an error message calls the value, such as
+"server.model".
 """
 
 from __future__ import annotations
@@ -42,14 +47,15 @@ def set_mode(model: nn.Module, training: bool) -> None:
     for layer in layers:  # The list grows by each layer's children.
         kind = type(layer)
         attributes = vars(layer)
-        is_usual = (
+        has_default_methods = (
             kind.train is nn.Module.train
             and kind.eval is nn.Module.eval
             and kind.__setattr__ is nn.Module.__setattr__
             and "train" not in attributes
             and "eval" not in attributes
         )
-        if not is_usual or len(layers) > 10_000:  # The limit ends a cycle of modules.
+        may_have_cycle = len(layers) > 10_000
+        if not has_default_methods or may_have_cycle:  # Fall back on PyTorch's methods.
             if training:
                 model.train()
             else:
@@ -71,13 +77,13 @@ class Models:
     def __init__(self, learner: Learner, initial: Block) -> None:
         """Build the template from which every copy starts, with the run's `initial` weights."""
         self.device: torch.device = learner.device
-        # `initial` is a block; `_initial` below has the same weights as the template's state dict.
         self.initial = initial
         self.factory: ModuleFactory = learner.modules(self._tensors(copy.deepcopy(initial)))
-        self.names = list(self.factory.keys)
+        self.names = list(self.factory.keys)  # `keys` maps entry names to state dict keys.
         with preserve_rng_state(self.device):
             self._template = self.factory.template()
         self._template.load_state_dict(self.state_dict(initial), strict=False)
+        # `initial` is a block, whereas `_initial` is a state dict, with the frozen weights too.
         self._initial = self._template.state_dict()
         # If the template cannot be deep-copied, `_new_module` builds every module from scratch.
         self._copy_template = ModuleCopier(self._template) if self.factory.copyable else None
@@ -95,6 +101,7 @@ class Models:
         return copier.tensors.keys() >= set(self.factory.keys.values())
 
     def _tensors(self, block: Mapping[str, Any]) -> dict[str, Tensor]:
+        """Return the parameters and buffers in the first row of `block`, on the device."""
         rows = {name: _first_row(block[name]) for name in block if is_model_entry(name)}
         # A copy to a GPU need not wait for it.
         return {name: row.to(self.device, non_blocking=row.is_cpu) for name, row in rows.items()}
@@ -127,7 +134,8 @@ class Models:
         return model
 
     def _new_module(self, state: Mapping[str, Tensor], training: bool) -> nn.Module:
-        if self.frozen:
+        """Copy the template, or build a module if it cannot be copied, and load `state`."""
+        if self.frozen:  # The frozen weights are shared, so they are never loaded.
             state = {key: value for key, value in state.items() if key not in self.frozen}
         if self._copy_template:
             return self._copy_template(state, training)

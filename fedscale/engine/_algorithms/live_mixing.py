@@ -5,7 +5,13 @@ messages. Every model is one flat vector (`FlatModel`), and the nodes' weights a
 matrix `live.weights`. `live.scratch(n)` is the n-th reusable buffer for such a vector, and
 `live.store.clients` is the range of this worker's node IDs.
 
-Each node has its own `Server` object, which the `Algorithm`'s `aggregate` hook receives.
+By default, `_average` gives each node the weighted mean of its senders' models. If the `Algorithm`
+overrides `aggregate`, `_call_all_hooks` calls that hook once per node instead, with the node's own
+`Server` object and copies of the updates that reach it. A hook that calls `super().aggregate()`
+ends up in `_apply_default`.
+
+A model's tensors have two sets of names: the engine's (`entries`) and the module's state dict keys.
+`factory.to_entries` and `factory.to_state` convert between them.
 """
 
 from __future__ import annotations
@@ -40,6 +46,13 @@ from fedscale.steps.step import Step
 
 Senders = list[tuple[int, float]]
 """The sorted IDs and the mixing weights of the nodes from which one node receives."""
+_HookCall = tuple[Server, int, bool]
+"""After a call of `aggregate`: the node's server, its ID, and whether the hook has kept a state."""
+
+# One call of `aggregate` uses these scratch buffers, in this order: the mean, the copies of the
+# senders' models, and the models that `_apply_default` has to assemble.
+_MEAN_BUFFER = 0
+_FIRST_COPY_BUFFER = 1
 
 
 class LiveMixing:
@@ -68,6 +81,7 @@ class LiveMixing:
             self._average()
 
     def _average(self) -> None:
+        """Set each node's weights to the weighted mean of its senders' models."""
         live = self.live
         messages = self.messages
         # With many senders per node, one matrix product is faster than adding their vectors.
@@ -94,17 +108,19 @@ class LiveMixing:
                 self.live.nodes[receiver].weights.write(unsent)
 
     def _call_all_hooks(self) -> None:
+        """Call `aggregate` for each node that receives an update, and record what it reports."""
         live = self.live
         hooks = self.runner.hooks
-        calls: list[tuple[Server, int, bool]] = []
+        calls: list[_HookCall] = []
         with hooks.session():
             seeds = live.seeds("aggregate", self.step)
             for node, seed in zip(live.nodes.values(), seeds, strict=True):
                 if updates := self._updates(node):
-                    # Comparing models waits for a GPU, so one node does it in the first mini-batch.
-                    is_watched = not calls and self.step._position.batch <= 1
-                    calls.append(self._call_hook(node, updates, seed, is_watched))
-            hooks.check_shared_values("aggregate")
+                    # Comparing models waits for a GPU, so only the first node does it, and only in
+                    # the first mini-batch. `batch` is 0 unless nodes mix after every mini-batch.
+                    warns_if_unchanged = not calls and self.step._position.batch <= 1
+                    calls.append(self._call_hook(node, updates, seed, warns_if_unchanged))
+            hooks.check_shared_values("aggregate")  # No hook may change the algorithm object.
 
         # The losses and logs of all hook calls are copied from the GPU with a single wait.
         fetch_numbers([server._activity for server, _, _ in calls])
@@ -124,17 +140,21 @@ class LiveMixing:
             if items is None:
                 continue
             if "model" in items:
-                copy = self.live.scratch(1 + len(self._copies))  # Place 0 is for the mean.
+                copy = self.live.scratch(_FIRST_COPY_BUFFER + len(self._copies))
                 self._copies[sender] = copy
+                # `hand_out` fills the buffer, and returns the sent tensors as a state dict.
                 state = copy.hand_out(message.model, message.names)
-                if frozen_keys := items["model"]:  # The item only names the frozen weights.
+                if frozen_keys := items["model"]:
                     state = self.models.with_frozen(state, frozen_keys)
                 items["model"] = state
             arrivals.append(Arrival(sender, weight, items))
         return as_updates(self.runner, arrivals, node.id)
 
     def _delivered_items(self, sender: int, receiver: int) -> dict[Any, Any] | None:
-        """Return a copy of the items that reach a receiver, without the model's tensors."""
+        """Return a copy of the update's items that reach a receiver, or None if none does.
+
+        The item "model" only names the frozen weights; the other tensors are in `Message.model`.
+        """
         packed = self.messages[sender].items
         if packed is None:  # The update has nothing but a model.
             return {"model": {}}
@@ -150,14 +170,15 @@ class LiveMixing:
         return items
 
     def _call_hook(
-        self, node: Node, updates: list[Update], seed: int, is_watched: bool
-    ) -> tuple[Server, int, bool]:
-        """Call a node's `aggregate`; return its server, its ID, and whether it has a state."""
+        self, node: Node, updates: list[Update], seed: int, warns_if_unchanged: bool
+    ) -> _HookCall:
+        """Call a node's `aggregate`, and keep the model and the state that the hook leaves."""
         live = self.live
         runner = self.runner
         server = live.server(node, self.step, "aggregate")
         has_models = any(update.get("model") for update in updates)
-        given_weights = weights_of(updates)
+        # Mixing weights by sender: the graph's, and those of each call of `super().aggregate()`.
+        graph_weights = weights_of(updates)
         applied_weights: list[dict[int, float]] = []
 
         def default_aggregate(chosen: list[Update]) -> None:
@@ -173,11 +194,14 @@ class LiveMixing:
         # Report whether the hook has mixed with other weights than the graph's. Of several
         # exchanges, those without models need not mix at all.
         if has_models or self.step._position.exchanges == 1:
-            self.report.has_own_weights |= replaces_weights(runner, given_weights, applied_weights)
+            self.report.has_own_weights |= replaces_weights(runner, graph_weights, applied_weights)
+
         has_state = live.keep_server_state("aggregate", server)
         live.keep_moments("aggregate", server, moments)
-        before = node.weights.vector.clone() if is_watched and has_models else None
-        if "model" in vars(server):  # Otherwise, the hook has not used the model.
+
+        # The hook has worked on `server.model`, so `node.weights` still holds the old model.
+        before = node.weights.vector.clone() if warns_if_unchanged and has_models else None
+        if "model" in vars(server):  # This cached property exists only if the hook has used it.
             node.weights.write(live.server_entries(node, "aggregate", server))
         if before is not None and not has_state and self._ignored_its_senders(node, before):
             runner.context.warnings.add(advice.UNCHANGED_SERVER)
@@ -202,24 +226,23 @@ class LiveMixing:
         )
         total_weight = sum([float(update.weight) for update in updates])
         terms: list[tuple[FlatModel, float]] = []
-        names: set[str] = set()
+        names: set[str] = set()  # the tensors that at least one update contains
         for update in updates:
             model = self._copies.get(update.client_id)
             if model is not None and model.holds(update["model"]):
-                names.update(own)
+                names.update(own)  # The update is still the whole copy that `_updates` has made.
             else:  # The model is partial, or the hook has replaced some of its tensors.
                 state = self.models.checked(update["model"], 'update["model"]', {})
                 sent = factory.to_entries(state)
                 names.update(sent)
-                # This buffer lies after those of the mean, the copies and the earlier terms.
-                model = self.live.scratch(1 + len(self._copies) + len(terms))
-                model.write(own | sent)  # What only some updates leave out is the node's own.
+                model = self.live.scratch(_FIRST_COPY_BUFFER + len(self._copies) + len(terms))
+                model.write(own | sent)  # The node's own tensors fill the update's gaps.
             weight = float(update.weight) / total_weight if total_weight else math.nan
             terms.append((model, weight))
         if not names:
             return
 
-        mean = self.live.scratch(0)
+        mean = self.live.scratch(_MEAN_BUFFER)
         mean.set_to_sum(terms)
         if module_tensors:
             targets = [module_tensors[name] for name in names]
