@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from itertools import combinations
-from typing import Any
+from typing import Any, NamedTuple
 
 from fedscale.compat._source_hash import source_hash
 from fedscale.compat.suspect_runs import reuse_warnings
@@ -42,6 +42,16 @@ docs/upgrading.md lists the same changes.
 """
 
 
+class _OlderId(NamedTuple):
+    """An ID that an older release may have given to a planned run."""
+
+    run_id: str
+    defaults: dict[str, Any]
+    """The old default values that this ID assumes, by setting."""
+    predates_fix: bool
+    """Whether a bug fix has since changed the run's results."""
+
+
 def match_older_runs(
     root: str, sweep: str, planned: Collection[RunConfig], stored: Any
 ) -> list[str]:
@@ -58,34 +68,36 @@ def match_older_runs(
     stored_ids = set(stored["run_id"])
     unplanned = stored[~stored["run_id"].isin([run.run_id for run in planned])]
     candidates = set(unplanned["run_id"])
-    hints = Counter[str]()
     missing = [run for run in planned if run.run_id not in stored_ids] if candidates else []
     # Hashing the source of custom components, as release ff312ef did, is tried only if needed.
     by_source = bool(missing) and any(map(_has_source_hash, unplanned["config"]))
-    adopted_ids: dict[str, str] = {}
+
+    hints = Counter[str]()  # the number of similar runs that are not reused, by explanation
+    adopted_ids: dict[str, str] = {}  # old ID → current ID of the runs that are reused
     for run in missing:
-        for old_id, defaults, is_corrected in _older_ids(run, by_source):
-            if old_id not in candidates:
-                continue
-            if not is_corrected and _is_equivalent(run, defaults):
-                with suppress(files.StoreError):  # a damaged run is trained again
-                    _adopt(root, sweep, old_id, run)
-                    adopted_ids[old_id] = run.run_id
-            else:
-                hints[_hint(defaults, is_corrected)] += 1
-            candidates.remove(old_id)
-            break
+        matches = (guess for guess in _older_ids(run, by_source) if guess.run_id in candidates)
+        older = next(matches, None)
+        if older is None:
+            continue
+        if older.predates_fix or not _is_equivalent(run, older.defaults):
+            hints[_hint(older.defaults, older.predates_fix)] += 1
+        else:
+            with suppress(files.StoreError):  # a damaged run is trained again
+                _adopt(root, sweep, older.run_id, run)
+                adopted_ids[older.run_id] = run.run_id
+        candidates.remove(older.run_id)
+
     messages = [f"{n} stored run(s) {hint} (see docs/upgrading.md)" for hint, n in hints.items()]
     if adopted := len(adopted_ids):
-        packs.pack(root, sweep)
+        packs.pack(root, sweep)  # This moves the copied rows into files that hold several runs.
         messages.append(f"{adopted} stored run(s) with older run IDs are equivalent and are reused")
     return messages + reuse_warnings(planned, stored.replace({"run_id": adopted_ids}))
 
 
-def _hint(defaults: dict[str, Any], is_corrected: bool) -> str:
+def _hint(defaults: dict[str, Any], predates_fix: bool) -> str:
     """Return the end of the message about stored runs that are similar but are not reused."""
     keys = " ".join(f"{key}={value}" for key, value in defaults.items())
-    if not is_corrected:
+    if not predates_fix:
         return f"differ only in a default that has changed; to reuse or resume them, add: {keys}"
     advice = f"; for their old defaults, add: {keys}" if keys else ""
     return f"predate a correction that affects their results and are trained again{advice}"
@@ -99,14 +111,13 @@ def _has_source_hash(config: str) -> bool:
     )
 
 
-def _older_ids(run: RunConfig, by_source: bool) -> Iterator[tuple[str, dict[str, Any], bool]]:
+def _older_ids(run: RunConfig, by_source: bool) -> Iterator[_OlderId]:
     """Yield the IDs that older releases may have given to this run.
 
-    Each item is (ID, the old default settings it assumes, whether it predates a fix to the
-    results).
+    With `by_source`, they include IDs that identify custom components by a hash of their source.
     """
     content = run.content()
-    changes = [
+    old_defaults = [
         (key, old)
         for key, old, current, methods in CHANGED_DEFAULTS
         if content.get(key) == current and (not methods or run.method in methods)
@@ -115,19 +126,26 @@ def _older_ids(run: RunConfig, by_source: bool) -> Iterator[tuple[str, dict[str,
     corrections = {
         key for key, value in content.items() if str(value).startswith(CORRECTION_PREFIX)
     }
+    # The variants differ in how custom code and datasets are hashed.
     variants = [content, {**content, **_source_hashes(run)}] if by_source else [content]
     variants += [earlier for variant in variants for earlier in with_earlier_hashes(variant)]
     # The stored run may predate any subset of the changed defaults.
-    for count in range(len(changes) + 1):
-        for defaults in map(dict, combinations(changes, count)):
-            # `LATER` has the values at which settings added in later releases are left out of IDs.
-            omitted = {key for key, value in defaults.items() if LATER.get(key) == value}
-            for variant in variants:
-                settings = {k: v for k, v in (variant | defaults).items() if k not in omitted}
-                yield run_id_of(settings), defaults, False
-                if corrections:
-                    uncorrected = {k: v for k, v in settings.items() if k not in corrections}
-                    yield run_id_of(uncorrected), defaults, True
+    for defaults in _subsets(old_defaults):
+        # `LATER` has the values at which settings added in later releases are left out of IDs.
+        omitted = {key for key, value in defaults.items() if LATER.get(key) == value}
+        for variant in variants:
+            settings = {k: v for k, v in (variant | defaults).items() if k not in omitted}
+            yield _OlderId(run_id_of(settings), defaults, predates_fix=False)
+            if corrections:
+                uncorrected = {k: v for k, v in settings.items() if k not in corrections}
+                yield _OlderId(run_id_of(uncorrected), defaults, predates_fix=True)
+
+
+def _subsets(items: list[tuple[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Yield every subset of (key, value) pairs as a dict, from the empty one to the largest."""
+    for count in range(len(items) + 1):
+        for subset in combinations(items, count):
+            yield dict(subset)
 
 
 def _source_hashes(run: RunConfig) -> dict[str, str]:
@@ -151,8 +169,10 @@ def _is_equivalent(run: RunConfig, defaults: dict[str, Any]) -> bool:
     `defaults` maps setting keys to their old default values. The answer is True if it is empty, or
     if it contains only `graph.connect` and the run's graph is fixed and already connected.
     """
+    if not defaults:
+        return True
     if defaults.keys() != {"graph.connect"} or run.graph.resample:
-        return not defaults
+        return False
     old = run.replace(defaults)
     return bool(nx.is_connected(old.graph.network(old)))
 

@@ -42,8 +42,9 @@ def session(**options: Any) -> Iterator[None]:
         ConfigError: The session directory cannot be created, or Ray does not start in time.
     """
     options |= {"num_cpus": cpu_count(), "include_dashboard": False}
-    if diagnose_gpus():  # Ray would schedule work on GPUs that PyTorch cannot use
-        options["num_gpus"] = local_gpus()
+    has_unsupported_gpu = bool(diagnose_gpus())
+    if has_unsupported_gpu:  # Ray would schedule work on GPUs that PyTorch cannot use.
+        options["num_gpus"] = local_gpus()  # This warns and returns 0.
     with _session_directory() as folder, _token():
         with loopback_only(), _block_termination_signals():
             _start(folder, options)
@@ -75,11 +76,9 @@ def _start(folder: Path, options: dict[str, Any]) -> None:
 def root() -> Path:
     """Return the folder that holds Ray's temporary session files, such as `/tmp/ray`."""
     default = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"
-    # "12345678" below stands for the eight random characters that `mkdtemp` appends.
     path = Path(os.path.abspath(default), "ray")
-    return (
-        path if len(os.fsencode(path / f"{PREFIX}12345678")) <= MAX_PATH_BYTES else Path("/tmp/ray")
-    )
+    example_session = path / f"{PREFIX}12345678"  # `mkdtemp` appends eight random characters.
+    return path if len(os.fsencode(example_session)) <= MAX_PATH_BYTES else Path("/tmp/ray")
 
 
 def disk_space_warning() -> str:
@@ -109,9 +108,10 @@ def _session_directory() -> Iterator[Path]:
         for old in parent.glob(f"{PREFIX}*"):
             _remove_if_abandoned(old)
         folder = Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent))
+        # The file is named "lock" only once it is locked, so no other process finds it abandoned.
         lock = (folder / "new").open("w")
         fcntl.flock(lock, fcntl.LOCK_EX)
-        (folder / "new").rename(folder / "lock")  # others must never see it unlocked
+        (folder / "new").rename(folder / "lock")
     except OSError as error:
         raise ConfigError(
             f"{parent}: cannot create Ray's session directory ({error.strerror or error}); set "
@@ -143,6 +143,7 @@ def _remove(folder: Path) -> None:
     nonempty_logs = [path for path in event_logs if path.stat().st_size]
     if not nonempty_logs:
         shutil.rmtree(folder, ignore_errors=True)
+    # Keep only the log and the lock file. If the folder is gone, the OSError ends this block.
     with suppress(OSError):
         for path in nonempty_logs:
             path.rename(folder / "events.log")
@@ -219,6 +220,7 @@ def _shutdown() -> None:
     import ray
 
     descendants = []
+    # `prepare_shutdown` returns the IDs of the processes that `ray.shutdown` will stop.
     for pid in ray_internals.prepare_shutdown(force=BLOCKS_SIGNALS):
         with suppress(psutil.Error):
             descendants += psutil.Process(pid).children(recursive=True)

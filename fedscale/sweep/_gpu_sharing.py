@@ -46,7 +46,8 @@ def plan_gpus(
     """
     run = plan.widest
     workers_per_run = len(run.blocks())
-    # This is the share before any automatic reduction, and 0 for a run on CPUs.
+    # This is the requested share, or for "auto" the largest with which the run fits. It is 0 for a
+    # run on CPUs.
     share = capacity.check_fit(run, nodes)
     run_limit = math.inf
     if budget and plan.address == "local":
@@ -54,7 +55,9 @@ def plan_gpus(
         run_limit = budget.local_limit()
 
     advice = ""
-    is_automatic = share and gpu_share(run.gpus_per_worker) < 0  # "auto" is negative.
+    # `gpu_share` parses a value of `gpus_per_worker`: "auto" gives -1, and a fraction is rounded
+    # down to a share that Ray can reserve.
+    is_automatic = share != 0 and gpu_share(run.gpus_per_worker) < 0
     if is_automatic and budget and 0 < budget.model_bytes <= SMALL_MODEL_BYTES:
         workers_per_gpu = _workers_per_gpu(plan, nodes, run_limit)
         smaller_share = gpu_share(str(1 / workers_per_gpu))
@@ -66,7 +69,7 @@ def plan_gpus(
 
     fitting_workers = capacity.count_fitting_workers(nodes, run.cpus, share)
     parallel_runs = int(min(run_limit, fitting_workers // workers_per_run))
-    if not share:
+    if not share:  # The sweep uses no GPU.
         return GpuPlan(share, parallel_runs, description="")
     if 0 < share < 1:
         division = f"{round(1 / share)} workers share each GPU"
@@ -86,12 +89,13 @@ def _workers_per_gpu(plan: Plan, nodes: Sequence[capacity.Machine], run_limit: f
         gpu_bytes = machine.gpu_memory() or UNKNOWN_GPU_BYTES
     by_memory = gpu_bytes // WORKER_GPU_BYTES
 
-    # Ray fills one GPU before the next, so smaller shares than these would leave GPUs idle.
+    # Ray fills one GPU before the next. Room for more workers per GPU than the CPUs can run, or
+    # than the sweep needs, would therefore leave some GPUs idle.
     by_cpus = min(node.cpus // run.cpus // node.gpus for node in nodes if node.gpus)
     num_runs = run_limit
     if plan.request.until is None:  # `--until` may add any number of runs.
-        # Runs that are already done need no GPU.
-        num_runs = min(run_limit, plan.count - len(plan.done & plan.run_ids))
+        unfinished_runs = plan.count - len(plan.done & plan.run_ids)
+        num_runs = min(run_limit, unfinished_runs)
     by_demand = num_runs * len(run.blocks()) / _count_gpus(nodes)
     return max(1, math.ceil(min(MAX_WORKERS_PER_GPU, by_memory, by_cpus, by_demand)))
 

@@ -58,7 +58,8 @@ class Attempt:
 
         # A script may start several sweeps in one folder, so the number of the call is included.
         _calls[folder] += 1
-        command_hash = _digest([*_typed_arguments()[1:], str(_calls[folder])])
+        arguments = _typed_arguments()[1:]  # `sys.argv[1:]` without the options that slurm.sh adds
+        command_hash = _digest([*arguments, str(_calls[folder])])
         attempt = cls(
             folder, name=f"_jobs/{job}-{command_hash}.json", runs=_digest(sorted(run_ids))
         )
@@ -94,7 +95,7 @@ class Attempt:
     def begin(self) -> None:
         """Record that the sweep has started. The caller must hold the lock on its folder."""
         self._save()
-        self._write_progress("")
+        self._write_progress("")  # An empty file tells slurm.sh that there is no progress yet.
 
     def discarded(self) -> None:
         """Record that `--fresh` has discarded the stored results."""
@@ -108,17 +109,21 @@ class Attempt:
             return
         # Ray Tune's result says how many rounds were trained since the last one (`rounds_done`),
         # and which round the run has `reached`.
-        is_new = result["rounds_done"] or not result["reached"]  # A run can have no rounds.
+        has_new_rounds = bool(result["rounds_done"])
+        # A run without any rounds stays at round 0, and its result counts as progress too.
+        is_new = has_new_rounds or not result["reached"]
         if is_new and result["status"] in ("running", "completed"):
             self.has_progress = True
             self._write_progress("checkpoint\n")
 
     def _save(self) -> None:
+        """Write the record that the job's next attempt reads in `of`."""
         if self.name:
             record = {"runs": self.runs, "changes": self.changes, "fresh_since": self.fresh_since}
             files.write_bytes(self.folder, self.name, json.dumps(record).encode())
 
     def _write_progress(self, text: str) -> None:
+        """Append `text` to the file that slurm.sh checks, and create the file if necessary."""
         if self.name and (path := os.environ.get("FEDSCALE_PROGRESS_FILE")):
             with suppress(OSError), open(path, "a") as file:
                 file.write(text)

@@ -2,7 +2,8 @@
 
 A run ID covers the settings, the seed and the hashes of custom code, so a run is repeated when that
 code changes. `RerunKey` separates these three parts. A configuration's `own_parts` are its custom
-components, and a `slot` is the place of a component, such as "merge".
+components, and a `slot` is the place of a component, such as "merge". `counted` iterates over
+its first argument and reports the progress.
 """
 
 from __future__ import annotations
@@ -54,14 +55,31 @@ def describe_code_changes(grid: Grid, runs: pd.DataFrame) -> list[str]:
     custom = [config for config, _ in grid if config.own_parts]
     if not custom or runs.empty:
         return []
-    # Each saved run has a hash of the code in each slot. They are grouped by settings and seed.
-    planned_ids = {config.run_id for config in custom}
+    messages = []
+    for (name, has_old_hash), count in _count_reruns(custom, runs).items():
+        if has_old_hash:
+            cause = (
+                f"{count} of these runs were saved by a fedscale version that hashed only part of "
+                f"{name}'s code"
+            )
+        else:
+            cause = f"{name} has changed since {count} of these runs were saved"
+        messages.append(f"{cause}; they will be rerun")
+    return messages
+
+
+def _count_reruns(custom: Sequence[RunConfig], runs: pd.DataFrame) -> Counter[tuple[str, bool]]:
+    """Count the planned runs that were saved with the same settings and seed, but other code.
+
+    The keys are (changed component, whether its saved hashes have an older format).
+    """
+    # (settings, seed) → the code hashes of each such saved run, as a dict from slot to hash
     saved_codes: dict[tuple[str, int], list[dict[str, str]]] = {}
+    planned_ids = {config.run_id for config in custom}
     for config_text in runs.loc[~runs["run_id"].isin(planned_ids), "config"]:
         saved = RerunKey.of(config_text)
         saved_codes.setdefault((saved.settings, saved.seed), []).append(json.loads(saved.code))
 
-    # The reruns are counted by (changed component, whether its saved hashes have an older format).
     reruns = Counter[tuple[str, bool]]()
     for config in counted(custom, "comparing custom code"):
         planned = RerunKey.of(config.json_text())
@@ -74,18 +92,7 @@ def describe_code_changes(grid: Grid, runs: pd.DataFrame) -> list[str]:
             if code[part.slot] not in saved_hashes:
                 has_old_hash = all(len(digest) == SOURCE_HASH_LENGTH for digest in saved_hashes)
                 reruns[_describe_component(part), has_old_hash] += 1
-
-    messages = []
-    for (name, has_old_hash), count in reruns.items():
-        if has_old_hash:
-            cause = (
-                f"{count} of these runs were saved by a fedscale version that hashed only part of "
-                f"{name}'s code"
-            )
-        else:
-            cause = f"{name} has changed since {count} of these runs were saved"
-        messages.append(f"{cause}; they will be rerun")
-    return messages
+    return reruns
 
 
 def _describe_component(part: Part) -> str:
@@ -112,21 +119,23 @@ def describe_other_settings(
     """
     if runs.empty:
         return []
-    planned: dict[str, set[object]] = {}
+    planned: dict[str, set[object]] = {}  # the planned values of each setting, such as "local.lr"
     for config in counted(configs, "comparing with saved runs"):
         for key, value in config.flat().items():
             planned.setdefault(key, set()).add(value)
     has_planned_method = runs["method"].isin(planned["method"])
-    # Skip the fixed columns: `precision` holds the dtype that was used, not the requested setting.
+    # Repetitions of a configuration may differ in `REPETITION_KEYS`, such as the seed. The schema's
+    # columns describe what happened: `precision` is the dtype that was used, not the requested one.
     skipped_columns = [*REPETITION_KEYS, *SCHEMAS["runs"].names]
     other_settings = []
     for key in runs.columns.intersection(list(planned)).difference(skipped_columns):
         is_varied = len(planned[key]) > 1 or key in axes or key.partition(".")[0] in axes
-        if is_varied or key.endswith((".code", ".sha256")):
+        is_hash = key.endswith((".code", ".sha256"))
+        if is_varied or is_hash:
             continue
         # Data settings must agree across methods; other settings only within a method.
-        is_shared = key.startswith("data.") and key != "data.eval_size"
-        saved_values = runs.loc[has_planned_method | is_shared, key].dropna()
+        must_agree_across_methods = key.startswith("data.") and key != "data.eval_size"
+        saved_values = runs.loc[has_planned_method | must_agree_across_methods, key].dropna()
         other_values = saved_values[~saved_values.isin(planned[key])].unique()
         other_settings += [f"{key}={value}" for value in other_values]
     if not other_settings:

@@ -57,22 +57,26 @@ def _sampler(name: str, n: int, settings: dict[str, Any]) -> Sampler:
         )
     if n < 1:
         raise ValueError(f"data.clients={n}: a graph needs at least 1 client")
-    cls = find_component_class(Graph, name)
+    cls = find_component_class(Graph, name)  # a Pydantic model whose fields are its settings
     values = {k: v for k, v in settings.items() if k in cls.model_fields and v is not None}
     if name in ("regular", "erdos_renyi") and not values:
         raise ValueError(
             f"graph.name={name}: this topology needs the number of neighbours per client; "
             "pass a degree, such as degree=4"
         )
-    if name == "erdos_renyi":  # the expected degree could be fractional, and 0 meant no edges
+    if name == "erdos_renyi":
+        # The expected degree may be fractional or 0 here, so it is passed on as a probability.
         degree = values.pop("degree", 0)
-        if values.setdefault("probability", degree / max(n - 1, 1)) == 0:
+        values.setdefault("probability", degree / max(n - 1, 1))
+        if values["probability"] == 0:
             return lambda rng: nx.empty_graph(n)
     component = make_component(cls, values)
     # `check` expects a run's configuration, of which only the number of clients is provided.
     component.check(SimpleNamespace(data=SimpleNamespace(clients=n)))
-    # Rings and grids keep their nodes in order here; the function `draw` below permutes them.
-    return lambda rng: component.shape(n) if name in ("ring", "grid") else component.draw(n, rng)
+    if name in ("ring", "grid"):
+        # `shape` builds the graph with its nodes in order. This module's `draw` permutes them.
+        return lambda rng: component.shape(n)
+    return lambda rng: component.draw(n, rng)
 
 
 def small_world(n: int, neighbours: int, rewiring: float, *, seed: Seed) -> nx.Graph:
@@ -123,4 +127,6 @@ def draw(graph: str, clients: int, *, rng: np.random.Generator, **settings: Any)
     """
     policy = settings.pop("connect", "allow")
     sampled = build(graph, clients, seed=rng, connected=policy == "resample", **settings)
-    return connect(permuted(sampled, rng) if graph in ("ring", "grid") else sampled, policy, rng)
+    if graph in ("ring", "grid"):  # Here, `graph` is the topology's name.
+        sampled = permuted(sampled, rng)
+    return connect(sampled, policy, rng)
