@@ -4,10 +4,14 @@ These guesses keep the readings of earlier releases. Add none: `_roles` offers p
 other layout. A site is any natural client, such as a hospital or an image domain.
 
 The roles of a file are its split, client and class. An `Entry` holds them with the `data.layout`
-pattern that describes the path, and an `Assignment` holds all entries and any doubts about them.
-The hard case is OUTER/INNER/FILE, which may mean SITE/CLASS/FILE or CLASS/SUBFOLDER/FILE. A
-"reading" is one such interpretation. `TRAINS` and `TESTS` list the names of the splits, starting
-with "train" and "test".
+pattern that describes the path, such as {client}/{label}/*, and an `Assignment` holds all entries.
+`TRAINS` and `TESTS` list the names of the splits, starting with "train" and "test".
+
+`guess_tables` handles tables, and `guess_samples` folders with one image or text per file. The hard
+case of the latter is OUTER/INNER/FILE, which may mean SITE/CLASS/FILE or CLASS/SUBFOLDER/FILE. A
+"reading" is one such interpretation. `_parse` divides each path, `_choose_reading` finds the
+clients' folder level, `_plain_entries` or `_site_entries` assigns the roles, and `_doubts` explains
+why they may be wrong.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from typing import NamedTuple
@@ -47,7 +51,7 @@ LEVELS = ("1", "2")
 """The values of `data.client` that say which folder level holds the clients."""
 IMAGE_FOLDERS = {"images", "image", "img", "imgs"}
 """The names of inner folders that say nothing about an image's class or client."""
-_MARKER = CLIENTS_FOLDER.strip("/")
+_CLIENTS_NAME = CLIENTS_FOLDER.strip("/")
 _SYNONYMS = {"training": "train", "testing": "test", "validation": "val", "valid": "val"}
 _SITE = re.compile(
     r"(client|site|hospital|cent(er|re)|domain|silo|node|party|institution)(\d.*|[\W_].+)", re.I
@@ -57,7 +61,7 @@ _RECORDING = re.compile(
     r"([\W_]*\d.*|[\W_][a-z]\d*)|clip[\W_].+",
     re.I,
 )
-"""Matches names that are hardly classes. They never change a reading, but have it refused."""
+"""Matches names such as clip_3 or patient07, which are hardly classes; see `_doubts`."""
 _LIST = re.compile(r"(.+)_(train|test)\.txt")
 """Matches the name of a list of a domain's images, as in DomainNet."""
 
@@ -81,7 +85,7 @@ def guess_tables(files: Sequence[File]) -> Assignment:
             f"the file {join_first(no_split)} belongs to neither the training nor the test set; "
             "start its name with 'train' or 'test', or remove it from the folder"
         )
-    if not has_training_split and not no_split:
+    if not has_training_split and not no_split:  # Every file names a test or validation split.
         raise LayoutError(
             f"the folder has no training table, only {join_first([file.name for file in files])}; "
             "add a file whose name starts with 'train', such as train.csv"
@@ -105,6 +109,7 @@ def _locate_table(file: File) -> Entry:
     *folders, name = file.name.split("/")
     stem = name[: name.lower().rindex(delimited.file_extension(name))]
     extension = literal(name[len(stem) :])
+    # `whole_split` gives the split that a name denotes, or "". `literal` gives a name's pattern.
     parts = [literal(folder) if whole_split(folder) else CLIENT for folder in folders]
     client = [folder for folder in folders if not whole_split(folder)]
     words = split_words(stem)
@@ -126,10 +131,10 @@ def _locate_table(file: File) -> Entry:
     return Entry(file, split, "/".join(client), "", "/".join(parts))
 
 
-def _doubtful_tables(entries: Sequence[Entry], marked: bool) -> str:
+def _doubtful_tables(entries: Sequence[Entry], has_training_split: bool) -> str:
     """Describe the files, such as val_thorens.csv, whose split may be a part of a client's name.
 
-    `marked` says whether the training files are named as such.
+    `has_training_split` says whether the training files are named as such.
     """
     clients = {entry.client for entry in entries if entry.split in TRAINS}
     doubtful = []
@@ -138,7 +143,7 @@ def _doubtful_tables(entries: Sequence[Entry], marked: bool) -> str:
         is_training = entry.split in TRAINS
         folder_splits = [whole_split(folder) for folder in folders if whole_split(folder)]
         contradicted = any((split in TRAINS) != is_training for split in folder_splits)
-        confirmed = marked or folder_splits or whole_split(name.partition(".")[0])
+        confirmed = has_training_split or folder_splits or whole_split(name.partition(".")[0])
         if contradicted or not (confirmed or entry.client in clients):
             doubtful.append(f"{entry.file.name} is read as a {entry.split} file")
     return join_first(doubtful)
@@ -147,16 +152,20 @@ def _doubtful_tables(entries: Sequence[Entry], marked: bool) -> str:
 class _Path(NamedTuple):
     """The folders above a file, divided into its split and those that may be clients or classes.
 
+    For north/train/cat/1.png, the split is "train", `folders` is ("north", "cat"), `split_depth` is
+    1, and `parts` is ("", "{split}", "", "*").
+
     Attributes:
-        depth: the number of the latter above the split's folder.
-        marked: whether the path has the folder clients/.
+        folders: the folders that may be clients or classes. Their levels count from 1.
+        split_depth: how many of those lie above the split's folder.
+        in_clients: whether the path has the folder clients/.
         parts: the pattern of each folder and of the file's name; "" for those in `folders`.
     """
 
     split: str
     folders: tuple[str, ...]
-    depth: int
-    marked: bool
+    split_depth: int
+    in_clients: bool
     parts: tuple[str, ...]
 
 
@@ -166,24 +175,24 @@ _Located = tuple[File, _Path]
 @lru_cache(maxsize=256)  # The files are sorted, so those of one folder follow each other.
 def _parse_folder(name: str) -> _Path:
     split = ""
-    depth = 0
-    marked = False
+    split_depth = 0
+    in_clients = False
     folders: list[str] = []
     parts = []
     for folder in name.split("/") if name else ():
         if not split and (word := whole_split(folder)):
             split = _SYNONYMS.get(word, word)
-            depth = len(folders)
+            split_depth = len(folders)
             parts.append(SPLIT)
-        elif not (marked or folders) and folder == _MARKER:
-            marked = True
+        elif not (in_clients or folders) and folder == _CLIENTS_NAME:
+            in_clients = True
             parts.append(folder)
         elif folder.lower() in IMAGE_FOLDERS and (split or folders):
             parts.append(folder)
         else:
             folders.append(folder)
             parts.append("")
-    return _Path(split, tuple(folders), depth, marked, (*parts, "*"))
+    return _Path(split, tuple(folders), split_depth, in_clients, (*parts, "*"))
 
 
 def _parse(file: File) -> _Path:
@@ -198,12 +207,14 @@ def _parse(file: File) -> _Path:
     if not word:
         return path
     parts = (*path.parts[:-1], SPLIT + extension)
-    return path._replace(split=_SYNONYMS.get(word, word), depth=len(path.folders), parts=parts)
+    return path._replace(
+        split=_SYNONYMS.get(word, word), split_depth=len(path.folders), parts=parts
+    )
 
 
 @lru_cache(maxsize=256)
 def _pattern(prefix: str, parts: tuple[str, ...], roles: tuple[str, ...]) -> str:
-    """Return the pattern in which a path's free folders have the given roles, and others none."""
+    """Return a path's pattern. The gaps in `parts` get the `roles` in order, and then *."""
     remaining = iter(roles)
     names = [part or next(remaining, "*") for part in parts]
     while len(names) > 1 and names[-1] == "*" and names[-2].lower() in ("*", *IMAGE_FOLDERS):
@@ -227,7 +238,7 @@ def guess_samples(
     Args:
         samples: the image or text files.
         files: all files of the dataset.
-        client: the value of `data.client`.
+        client: the value of `data.client`: a folder level, "none", or "" to detect the clients.
         natural: whether the run asks for natural clients, which decides how A/B/FILE is read.
         texts: whether samples may lack a class.
 
@@ -246,29 +257,32 @@ def guess_samples(
         return Assignment(_plain_entries(inside, prefix, texts)), True
 
     if client in LEVELS:
-        reading = _Reading(level=int(client))
+        reading = _Reading(client_level=int(client))
     elif client == NO_CLIENTS:
-        reading = _Reading(level=0)
+        reading = _Reading(client_level=0)
     elif lists:  # The lists name the outer folders as domains.
-        reading = _Reading(level=1)
+        reading = _Reading(client_level=1)
     else:
         reading = _choose_reading(located, training, natural)
-    is_plain = not reading.level and not _have_inner_splits({path for _, path in located})
+    level = reading.client_level
+    is_plain = not level and not _have_inner_splits({path for _, path in located})
     if is_plain:
         guess = Assignment(_plain_entries(inside, prefix, texts))
     else:
         # The revision enters the dataset's hash, so runs on an earlier misreading are not reused.
         revision = LAYOUT_REVISION
-        if reading.has_other and not reading.level:
+        if reading.two_readings and not level:
             revision += 1  # Releases that refused this folder gave its other reading the same hash.
-        entries = _site_entries(located, prefix, reading.level, texts)
-        level = str(reading.level) if reading.level else ""
         guess = Assignment(
-            entries, revision=revision, level=level, numeric_clients=True, lists=lists
+            _site_entries(located, prefix, level, texts),
+            revision=revision,
+            level=str(level) if level else "",
+            numeric_clients=True,
+            lists=lists,
         )
     if not client:
         doubt, unclear = _doubts(training, reading)
-        guess = replace(guess, doubt=doubt, unclear=unclear, two_readings=reading.has_other)
+        guess = replace(guess, doubt=doubt, unclear=unclear, two_readings=reading.two_readings)
     return guess, is_plain
 
 
@@ -315,13 +329,14 @@ class _Reading(NamedTuple):
     """Which folders are read as clients.
 
     Attributes:
-        level: their level, or 0 if the outer folders are classes.
-        has_other: whether the level depends on the run's request for natural clients.
+        client_level: 1 for the outer folders, or 2 for the inner ones. 0 leaves the outer folders
+            to be classes, or to the plain layout clients/CLIENT/CLASS/FILE.
+        two_readings: whether the level depends on the run's request for natural clients.
         disputed: whether some releases took the outer folders for classes, and others for sites.
     """
 
-    level: int
-    has_other: bool = False
+    client_level: int
+    two_readings: bool = False
     disputed: bool = False
 
 
@@ -329,8 +344,8 @@ def _choose_reading(
     located: Sequence[_Located], training: Counter[_Path], natural: bool
 ) -> _Reading:
     """Decide whether the outer folders are sites. `training` counts the files of each path."""
-    if all(path.marked for path in training):
-        return _Reading(level=0 if _are_plain_clients(located) else 1)
+    if all(path.in_clients for path in training):
+        return _Reading(client_level=0 if _are_plain_clients(located) else 1)
 
     # Sites need most files to lie in OUTER/INNER/, with several names at both levels.
     nested = Counter({path: count for path, count in training.items() if len(path.folders) > 1})
@@ -338,83 +353,97 @@ def _choose_reading(
     outer = {outer_name for outer_name, _ in pairs}
     inner = Counter(inner_name for _, inner_name in pairs)
     if 2 * nested.total() <= training.total() or len(outer) < 2 or len(inner) < 2:
-        return _Reading(level=0)
+        return _Reading(client_level=0)
     if all(_SITE.fullmatch(name) for name in inner):
-        return _Reading(level=0)
+        return _Reading(client_level=0)
 
     # Three signs point to sites: the inner names recur, as classes do; the outer folders are named
     # like sites; and they lie above the splits' folders.
     shared = sum(count for path, count in nested.items() if inner[path.folders[1]] > 1)
     recurring = 2 * shared >= nested.total()
     named_sites = all(_SITE.fullmatch(name) for name in outer)
-    above_splits = all(path.depth == 1 for path in nested)
+    above_splits = all(path.split_depth == 1 for path in nested)
     if recurring and (named_sites or above_splits):
-        return _Reading(level=1, disputed=not named_sites)
+        return _Reading(client_level=1, disputed=not named_sites)
     if recurring or named_sites or above_splits:
-        return _Reading(level=1 if natural else 0, has_other=True)
-    return _Reading(level=0)
+        return _Reading(client_level=1 if natural else 0, two_readings=True)
+    return _Reading(client_level=0)
 
 
 def _doubts(training: Counter[_Path], reading: _Reading) -> tuple[str, str]:
-    """Say why a reading may be wrong. Also return the error for runs without natural clients."""
+    """Return a warning that the reading may be wrong, and an error; either may be "".
 
-    def names(level: int) -> list[str]:
-        return sorted({path.folders[level] for path in training if len(path.folders) > level})
+    The error is raised later, and only for a run that does not ask for natural clients.
+    """
+    has_uncertain_clients = reading.client_level and (reading.two_readings or reading.disputed)
+    if not has_uncertain_clients:
+        return _doubtful_classes(training, reading.client_level), ""
 
-    outer = join_first(names(0), 4)
-    inner = join_first(names(1), 4)
-    if reading.level and (reading.has_other or reading.disputed):
-        unclear = (
+    inner_names = _folder_names(training, 1)
+    outer = join_first(_folder_names(training, 0), 4)
+    inner = join_first(inner_names, 4)
+    warning = f"the folders {outer} are read as clients, and {inner} as classes"
+    error = ""
+    if reading.disputed and all(map(_RECORDING.fullmatch, inner_names)):
+        error = (
             f"the folders {outer} contain the folders {inner}, so either could be the classes; set "
             "data.client=1 if the outer folders are clients or domains, data.client=2 if the inner "
             "ones are, or data.client=none if the outer ones are classes and there are no clients"
         )
-        doubt = f"the folders {outer} are read as clients, and {inner} as classes"
-        is_implausible = reading.disputed and all(map(_RECORDING.fullmatch, names(1)))
-        return doubt, unclear if is_implausible else ""
+    return warning, error
 
-    # Otherwise, the classes are doubtful if most files lie in several folders below them.
-    label_level = reading.level
-    if not label_level and all(path.marked for path in training):
-        label_level = 1
-    deeper = sum(count for path, count in training.items() if len(path.folders) > label_level + 1)
-    if 2 * deeper <= training.total() or len(names(label_level + 1)) < 2:
-        return "", ""
-    classes = join_first(names(label_level), 4)
-    subfolders = join_first(names(label_level + 1), 4)
-    return f"the folders {classes} are read as classes, although they contain {subfolders}", ""
+
+def _doubtful_classes(training: Counter[_Path], client_level: int) -> str:
+    """Return a warning if most files lie in several folders below their classes, or else ""."""
+    class_index = client_level  # in `_Path.folders`; the classes follow the clients
+    if not client_level and all(path.in_clients for path in training):
+        class_index = 1
+    deeper = sum(count for path, count in training.items() if len(path.folders) > class_index + 1)
+    subfolder_names = _folder_names(training, class_index + 1)
+    if 2 * deeper <= training.total() or len(subfolder_names) < 2:
+        return ""
+    classes = join_first(_folder_names(training, class_index), 4)
+    subfolders = join_first(subfolder_names, 4)
+    return f"the folders {classes} are read as classes, although they contain {subfolders}"
+
+
+def _folder_names(paths: Iterable[_Path], index: int) -> list[str]:
+    """Return the distinct names at one index of the paths' `folders`, in sorted order."""
+    return sorted({path.folders[index] for path in paths if len(path.folders) > index})
 
 
 def _are_plain_clients(located: Sequence[_Located]) -> bool:
     """Return whether clients/ is at the top, or always directly inside a split's folder."""
     paths = {path for _, path in located}
-    tops = {file.name.partition(CLIENTS_FOLDER)[0] for file, _ in located}
-    if tops != {""}:
-        in_splits = all(top.endswith("/") and whole_split(top[:-1]) for top in tops)
-        return in_splits and all(path.marked for path in paths)
-    inner = [path for path in paths if path.split]  # One class may be named like a split.
-    return len(inner) < len(paths) and all(len(path.folders) < 2 for path in inner)
+    above_clients = {file.name.partition(CLIENTS_FOLDER)[0] for file, _ in located}
+    if above_clients != {""}:  # as in train/clients/…
+        in_splits = all(top.endswith("/") and whole_split(top[:-1]) for top in above_clients)
+        return in_splits and all(path.in_clients for path in paths)
+    # A split below clients/ is allowed only as a class that is named like one. It then takes the
+    # class folder's place, and other paths have no split.
+    with_split = [path for path in paths if path.split]
+    return len(with_split) < len(paths) and all(len(path.folders) < 2 for path in with_split)
 
 
 def _have_inner_splits(paths: set[_Path]) -> bool:
     """Return whether the layout is CLASS/train/FILE and CLASS/test/FILE."""
     splits = {path.split for path in paths}
-    inner = all(path.depth and not path.marked for path in paths)
+    inner = all(path.split_depth and not path.in_clients for path in paths)
     return inner and TRAINS[0] in splits and len(splits) > 1
 
 
 def _plain_entries(files: Sequence[File], prefix: str, texts: bool) -> list[Entry]:
     """Assign the files of a plain layout. Texts may lack the class folder."""
     train, test = split_files(files)
-    if train and train[0] not in files:  # Its split's folder was removed from its name.
+    if train and train[0] not in files:  # `split_files` has removed train/ from the names.
         prefix += f"{SPLIT}/"
-    by_client = texts or all(file.name.startswith(CLIENTS_FOLDER) for file in train)
+    may_have_clients = texts or all(file.name.startswith(CLIENTS_FOLDER) for file in train)
 
     @lru_cache(maxsize=256)
     def roles(folder: str) -> tuple[str, str, str]:
         """Return the client, the class and the pattern of the files in a folder."""
         first, *others = folder.split("/")
-        if not (by_client and first.lower() == _MARKER):
+        if not (may_have_clients and first.lower() == _CLIENTS_NAME):
             return "", first, (f"{prefix}{LABEL}/*" if first else f"{prefix}*")
         client = others[0] if others else ""
         label = others[1] if len(others) > 1 else ""
@@ -439,36 +468,13 @@ def _site_entries(located: Sequence[_Located], prefix: str, level: int, texts: b
     if texts and level == 1 and not any(path.folders for _, path in located):  # CLIENT.txt
         located = [(file, _named_after(file, path)) for file, path in located]
     paths = {path for _, path in located}
-    unmarked = [file.name for file, path in located if not path.split]
-    if unmarked and any(path.split in TRAINS for path in paths):
+    no_split = [file.name for file, path in located if not path.split]
+    if no_split and any(path.split in TRAINS for path in paths):
         raise LayoutError(
-            f"{join_first(unmarked)} is in neither a train nor a test folder, although other files "
+            f"{join_first(no_split)} is in neither a train nor a test folder, although other files "
             "are; give every site the same layout"
         )
-
-    # The roles of a path's free folders, from the outermost.
-    training = (path for path in paths if path.split not in TESTS)
-    unlabelled = texts and level == 1 and all(len(path.folders) < 2 for path in training)
-    label_roles = () if unlabelled else (LABEL,)
-    all_roles = {0: label_roles, 1: (CLIENT, *label_roles), 2: (*label_roles, CLIENT)}[level]
-    # A test folder that holds only class folders belongs to no client.
-    splits_with_clients = {
-        path.split
-        for path in paths
-        if len(path.folders) != len(label_roles) or path.depth or path.marked
-    }
-    # (split, client, class, pattern), or None if a path has too few folders for its roles
-    assigned: dict[_Path, tuple[str, str, str, str] | None] = {}
-    for path in paths:
-        is_shared_test = path.split in TESTS and path.split not in splits_with_clients
-        roles = label_roles if is_shared_test else all_roles
-        names = dict(zip(roles, path.folders, strict=False))
-        if len(names) < len(roles):
-            assigned[path] = None
-            continue
-        split = path.split or TRAINS[0]
-        pattern = _pattern(prefix, path.parts, roles)
-        assigned[path] = (split, names.get(CLIENT, ""), names.get(LABEL, ""), pattern)
+    assigned = _assign_paths(paths, prefix, level, texts)
 
     # Of several test-like splits only the first is read, so the others may have misplaced files.
     splits = {path.split for path in paths}
@@ -482,6 +488,36 @@ def _site_entries(located: Sequence[_Located], prefix: str, level: int, texts: b
             "the files as CLIENT/CLASS/FILE or CLIENT/train/CLASS/FILE"
         )
     return [Entry(file, *fields) for file, path in located if (fields := assigned[path])]
+
+
+def _assign_paths(
+    paths: set[_Path], prefix: str, client_level: int, texts: bool
+) -> dict[_Path, tuple[str, str, str, str] | None]:
+    """Return each path's (split, client, class, pattern), or None if it has too few folders."""
+    training = (path for path in paths if path.split not in TESTS)
+    unlabelled = texts and client_level == 1 and all(len(path.folders) < 2 for path in training)
+    label_roles = () if unlabelled else (LABEL,)
+    # The roles of a path's `folders`, from the outermost.
+    roles_by_level = {0: label_roles, 1: (CLIENT, *label_roles), 2: (*label_roles, CLIENT)}
+    all_roles = roles_by_level[client_level]
+    # A test folder that holds only class folders belongs to no client.
+    splits_with_clients = {
+        path.split
+        for path in paths
+        if len(path.folders) != len(label_roles) or path.split_depth or path.in_clients
+    }
+    assigned: dict[_Path, tuple[str, str, str, str] | None] = {}
+    for path in paths:
+        is_shared_test = path.split in TESTS and path.split not in splits_with_clients
+        roles = label_roles if is_shared_test else all_roles
+        names = dict(zip(roles, path.folders, strict=False))
+        if len(names) < len(roles):
+            assigned[path] = None
+            continue
+        split = path.split or TRAINS[0]
+        pattern = _pattern(prefix, path.parts, roles)
+        assigned[path] = (split, names.get(CLIENT, ""), names.get(LABEL, ""), pattern)
+    return assigned
 
 
 def _named_after(file: File, path: _Path) -> _Path:

@@ -62,6 +62,10 @@ _MAX_FOOTER_ROWS = 20
 _NEIGHBOUR_ROWS = 50
 """The number of adjacent rows from which a column is judged to hold numbers."""
 
+# The values of `FileFormat.revision` for the fixes that `read_cells` detects.
+_HEADER_REVISION = 1
+_INDENTED_CELL_REVISION = 3
+
 
 def file_extension(path: str) -> str:
     """Return a file's lower-case extension, ignoring a compression suffix such as .gz."""
@@ -137,29 +141,32 @@ def read_cells(
         features: for a file without labels, the column names that identify its header.
     """
     text, notes = _table_text(place)
-    labels: set[str] = set()
+    label_keys: set[str] = set()
     if not features:
-        labels = {name_key(label)} if label else set(LABELS)
-    known = labels | {name_key(name) for name in features if name and not name.isdecimal()}
+        label_keys = {name_key(label)} if label else set(LABELS)
+    # A row with one of these names is the header.
+    known = label_keys | {name_key(name) for name in features if name and not name.isdecimal()}
     separator, names, body, skipped = _detect_layout(text, known)
-    revision = 0  # the latest correction of this reader that changes how the file is read
-    if label.isdecimal() and 0 < int(label) <= len(names) and not _is_numbering(names):
-        # The label is a position, so a cell with that value does not make its row the header.
+    revision = 0
+    label_is_position = label.isdecimal() and 0 < int(label) <= len(names)
+    if label_is_position and not _is_numbering(names):
+        # A cell that equals the position must not make its row the header, so detect it again.
         earlier_names = names
         separator, names, body, skipped = _detect_layout(text, set())
         if names != earlier_names:
-            revision = 1
+            revision = _HEADER_REVISION
     if skipped:
         notes.append(f"{skipped} lines above the header are ignored")
     table, repeats = _read_columns(body, separator, names)
     if separator == "\t" and "\n\t" in body and _any_cell_matches(table, r"\n\t"):
-        revision = 3  # Earlier releases could split such a cell into several rows.
+        # Earlier releases could split a cell with a tab-indented line into several rows.
+        revision = _INDENTED_CELL_REVISION
     if repeats:
         notes.append(f"{repeats:,} repeated header rows are ignored")
-        revision = max(revision, 1)
-    table, row_notes = _drop_non_data_rows(table, labels)
-    # A file without a header has got the column names 1, 2, …; this is their number, or else 0.
-    numbered = len(names) if names[0] == "1" and _is_numbering(names) else 0
+        revision = max(revision, _HEADER_REVISION)
+    table, row_notes = _drop_non_data_rows(table, label_keys)
+    has_no_header = names[0] == "1" and _is_numbering(names)  # `_detect_layout` named them 1, 2, …
+    numbered = len(names) if has_no_header else 0
     file_format = parsing.FileFormat(separator, numbered, revision)
     return file_format.attach(table), [*notes, *row_notes], separator
 
@@ -232,30 +239,9 @@ def _detect_layout(text: str, known: set[str]) -> tuple[str, list[str], str, int
         start = text[: text.rfind("\n", 0, SNIFF_LENGTH) + 1] or text
     excel_hint = re.match(r'"?sep=(.)"?\n', start)  # Excel's line, such as sep=;
     separator = excel_hint[1] if excel_hint else _detect_separator(start)
-    rows = []
-    ends = []  # the last line of each row, since a quoted cell may span several
-    reader = csv.reader(StringIO(start), delimiter=separator, skipinitialspace=True)
-    for row in reader:
-        rows.append([cell.strip().removeprefix("\ufeff") for cell in row])
-        ends.append(reader.line_num)
-
-    # Titles and footnotes fill fewer cells than the rows of the table do.
+    rows, last_lines = _split_rows(start, separator)
     filled = [sum(bool(cell) for cell in row) for row in rows]
-    fill_counts = Counter(count for count in filled if count)
-    if not fill_counts:
-        raise BadDataError("the file is empty; provide a header row and one row per sample")
-    min_filled = max(2, 0.6 * _most_common(fill_counts))
-    table_rows = [number for number, count in enumerate(filled) if count >= min_filled]
-    first = next(row for row in rows if any(row))
-    single_columns = {*TEXT_COLUMNS, *conversations.CHAT_COLUMNS, *known}
-    # A single column is a table only if its name is recognized.
-    if not table_rows and name_key(first[0]) in single_columns:
-        table_rows = [number for number, count in enumerate(filled) if count]
-    if not table_rows:
-        raise BadDataError(
-            f"the file has only one column ({join_first(first)[:60]!r}); separate the columns with "
-            "commas, tabs or semicolons, or name the column 'text' if it holds plain texts"
-        )
+    table_rows = _find_table_rows(rows, filled, known)
 
     def rows_below(top: int) -> list[list[str]]:
         return [rows[number] for number in table_rows if number > top]
@@ -269,18 +255,51 @@ def _detect_layout(text: str, known: set[str]) -> tuple[str, list[str], str, int
     width = max(len(names), _most_common(widths))
     if _is_data(names, below, known):  # There is no header, so the columns are numbered.
         below = [names, *below]
-        end = ends[top - 1] if top else 0
+        lines_above_body = last_lines[top - 1] if top else 0
         names = [str(number + 1) for number in range(width)]
     else:
-        end = ends[top]
+        lines_above_body = last_lines[top]
+    # Unnamed columns come last, except that R writes no header for its first column of row names.
     if below and all(len(row) > len(names) and row[-1] for row in below):
-        names = [*[""] * (width - len(names)), *names]  # R writes no header for its row names
+        names = [*[""] * (width - len(names)), *names]
     names += [""] * (width - len(names))
-    body = (text + "\n").split("\n", end)[end]  # the text after the first `end` lines
+    body = (text + "\n").split("\n", lines_above_body)[lines_above_body]
     skipped = sum(count > 0 for count in filled[:top])
     if excel_hint:  # The hint is no title.
         skipped -= 1
     return separator, names, body, skipped
+
+
+def _split_rows(text: str, separator: str) -> tuple[list[list[str]], list[int]]:
+    """Return the cells of each row, and its last line's number; a quoted cell may span lines."""
+    rows = []
+    last_lines = []
+    reader = csv.reader(StringIO(text), delimiter=separator, skipinitialspace=True)
+    for row in reader:
+        rows.append([cell.strip().removeprefix("\ufeff") for cell in row])
+        last_lines.append(reader.line_num)
+    return rows, last_lines
+
+
+def _find_table_rows(rows: list[list[str]], filled: list[int], known: set[str]) -> list[int]:
+    """Return the indices of the table's rows; titles and footnotes fill fewer cells than they do.
+
+    `filled` counts each row's non-empty cells.
+    """
+    fill_counts = Counter(count for count in filled if count)
+    if not fill_counts:
+        raise BadDataError("the file is empty; provide a header row and one row per sample")
+    min_filled = max(2, 0.6 * _most_common(fill_counts))
+    if table_rows := [number for number, count in enumerate(filled) if count >= min_filled]:
+        return table_rows
+    # A single column is a table only if its name is recognized.
+    first = next(row for row in rows if any(row))
+    if name_key(first[0]) in {*TEXT_COLUMNS, *conversations.CHAT_COLUMNS, *known}:
+        return [number for number, count in enumerate(filled) if count]
+    raise BadDataError(
+        f"the file has only one column ({join_first(first)[:60]!r}); separate the columns with "
+        "commas, tabs or semicolons, or name the column 'text' if it holds plain texts"
+    )
 
 
 def _most_common(counts: Counter[int]) -> int:
@@ -312,48 +331,47 @@ def _detect_separator(start: str) -> str:
     return best
 
 
-def _is_data(names: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
-    """Return whether a CSV file's first row, `names`, holds data rather than column names.
+def _is_data(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
+    """Return whether a CSV file's first row, `cells`, holds data rather than column names.
 
     `below` holds the following rows. Pandas' default column names 0, 1, … count as a header.
     """
-    numbers = [name for name in names if re.fullmatch(r"[-+]?\d*[.,]?\d+([eE][-+]?\d+)?", name)]
+    numbers = [cell for cell in cells if re.fullmatch(r"[-+]?\d*[.,]?\d+([eE][-+]?\d+)?", cell)]
     default_names = [str(n) for n in range(len(numbers))]
     if numbers and numbers == default_names:
         return False
-    if any(name_key(name) in {*known, *TEXT_COLUMNS} for name in names if name not in numbers):
-        below = [row for row in below if row != names]  # the header may be repeated
+    words = [cell for cell in cells if cell not in numbers]
+    if any(name_key(word) in {*known, *TEXT_COLUMNS} for word in words):
+        below = [row for row in below if row != cells]  # the header may be repeated
 
     # Values recur in their columns, and names do not.
-    recurring = [name for place, name in enumerate(names) if name and _is_value(name, place, below)]
-    filled = [name for name in names if name]
+    recurring = [cell for index, cell in enumerate(cells) if cell and _recurs(cell, index, below)]
+    filled = [cell for cell in cells if cell]
     if 2 * len(recurring) > len(filled):
         return True
-    if not numbers or _is_header(names, below, known):
+    # Weaker signs count only in a row that has numbers and no known column name.
+    if not numbers or _is_header(cells, below, known):
         return False
-    has_recurring_word = any(name not in numbers for name in recurring)
-    return has_recurring_word or len(numbers) > len(names) / 2
+    has_recurring_word = any(cell in words for cell in recurring)
+    return has_recurring_word or len(numbers) > len(cells) / 2
 
 
-def _is_value(name: str, place: int, below: Sequence[Sequence[str]]) -> bool:
-    """Return whether the cell `name` occurs again in the rows `below`, at column index `place`.
-
-    If it does, it is probably a data value and not a column name.
-    """
-    return any(row[place : place + 1] == [name] for row in below)
+def _recurs(cell: str, column: int, below: Sequence[Sequence[str]]) -> bool:
+    """Return whether a cell's text occurs again in its column of the rows `below`."""
+    return any(row[column : column + 1] == [cell] for row in below)  # A row may be too short.
 
 
-def _is_header(names: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
+def _is_header(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
     """Return whether a CSV row is the header, because it has a `known` column name like "label".
 
-    `names` holds the row's cells. A cell does not count if it also occurs in its column in the rows
-    `below`, like "y" in a yes/no column.
+    A cell does not count if it also occurs in its column in the rows `below`, like "y" in a yes/no
+    column.
     """
-    if not any(map(_NUMBER.fullmatch, names)):
-        below = [row for row in below if row != names]  # the header may be repeated
+    if not any(map(_NUMBER.fullmatch, cells)):
+        below = [row for row in below if row != cells]  # the header may be repeated
     return any(
-        name_key(name) in known and not _is_value(name, place, below)
-        for place, name in enumerate(names)
+        name_key(cell) in known and not _recurs(cell, column, below)
+        for column, cell in enumerate(cells)
     )
 
 
@@ -451,35 +469,50 @@ def _parse_ragged(body: str, separator: str, positions: Sequence[str]) -> pa.Tab
     return pa.table(dict(zip(positions, columns, strict=True)))
 
 
-def _drop_non_data_rows(table: pa.Table, known: set[str]) -> tuple[pa.Table, list[str]]:
+def _drop_non_data_rows(table: pa.Table, label_keys: set[str]) -> tuple[pa.Table, list[str]]:
     """Drop a CSV table's empty rows, a row of units, and trailing totals or footnotes.
 
-    `known` holds the possible names of the label column. Return the table and warnings about the
-    dropped rows.
+    `label_keys` holds the possible names of the label column. Return the table and warnings about
+    the dropped rows.
     """
+    table = _drop_empty_rows(table)
+    notes = []
+    label_index = next(
+        (n for n, name in enumerate(table.column_names) if name_key(name) in label_keys), None
+    )
+    if len(table) > 2 and _starts_with_units(table, label_index):
+        notes.append(f"the row below the header is not data and is ignored ({_preview(table, 0)})")
+        table = table.slice(1)
+    end = _footer_start(table, label_index)
+    if 0 < len(table) - end < _MAX_FOOTER_ROWS:
+        notes.append(
+            f"the last {len(table) - end} rows are totals or have no label, and are ignored "
+            f"({_preview(table, end)})"
+        )
+        table = table.slice(0, end)
+    return table, notes
+
+
+def _drop_empty_rows(table: pa.Table) -> pa.Table:
     import pyarrow.compute as pc
 
     empty = pc.equal(table[0], "")
-    if pc.any(empty).as_py():
-        for column in table.columns[1:]:
-            empty = pc.and_(empty, pc.equal(column, ""))
-        table = table.filter(pc.invert(empty))
+    if not pc.any(empty).as_py():
+        return table
+    for column in table.columns[1:]:
+        empty = pc.and_(empty, pc.equal(column, ""))
+    return table.filter(pc.invert(empty))
 
-    notes = []
-    label_index = next(
-        (n for n, name in enumerate(table.column_names) if name_key(name) in known), None
-    )
-    if len(table) > 2:
-        first = [column[0].as_py() for column in table.columns]
-        # A row of units has neither a label nor digits, or has words above numbers.
-        lacks_label = label_index is not None and not first[label_index]
-        if (lacks_label and not any(map(_has_digits, first))) or _is_annotation(table, 0):
-            notes.append(
-                f"the row below the header is not data and is ignored ({_preview(table, 0)})"
-            )
-            table = table.slice(1)
 
-    # Move `end` up past the totals and the rows without a label.
+def _starts_with_units(table: pa.Table, label_index: int | None) -> bool:
+    """Return whether the first row has neither a label nor digits, or has words above numbers."""
+    cells = [column[0].as_py() for column in table.columns]
+    lacks_label = label_index is not None and not cells[label_index]
+    return (lacks_label and not any(map(_has_digits, cells))) or _is_annotation(table, 0)
+
+
+def _footer_start(table: pa.Table, label_index: int | None) -> int:
+    """Return the index at which the trailing totals and rows without a label begin."""
     end = len(table)
     while end > max(2, len(table) - _MAX_FOOTER_ROWS):
         cells = [column[end - 1].as_py() for column in table.columns]
@@ -488,13 +521,7 @@ def _drop_non_data_rows(table: pa.Table, known: set[str]) -> tuple[pa.Table, lis
         if not is_total and not lacks_label:
             break
         end -= 1
-    if 0 < len(table) - end < _MAX_FOOTER_ROWS:
-        notes.append(
-            f"the last {len(table) - end} rows are totals or have no label, and are ignored "
-            f"({_preview(table, end)})"
-        )
-        table = table.slice(0, end)
-    return table, notes
+    return end
 
 
 def _preview(table: pa.Table, row: int) -> str:

@@ -26,7 +26,7 @@ from fedscale.data.custom.texts import Texts
 EXTENSION = ".txt"
 NO_LABELS = "the texts are not in class folders; use CLASS/FILE.txt"
 _MIN_COLUMNS = {"\t": 2, ";": 2, r"\|": 2, ",": 2, r"\s+": 3}
-"""The number of fields from which a line may be a table's row, by the pattern of its separator."""
+"""The fewest fields that a table's row has, by the regular expression of its separator."""
 _TWO_WORDS = re.compile(r"[^\W\d]{2,} [^\W\d]{2,}")
 
 
@@ -50,19 +50,25 @@ def read(
     """Read labelled texts from CLASS/FILE.txt, or unlabelled texts from FILE.txt.
 
     Paths may start with `train/` or `test/`, followed by `clients/CLIENT/`. In an unlabelled file,
-    each paragraph is one sample. `readers.read_path` describes the other arguments.
+    each paragraph is one sample. Return the training set, and the test set if there is one.
+
+    Args:
+        files: the files of a folder, or a single file.
+        client: the value of `data.client`: the folder level of the clients; empty to detect it.
+        layout: the user's pattern, or None to guess the roles of the folders.
+        natural: whether the run asks for natural clients, which favours reading A/B/FILE.txt as
+            CLIENT/CLASS/FILE.txt.
 
     Raises:
         BadDataError: only some of the files are in class or client folders.
     """
     text_files = [file for file in files if file.name.lower().endswith(EXTENSION)]
-    if not text_files:  # A single file has no name inside a folder.
+    if not text_files:  # A file that is given alone, without a folder, has an empty `name`.
         entries = [Entry(file, "", "", "", "") for file in files]  # without split, client or class
         split, _ = _read_split(entries)
         return split, None
-    if any(
-        "/" in file.name for file in text_files
-    ):  # A README.txt beside the folders is no sample.
+    has_folders = any("/" in file.name for file in text_files)
+    if has_folders:  # A README.txt beside the folders is no sample.
         text_files = [file for file in text_files if "/" in file.name or not is_documentation(file)]
 
     def guess() -> Assignment:
@@ -71,7 +77,8 @@ def read(
             _check_folders(entries)
         return found
 
-    return read_samples(assign_roles(text_files, "texts", layout, guess), _read_split)
+    assignment = assign_roles(text_files, "texts", layout, guess)  # It guesses without a `layout`.
+    return read_samples(assignment, _read_split)
 
 
 def _check_folders(entries: Sequence[Entry]) -> None:
