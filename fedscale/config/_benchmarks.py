@@ -136,10 +136,32 @@ def starting_values(
         ConfigError: The benchmark is invalid, or the method cannot run on it.
     """
     check_methods(benchmark, name)
+    values = _benchmark_values(benchmark, name, changes)
+    _add_method(values, {"algorithm": algorithm} if algorithm else METHODS[name].parts, changes)
+    if tuned := benchmark._starting_values(name):  # the benchmark's hyperparameters for the method
+        # A custom class must be selected before its own settings can be applied.
+        if algorithm and any(key.startswith("algorithm.") for key in tuned):
+            tuned = {"algorithm.name": algorithm, **tuned}
+        try:
+            _apply(values, tuned)
+        except ConfigError as error:
+            raise ConfigError(
+                f"benchmark={benchmark.name}: a starting value of {name} is invalid ({error}); "
+                f"correct its hyperparameters, or delete {benchmark.file} if that is outdated"
+            ) from None
+    return values
+
+
+def _benchmark_values(
+    benchmark: Benchmark, name: str, changes: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return FedAvg's fields with the benchmark's settings, labelled as the method `name`."""
     settings = dict(benchmark.settings)
-    is_replaced = changes.get("data.name", settings.get("data.name")) != settings.get("data.name")
-    if benchmark._is_built_in and is_replaced:
+    dataset = settings.get("data.name")
+    user_replaces_dataset = changes.get("data.name", dataset) != dataset
+    if benchmark._is_built_in and user_replaces_dataset:
         del settings["data.name"]  # Creating the component would download the dataset.
+    # `overridden` lists the keys in which a run departs from its benchmark.
     values: dict[str, Any] = {**_NEUTRAL, "method": name, "scale": benchmark.name, "overridden": ""}
     try:
         if task := requested_task(settings):  # The task determines how labels are parsed.
@@ -156,17 +178,6 @@ def starting_values(
             f"benchmark={benchmark.name}: it has a graph, which a server does not use; add "
             "regime.name=gossip to its settings, or remove the graph"
         )
-    _add_method(values, {"algorithm": algorithm} if algorithm else METHODS[name].parts, changes)
-    if tuned := benchmark._starting_values(name):
-        if algorithm and any(key.startswith("algorithm.") for key in tuned):
-            tuned = {"algorithm.name": algorithm, **tuned}
-        try:
-            _apply(values, tuned)
-        except ConfigError as error:
-            raise ConfigError(
-                f"benchmark={benchmark.name}: a starting value of {name} is invalid ({error}); "
-                f"correct its hyperparameters, or delete {benchmark.file} if that is outdated"
-            ) from None
     return values
 
 
@@ -203,30 +214,47 @@ def _add_method(
             f"method={name}: this method communicates only once, but the benchmark {benchmark} "
             f"has {values['rounds']} rounds; add rounds=1, or choose another method"
         )
-    # An `Algorithm` declares its protocol and settings itself, and these replace `parts`. A
-    # built-in one arrives as an instance, and a custom one as a class.
-    declared: dict[str, Any] = {}
     if algorithm := parts.get("algorithm"):
-        is_built_in = isinstance(algorithm, Algorithm)
-        protocol = declarations.protocol(type(algorithm) if is_built_in else algorithm)
-        declared = dict(algorithm.preset) if is_built_in or protocol else {}
-        if is_built_in:
-            values["algorithm"] = algorithm
-        if protocol := declared.get("regime.name", protocol):
-            _set_protocol(values, resolve_component("regime", Server(), protocol), changes)
-        parts = declared
+        _add_algorithm(values, algorithm, changes)
+    else:
+        _add_components(values, parts, changes)
+
+
+def _add_algorithm(values: dict[str, Any], algorithm: Any, changes: Mapping[str, Any]) -> None:
+    """Add the protocol and the `preset` that an `Algorithm` declares.
+
+    A built-in `algorithm` is an instance. A custom one is a class, whose `preset` counts only if it
+    also declares a protocol.
+    """
+    is_built_in = isinstance(algorithm, Algorithm)
+    protocol = declarations.protocol(type(algorithm) if is_built_in else algorithm)  # "" for none
+    # A preset has components by slot and single settings by dotted key.
+    preset: dict[str, Any] = dict(algorithm.preset) if is_built_in or protocol else {}
+    if is_built_in:
+        values["algorithm"] = algorithm
+    if regime_name := preset.get("regime.name", protocol):
+        _set_protocol(values, resolve_component("regime", Server(), regime_name), changes)
+    _add_components(values, preset, changes)
+    _apply(
+        values,
+        {key: value for key, value in preset.items() if "." in key and _belongs_to_method(key)},
+    )
+
+
+def _add_components(
+    values: dict[str, Any], parts: Mapping[str, Any], changes: Mapping[str, Any]
+) -> None:
+    """Add the components among `parts`, without the settings that the benchmark decides."""
     for slot, part in parts.items():
         if not isinstance(part, Part) or is_condition(slot):
             continue
         own = {k: vars(part)[k] for k in part.model_fields_set if _belongs_to_method(f"{slot}.{k}")}
+        differs_from_fedavg = bool(own) or type(part) is not type(_NEUTRAL.get(slot))
         if slot == "regime":
             _set_protocol(values, make_component(type(part), own), changes)
-        elif own or type(part) is not type(_NEUTRAL.get(slot)):
+        elif differs_from_fedavg:
+            # With `combine`, the method's component inherits the benchmark's shared settings.
             values[slot] = combine(values.get(slot), make_component(type(part), own))
-    _apply(
-        values,
-        {key: value for key, value in declared.items() if "." in key and _belongs_to_method(key)},
-    )
 
 
 def _set_protocol(values: dict[str, Any], needed: Any, changes: Mapping[str, Any]) -> None:
@@ -234,23 +262,24 @@ def _set_protocol(values: dict[str, Any], needed: Any, changes: Mapping[str, Any
 
     Args:
         values: The fields of the `RunConfig`.
-        needed: The method's protocol.
+        needed: The method's protocol, whose `key` is its value of `regime.name`.
         changes: The user's overrides, whose protocol takes priority.
     """
     prescribed = values["regime"]
     user_choice = changes.get("regime.name", changes.get("regime"))
     # A benchmark's custom protocol (one with an `origin`) may stand in for plain server or gossip.
-    is_similar = prescribed.origin and needed.key == ("server" if prescribed.server else "gossip")
+    plain_name = "server" if prescribed.server else "gossip"
+    can_stand_in = prescribed.origin and needed.key == plain_name
     if type(needed) is type(prescribed):
         values["regime"] = combine(prescribed, needed)
-    elif is_similar:
+    elif can_stand_in:
         own = needed.model_fields_set & type(prescribed).model_fields.keys()
         _apply(values, {f"regime.{name}": getattr(needed, name) for name in own})
     elif needed.key == "centralized":
         values["regime"] = needed
     elif user_choice == needed.key:
         values |= {"regime": needed, "overridden": "regime.name"}
-    elif user_choice is None:
+    elif user_choice is None:  # Any other choice is applied later, with all overrides.
         raise ConfigError(
             f"method={values['method']}: this method uses {needed.as_setting}, but the benchmark "
             f"{values['scale']} has {prescribed.as_setting}; choose another method or benchmark, "

@@ -105,22 +105,10 @@ def _slot_section(slot: str, components: dict[str, Any]) -> list[str]:
     listed under its class, or after all classes if several of them share it.
     """
     classes = _documented_classes(slot)
-    reference = components[REFERENCE_METHODS.get(slot, "fedavg")]
-    settings = _setting_lines(classes, components, reference)
-    names = {cls: name for name, cls in classes.items()}
-    chosen = {
-        method: names[type(components[method])]
-        for method in MAIN_METHODS
-        if type(components[method]) in names
-    }
-    selector = f"{slot}.{BASES[slot].selector}"
-    if type(reference) in names:
-        lead = f"The default is {_with_defaults(selector, names[type(reference)], chosen)}."
-    elif slot in OPTIONAL_SLOTS and DEFAULTS[slot].key:
-        implied = names[type(DEFAULTS[slot])]
-        lead = f"The default is `{selector}=none`, or `{implied}` if you set one of its keys."
-    else:
-        lead = f"`{selector}` is unset by default."
+    default_component = components[REFERENCE_METHODS.get(slot, "fedavg")]
+    # Each key is the tuple of the names of the classes that have these settings.
+    settings = _setting_lines(classes, components, default_component)
+    lead = _default_sentence(slot, classes, components, default_component)
 
     lines = [f"\n## `{slot}`\n", lead, ""]
     for name, cls in classes.items():
@@ -131,6 +119,29 @@ def _slot_section(slot: str, components: dict[str, Any]) -> list[str]:
         scope = "all" if len(group) == len(classes) else ", ".join(f"`{name}`" for name in group)
         lines += [f"\nShared by {scope}:\n", *settings[group]]
     return lines
+
+
+def _default_sentence(
+    slot: str,
+    classes: dict[str, type[Part]],
+    components: dict[str, Any],
+    default_component: Any,
+) -> str:
+    """Say which of a slot's `classes` is the default, and which the main methods use instead."""
+    names = {cls: name for name, cls in classes.items()}
+    chosen = {
+        method: names[type(components[method])]
+        for method in MAIN_METHODS
+        if type(components[method]) in names
+    }
+    selector = f"{slot}.{BASES[slot].selector}"
+    if type(default_component) in names:
+        return f"The default is {_with_defaults(selector, names[type(default_component)], chosen)}."
+    # The slot is empty by default. A `key` is the name by which a built-in class is selected.
+    if slot in OPTIONAL_SLOTS and DEFAULTS[slot].key:
+        implied = names[type(DEFAULTS[slot])]
+        return f"The default is `{selector}=none`, or `{implied}` if you set one of its keys."
+    return f"`{selector}` is unset by default."
 
 
 def _documented_classes(slot: str) -> dict[str, type[Part]]:
@@ -155,19 +166,19 @@ def _documented_classes(slot: str) -> dict[str, type[Part]]:
 
 
 def _setting_lines(
-    classes: dict[str, type[Part]], components: dict[str, Any], reference: Part | None
+    classes: dict[str, type[Part]], components: dict[str, Any], default_component: Part | None
 ) -> dict[tuple[str, ...], list[str]]:
     """Render one Markdown list item per setting, grouped by the classes that have the setting.
 
     Args:
         classes: the alternatives for one kind of component, such as all optimizers, by name.
         components: each method's default component of that kind.
-        reference: the component whose values a class inherits when the user switches to it.
+        default_component: a class inherits its values when the user switches to that class.
     """
-    # Classes share a setting if its key, default and description agree.
+    # (key, default, description) → the names of the classes that agree in all three.
     owners: dict[tuple[str, Any, str], list[str]] = {}
     for name, cls in classes.items():
-        inherited = inherited_settings(reference, cls, {}) if reference else {}
+        inherited = inherited_settings(default_component, cls, {}) if default_component else {}
         for key, field in cls.model_fields.items():
             if key not in cls.derived:
                 default = inherited.get(key, field.default)

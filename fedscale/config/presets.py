@@ -107,7 +107,7 @@ def preset(
         (6, 0.1)
     """
     changes = {**(overrides or {}), **more}
-    experiment = _benchmarks.choose(scale, benchmark)
+    chosen_benchmark = _benchmarks.choose(scale, benchmark)
     for key in ("method", "scale"):
         if key in changes:
             raise ConfigError(
@@ -116,44 +116,49 @@ def preset(
             )
     # A custom `Algorithm` runs under its own name, as FedAvg with an override that selects it.
     name, algorithm_overrides = custom_method(method) or (str(method), {})
-    method = "fedavg" if algorithm_overrides else name
+    base_method = "fedavg" if algorithm_overrides else name
     changes = {**algorithm_overrides, **changes}
-    check_method(method)
-    custom_class = (
-        (algorithm_overrides.get("algorithm.name") or type(algorithm_overrides["algorithm"]))
-        if algorithm_overrides
-        else None
-    )
-    # A class that declares its own protocol is validated before its declarations are used.
+    check_method(base_method)
+    custom_class = _selected_class(algorithm_overrides)
+    # `protocol` returns what a class declares, such as "gossip", or "". Such a class is validated
+    # before its declarations are used.
     if custom_class and protocol(custom_class):
         custom_class._check_class()
-    if experiment is None:
-        return _at_scale(method, name, custom_class, scale, changes, spare)
+    if chosen_benchmark is None:
+        return _at_scale(base_method, name, custom_class, scale, changes, spare)
     run = build(
-        _benchmarks.starting_values(experiment, name, custom_class, changes), changes, spare
+        _benchmarks.starting_values(chosen_benchmark, name, custom_class, changes), changes, spare
     )
-    _check_prompts(run, SCALES[METHODS[method].family]["offline"]["backbone"])
+    _check_prompts(run, SCALES[METHODS[base_method].family]["offline"]["backbone"])
     return run
+
+
+def _selected_class(algorithm_overrides: Mapping[str, Any]) -> type[Algorithm] | None:
+    """Return the class in {"algorithm.name": class} or {"algorithm": instance}; None for {}."""
+    if not algorithm_overrides:
+        return None
+    return algorithm_overrides.get("algorithm.name") or type(algorithm_overrides["algorithm"])
 
 
 def _at_scale(
     method: str,
     name: str,
-    kind: type[Algorithm] | None,
+    custom_class: type[Algorithm] | None,
     scale: str,
     changes: Mapping[str, Any],
     spare: list[str] | None,
 ) -> RunConfig:
-    """Return the configuration of the built-in `method` at a scale, under the name `name`.
-
-    `kind` is the class of a custom method, if any.
-    """
+    """Return the configuration of the built-in `method` at a scale, under the name `name`."""
     _check_scale(method, scale)
-    definition = Method._from_algorithm(kind) if kind and protocol(kind) else METHODS[method]
+    if custom_class and protocol(custom_class):
+        definition = Method._from_algorithm(custom_class)
+    else:
+        definition = METHODS[method]
     values: dict[str, Any] = {"backbone": DEFAULTS["backbone"]}
     # Later layers win: the family's scale, the method, and the method's settings for this scale.
     for layer in (SCALES[definition.family][scale], definition.parts, definition.at.get(scale, {})):
         for key, value in layer.items():
+            # With `combine`, a component inherits the shared settings of the one that it replaces.
             values[key] = combine(values.get(key), value) if key in BASES else value
     # Single settings, such as `merge.epsilon`, are applied like overrides, before the user's.
     dotted = {key: values.pop(key) for key in list(values) if "." in key}
@@ -167,9 +172,9 @@ def _at_scale(
 
 def _check_prompts(run: RunConfig, preset_backbone: Part) -> None:
     """Reject a model without prompts in a prompt tuning method, unless it states what to train."""
-    # The preset of a prompt tuning method has a `Frozen` backbone.
-    has_train_mode = "train" in run.backbone.model_fields_set
-    if isinstance(preset_backbone, Frozen) and run.prompts is None and not has_train_mode:
+    states_what_to_train = "train" in run.backbone.model_fields_set
+    is_prompt_tuning = isinstance(preset_backbone, Frozen)
+    if is_prompt_tuning and run.prompts is None and not states_what_to_train:
         modes = ""
         if isinstance(run.backbone, ModuleBackbone):
             modes = ", or backbone.train=all, head or lora"
@@ -185,12 +190,15 @@ def _still_applies(
     """Return whether a preset's setting, such as `merge.epsilon`, survives the user's overrides.
 
     If the overrides (`changes`) replace the setting's component, the preset's value is dropped. The
-    exception is a replacement object of the same class that leaves the setting unset.
+    exception is a replacement object of the same class that leaves the setting unset. The preset
+    consists of its components by slot, `parts`, and its single settings, `dotted`.
     """
     slot, _, name = key.partition(".")
-    selector = f"{slot}.{BASES[slot].selector}"
-    if isinstance(part := changes.get(slot), Part):
-        is_same = selector not in dotted and type(part) is type(parts.get(slot))
-        return is_same and name not in part.model_fields_set
-    preset_name = dotted.get(selector, parts.get(slot, DEFAULTS[slot]).display_name)
-    return slot not in changes and changes.get(selector, preset_name) == preset_name
+    selector = f"{slot}.{BASES[slot].selector}"  # the key that chooses the class, as `merge.name`
+    replacement = changes.get(slot)
+    if isinstance(replacement, Part):  # as in `merge=Trimmed()`
+        # `parts` has the preset's class only if `dotted` selects no other.
+        has_preset_class = selector not in dotted and type(replacement) is type(parts.get(slot))
+        return has_preset_class and name not in replacement.model_fields_set
+    preset_choice = dotted.get(selector, parts.get(slot, DEFAULTS[slot]).display_name)
+    return slot not in changes and changes.get(selector, preset_choice) == preset_choice

@@ -109,24 +109,30 @@ class Ledger:
         # Stored runs resume if they have a usable checkpoint, and are deleted otherwise.
         existing = {run.run_id for run in runs} & self._existing
         if existing:
-            self._packer = None
+            self._packer = None  # Both steps below may change the packs.
         if existing and not self.fresh:
-            checkpointed = existing & checkpoint.saved_runs(*self.place)
-            packs.remove_or_unpack(*self.place, reopen=checkpointed)
-            for run_id in counted(existing - self._outdated, "reading checkpoints"):
-                if saved := checkpoint.resumable(*self.place, run_id):
-                    self.begun[run_id] = saved.round
-
-        restarted = existing - self.begun.keys()
-        for run_id in counted(restarted, "removing earlier results"):
-            checkpoint.remove(*self.place, run_id)
-            files.remove(files.join(*self.place), _logs.name(run_id))
-        packs.remove_or_unpack(*self.place, delete=restarted)
+            self._prepare_to_resume(existing)
+        self._delete(existing - self.begun.keys())
 
         new = [run for run in runs if run.run_id not in self.begun and run.rounds]
         if not (done and new):
             return 0
         return self._extend_shorter_runs(new, done)
+
+    def _prepare_to_resume(self, run_ids: set[str]) -> None:
+        """Unpack the runs that have a checkpoint, and add those that can resume to `begun`."""
+        checkpointed = run_ids & checkpoint.saved_runs(*self.place)
+        packs.remove_or_unpack(*self.place, reopen=checkpointed)
+        for run_id in counted(run_ids - self._outdated, "reading checkpoints"):
+            if saved := checkpoint.resumable(*self.place, run_id):
+                self.begun[run_id] = saved.round
+
+    def _delete(self, run_ids: set[str]) -> None:
+        """Delete the checkpoints, logs and results of runs that start over."""
+        for run_id in counted(run_ids, "removing earlier results"):
+            checkpoint.remove(*self.place, run_id)
+            files.remove(files.join(*self.place), _logs.name(run_id))
+        packs.remove_or_unpack(*self.place, delete=run_ids)
 
     def copy(
         self, runs: Sequence[RunConfig], labels: Mapping[str, str], replace: bool = False
@@ -192,8 +198,9 @@ class Ledger:
         runs that are continued in this way.
         """
         lengths = self._lengths
-        if not lengths or lengths[-1] >= max(run.rounds for run in runs):
+        if not lengths or min(lengths) >= max(run.rounds for run in runs):
             return 0
+        # By the new run's ID: the run that it continues, and the round at which that one ended.
         shorter_ids: dict[str, str] = {}
         resume_rounds: dict[str, int] = {}
         for run in counted(runs, "looking for shorter runs"):
@@ -234,9 +241,13 @@ class Ledger:
 
     @backward_compatible("records.pack")
     def pack(self, console: Console, run_ids: Collection[str] | None = None) -> None:
-        """Combine the many small Parquet files of finished runs into a few larger files."""
+        """Combine the many small Parquet files of finished runs into a few larger files.
+
+        This covers the whole sweep, or only `run_ids` if they are given.
+        """
         if self.lost:
             return
+        # The packer is kept only after it has succeeded. Otherwise, the packs are read again.
         packer = self._packer
         self._packer = None
         try:
@@ -245,7 +256,7 @@ class Ledger:
             else:
                 packer = packer or packs.Packer(list_results(*folder_of(*self.place)))
                 packer.add_live(run_ids)
-                self._packer = packer  # After an error, the packs are read again instead.
+                self._packer = packer
         except files.StoreError as error:  # for example, a full disk; the files remain readable
             console.print(f"results could not be compacted and remain in {packs.LIVE}: {error}")
 

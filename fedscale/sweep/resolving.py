@@ -1,14 +1,15 @@
 """Expand a sweep's methods, grid and seeds into run configurations, and collect warnings.
 
-A `Point` is a method with one combination of settings. It has a label if it is a reference, that
-is, a named baseline. A case is a named group of overrides. `sweep.config` builds a point's
-configuration; it appends the keys that the method lacks to the list `spare`, or raises an error for
-them if there is no list.
+A `Point` is a method with one combination of settings. It has a label only if it is a named
+baseline. A case is a named group of overrides. `sweep.config` builds a point's configuration; it
+appends the keys that the method lacks to the list `spare`, or raises an error for them if there is
+no list.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from typing import NamedTuple
 
 from fedscale.config import RunConfig
 from fedscale.local.base import Train
@@ -36,33 +37,18 @@ def resolve_runs(
         ConfigError: A configuration is invalid, or no method has one of the keys.
     """
     is_search = request.search != "grid"
+    # A base is a method's configuration without grid values. A search needs one for every method.
     base_methods = sweep.methods if is_search else sweep.methods[:1]
     base_points = [Point(method, {}) for method in base_methods]
     bases = {point.method: sweep.config(request, point, spare=[]) for point in base_points}
     space = None
+    search_points: list[Point] = []
     if is_search:
         space = Space(bases, sweep.axes)
         space.check()
-        points = [*points, *base_points]
-
-    # The runs are collected by run ID. If two names give the same run, the first one is kept.
-    grid: dict[str, tuple[RunConfig, str]] = {}
-    ignored_by: dict[str, list[str]] = {}
-    duplicate_notes: dict[str, str] = {}
-    for point in counted(points, "planning", "configurations"):
-        unused_keys: list[str] = []
-        config = sweep.config(request, point, spare=unused_keys)
-        for key in unused_keys:
-            ignored_by.setdefault(key, []).append(_ignored_by(config, key))
-        if is_search and point in base_points:
-            continue  # A search's base is only checked; its trials choose their own runs.
-        for seed in counted(request.seeds, "planning", "seeds"):
-            run = config.replace({"seed": seed})
-            listed_run, listed_label = grid.setdefault(run.run_id, (run, point.label))
-            name = point.label or config.case
-            listed_name = listed_label or listed_run.case
-            if name != listed_name:
-                duplicate_notes[name] = _duplicate_note(name, listed_name)
+        search_points = base_points
+        points = [*points, *search_points]
+    runs, ignored_by, duplicate_notes = _expand(sweep, request, points, only_check=search_points)
 
     user_keys = {*request.overrides, *sweep.overrides, *sweep.axes}
     ignored = sorted(user_keys & ignored_by.keys())
@@ -71,7 +57,6 @@ def resolve_runs(
             sweep.config(request, points[-1])  # raises the error that explains why
 
     base = bases[sweep.methods[0]]
-    runs = list(grid.values())
     compared = list(bases.values()) if is_search else [run for run, label in runs if not label]
     notes = []
     if is_search:
@@ -79,15 +64,56 @@ def resolve_runs(
     for key in ignored:
         names = ", ".join(dict.fromkeys(ignored_by[key]))
         notes.append(f"{key} does not apply to {names} and is ignored there")
-    notes += duplicate_notes.values()
+    notes += duplicate_notes
     notes += _replaced_component_notes(runs)
     notes += _data_mismatch_notes(compared, sweep.axes)
     notes += _seed_count_hint(request)
     return base, runs, tuple(notes), space
 
 
+class _Expansion(NamedTuple):
+    """The runs of a sweep's points, and what was noticed while building them.
+
+    Attributes:
+        runs: The distinct runs, each with its point's label.
+        ignored_by: For each ignored key, one component's or method's name per point that lacks it.
+        duplicate_notes: Warnings about cases or baselines that are the same run.
+    """
+
+    runs: list[tuple[RunConfig, str]]
+    ignored_by: dict[str, list[str]]
+    duplicate_notes: list[str]
+
+
+def _expand(
+    sweep: SweepSpec, request: Request, points: Sequence[Point], only_check: Sequence[Point]
+) -> _Expansion:
+    """Build one run per point and seed. If two names give the same run, the first one is kept.
+
+    The points in `only_check` get no runs, because the trials of a search choose their own.
+    """
+    by_run_id: dict[str, tuple[RunConfig, str]] = {}
+    ignored_by: dict[str, list[str]] = {}
+    duplicate_notes: dict[str, str] = {}
+    for point in counted(points, "planning", "configurations"):  # `counted` prints the progress.
+        unused_keys: list[str] = []
+        config = sweep.config(request, point, spare=unused_keys)
+        for key in unused_keys:
+            ignored_by.setdefault(key, []).append(_ignored_by(config, key))
+        if point in only_check:
+            continue
+        for seed in counted(request.seeds, "planning", "seeds"):
+            run = config.replace({"seed": seed})
+            listed_run, listed_label = by_run_id.setdefault(run.run_id, (run, point.label))
+            name = point.label or config.case
+            listed_name = listed_label or listed_run.case
+            if name != listed_name:
+                duplicate_notes[name] = _duplicate_note(name, listed_name)
+    return _Expansion(list(by_run_id.values()), ignored_by, list(duplicate_notes.values()))
+
+
 def _duplicate_note(name: str, listed_name: str) -> str:
-    """Say that two cases or references are the same run. A plain grid point has the name ""."""
+    """Say that two cases or baselines are the same run. A plain grid point has the name ""."""
     subject = repr(name) if name else "a swept run"
     original = repr(listed_name) if listed_name else "a swept run"
     return f"{subject} has the same settings as {original} and is listed once"
@@ -135,7 +161,7 @@ def _replaced_component_notes(runs: Sequence[tuple[RunConfig, str]]) -> list[str
     """
     used_classes: dict[tuple[str, str], set[type]] = {}
     for run, label in runs:
-        if label:  # A reference has a name of its own.
+        if label:  # A baseline has a name of its own.
             continue
         for slot in ("local", "merge"):
             part = getattr(run, slot)
