@@ -38,13 +38,14 @@ def call_hook(
     and passes each group to `invoke`, which runs the hook. Here, `checked` takes that place.
     """
 
-    def checked(client: Any, *arguments: Payload) -> Any:
-        suspects = _watched_generators(part, method, client)
-        states_before = suspects and _generator_states(client.model.device)
-        result = _invoke(part, method, client, invoke, arguments)
-        if suspects and _generator_states(client.model.device) != states_before:
+    def checked(group: Any, *arguments: Payload) -> Any:
+        """Run the hook on one group, and fail if it advanced a global random number generator."""
+        watched = _parts_to_watch(part, method, group)
+        states_before = _generator_states(group.model.device) if watched else None
+        result = _invoke(part, method, group, invoke, arguments)
+        if watched and _generator_states(group.model.device) != states_before:
             raise DenseLayoutError(
-                f"{suspects[0].as_setting} needs all clients in one call because it draws random "
+                f"{watched[0].as_setting} needs all clients in one call because it draws random "
                 "numbers from a global generator instead of clients.rng(client)"
             )
         return result
@@ -57,15 +58,21 @@ def call_hook(
         if is_out_of_memory(error, host=True):  # More clients would need even more memory.
             raise
         suspect = undeclared_parts(part, method, clients)[0].as_setting
-        names_component = isinstance(error, ComponentError)
-        failure = str(error) if names_component else f"{suspect}: {describe_exception(error)}"
+        if isinstance(error, ComponentError):  # Its message already names the component.
+            failure = str(error)
+        else:
+            failure = f"{suspect}: {describe_exception(error)}"
         raise DenseLayoutError(f"round {clients.step.round}, {failure}") from error
 
 
 def _invoke(
     part: Part, method: str, clients: Any, invoke: Any, arguments: tuple[Payload, ...]
 ) -> Any:
-    """Run the hook with the proxy that suits it in place of `clients`, if it needs one."""
+    """Run the hook; a custom one may get a proxy for `clients` that detects unsafe uses.
+
+    `GuardedNear` catches an aggregation hook that expects a tensor row for every client ID.
+    `CheckedClients` and its `IndependenceCheck` catch a training hook that mixes clients' rows.
+    """
     if not has_custom_hook(part, method) or type(part).cohort_aware:
         return invoke(clients, *arguments)
     if method in ("merge", "receive"):
@@ -77,18 +84,18 @@ def _invoke(
     return invoke(clients, *arguments)
 
 
-def _watched_generators(part: Part, method: str, clients: Clients) -> list[Part]:
+def _parts_to_watch(part: Part, method: str, clients: Clients) -> list[Part]:
     """Return the components whose draws from a global generator would depend on the grouping.
 
     The `eval_parameters` hook is exempt because exported models call it outside a run.
     """
-    seeded_per_client = not (part.batched or getattr(clients, "on_server", False))
-    suspects = (
-        []
-        if seeded_per_client or method == "eval_parameters"
-        else undeclared_parts(part, method, clients)
-    )
-    return [suspect for suspect in suspects if suspect is not part or has_custom_hook(part, method)]
+    # The generators are seeded before each call, so a call for one client always draws the same.
+    takes_several_clients = part.batched or getattr(clients, "on_server", False)
+    if not takes_several_clients or method == "eval_parameters":
+        return []
+    # The candidates are `part`, which matters only if this hook is custom, and the optimizer.
+    candidates = undeclared_parts(part, method, clients)
+    return [each for each in candidates if each is not part or has_custom_hook(part, method)]
 
 
 def _generator_states(device: torch.device) -> tuple[Any, ...]:

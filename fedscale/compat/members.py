@@ -1,11 +1,17 @@
 """Keep custom components working when their base classes rename or gain members.
 
 A component is a pydantic class whose fields are its settings, and whose `slot`, such as "merge", is
-the prefix of their keys. Three tables of other modules are used here. `LATER` maps the key of each
-setting added after the first release to the value that gives the previous behaviour.
-`ALWAYS_OMITTED` has those of its keys that run IDs omit even for custom components. `UNRESERVED`
-has the new hook names that an older custom class may use for its own purposes; fedscale calls these
-hooks by their earlier names.
+the prefix of their keys. When a user defines a subclass, `legacy_members` handles two problems:
+
+- The class may override a member under its earlier name, such as `serve` for `finalize`. See
+  `_link_overrides`.
+- The class may have a field whose name fedscale has since given to a method or setting. See
+  `_separate_custom_fields`.
+
+`LATER` maps the key of each setting added after the first release to the value that gives the
+previous behaviour. `ALWAYS_OMITTED` has those of its keys that run IDs omit even for custom
+components. `UNRESERVED` has the new hook names that an older custom class may use for its own
+purposes; fedscale calls these hooks by their earlier names.
 """
 
 from __future__ import annotations
@@ -43,11 +49,11 @@ _MISSING = object()
 def legacy_members(cls: Definition) -> Definition:
     """Decorate a pydantic base class so that subclasses written for older releases still work.
 
-    Members listed in `EARLIER_NAMES` can be read and overridden under either name, and a custom
-    field that collides with a built-in member is kept separate from it (see `CustomField`).
+    A renamed member can be read and overridden under either name, and a custom field that collides
+    with a built-in member is kept separate from it (see `CustomField`).
     """
     base: Any = cls
-    link_builtin_component(base)
+    link_builtin_component(base)  # adds the earlier names of the members that the class defines
     existing_hook = vars(base).get("__pydantic_init_subclass__")
 
     def on_subclass(subclass: Any, **options: Any) -> None:
@@ -60,7 +66,7 @@ def legacy_members(cls: Definition) -> Definition:
             _separate_custom_fields(subclass)
 
     base.__pydantic_init_subclass__ = classmethod(on_subclass)
-    if hasattr(base, "slot"):
+    if hasattr(base, "slot"):  # A component also answers to its attributes of older releases.
         base.__getattr__ = backward_compatible("calls.part_attribute")(base.__getattr__)
     return cls
 
@@ -80,7 +86,8 @@ def is_neutral_addition(model: Any, name: str) -> bool:
     key = f"{slot}.{name}" if slot else name
     value = vars(model)[name]
     # The optional slots and "overridden" are later `RunConfig` fields, neutral when None.
-    if key in ALWAYS_OMITTED or key not in (*LATER, *OPTIONAL_SLOTS, "overridden"):
+    is_addition = key in (*LATER, *OPTIONAL_SLOTS, "overridden")
+    if key in ALWAYS_OMITTED or not is_addition:
         return False
     owner = next(base for base in type(model).__mro__ if name in inspect.get_annotations(base))
     return is_builtin_class(owner) and bool(value == LATER.get(key))
@@ -89,13 +96,16 @@ def is_neutral_addition(model: Any, name: str) -> bool:
 def _link_overrides(cls: Any) -> None:
     """Make a custom class's overrides effective under both names, and warn about old ones."""
     for name, earlier in earlier_names(cls):
-        if name not in UNRESERVED:
+        if name not in UNRESERVED:  # The built-in class finds the override under either name.
             if earlier in vars(cls):
                 warn_once(f"{cls.__name__}.{earlier} is now called {name}")
             continue
-        # Custom classes may use this new name for their own purposes, so it is linked with care.
+        # fedscale calls this hook by its earlier name, so an override under the new name must be
+        # copied there, unless the class means something else by that name.
         owner = next(base for base in cls.__mro__ if {name, earlier} & vars(base).keys())
-        if earlier in vars(owner) or name in cls.model_fields:
+        has_earlier_name = earlier in vars(owner)  # Every built-in owner has both names.
+        is_setting = name in cls.model_fields
+        if has_earlier_name or is_setting:
             continue
         if name in _COMMON_WORDS and _reads_own_attribute(cls, name):
             warn_once(
@@ -103,7 +113,7 @@ def _link_overrides(cls: Any) -> None:
                 f"rename it, or call it {earlier} if it should override the base class's"
             )
         else:
-            # fedscale looks the hook up by its earlier name, so the override is copied there.
+            # `earlier_value` translates the renamed values of `target_type`, and keeps all others.
             setattr(cls, earlier, earlier_value(vars(owner)[name]))
 
 
@@ -150,7 +160,7 @@ def _builtin_member(cls: type, name: str) -> Any:
         vars(base)[name] for base in cls.__mro__ if is_builtin_class(base) and name in vars(base)
     )
     member = next(members, _MISSING)
-    if isinstance(member, RenamedMember):
+    if isinstance(member, RenamedMember):  # a descriptor that holds the real member as `value`
         return _MISSING if name in UNRESERVED else member.value
     return member
 
@@ -171,14 +181,17 @@ def _collides(cls: Any, name: str) -> bool:
     field = cls.model_fields[name]
     member = _builtin_member(cls, name)
     if member is not _MISSING:
-        return hasattr(member, "__get__") or not _has_type_of(field, member)
+        is_method_or_property = hasattr(member, "__get__")
+        return is_method_or_property or not _has_type_of(field, member)
+    # Otherwise, the field can clash only with a setting that a built-in base class gained later.
     key = f"{getattr(cls, 'slot', '')}.{name}"
     bases = filter(is_builtin_class, cls.__mro__)
-    if key not in LATER or not any(name in inspect.get_annotations(base) for base in bases):
+    is_later_setting = key in LATER and any(name in inspect.get_annotations(base) for base in bases)
+    if not is_later_setting:
         return False
     # A class that never reads the field can only mean to change the built-in default.
-    implements_it = key not in ALWAYS_OMITTED and name in names_used(cls)
-    return implements_it or not _has_type_of(field, LATER[key])
+    has_own_meaning = key not in ALWAYS_OMITTED and name in names_used(cls)
+    return has_own_meaning or not _has_type_of(field, LATER[key])
 
 
 def _has_type_of(field: Any, value: Any) -> bool:

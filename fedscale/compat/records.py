@@ -57,12 +57,16 @@ def runs(original: Any, *args: Any) -> tuple[pa.Table, set[str]]:
     """Read the table of stored runs, updating column and method names written by older releases."""
     rows, packed = original(*args)
     names = rows.column_names
-    is_first_release = pa.scalar(value=False)
-    # The `REUSED` keys meant distillation in the first release and mean the server optimizer now.
-    # Their columns are set aside here, because the renaming below drops them.
+    # The `REUSED` keys, such as `server.lr`, meant distillation in the first release and mean the
+    # server optimizer now. Their columns are set aside, because `_merge_old_column` drops them.
     server_columns = {key: rows[key] for key in settings.REUSED if key in names}
-    has_old_columns = not (settings.RENAMED.keys() - settings.REUSED).isdisjoint(names)
-    if "config" in names and has_old_columns:
+    retired_keys = settings.RENAMED.keys() - settings.REUSED
+    has_old_columns = not retired_keys.isdisjoint(names)
+    # Rows of several releases may be mixed. The "config" column, a JSON text, tells them apart.
+    may_mix_releases = "config" in names and has_old_columns
+
+    is_first_release = pa.scalar(value=False)
+    if may_mix_releases:
         is_first_release = pa.array(
             [settings.is_first_release(settings.parse_config(t.as_py())) for t in rows["config"]]
         )
@@ -73,36 +77,49 @@ def runs(original: Any, *args: Any) -> tuple[pa.Table, set[str]]:
                     f"the method stored as {old_name} in these results is now called {new_name}"
                 )
                 rows = _set_column(rows, "method", pc.if_else(matching, new_name, rows["method"]))
-    # Merge each old column into its current one. An old selector, such as `server.name`, chose a
-    # component's class.
-    for old_name in (
-        name for name in (*settings.RENAMED, *settings.OLD_SELECTORS) if name in names
-    ):
-        if old_name in server_columns and not has_old_columns:
-            continue
-        values = rows[old_name]
-        new_name = settings.current_key(old_name)
-        is_selector = old_name in settings.OLD_SELECTORS
-        applies = is_first_release
-        if is_selector:  # the old key takes precedence unless it has its neutral value
-            applies = pc.and_(
-                is_first_release, pc.not_equal(values, settings.OLD_SELECTORS[old_name][1])
-            )
-        values = pc.if_else(
-            pc.fill_null(applies, fill_value=False), values, pa.scalar(None, values.type)
-        )
-        if new_name in rows.column_names:
-            known = rows[new_name].cast(values.type, safe=False)
-            values = pc.coalesce(*((values, known) if is_selector else (known, values)))
-        rows = _set_column(rows.drop_columns(old_name), new_name, values)
-    if "config" in names and has_old_columns:  # restore the settings of server optimizers
-        has_server = pa.array(
-            ["server" in settings.parse_config(text.as_py()) for text in rows["config"]]
-        )
-        is_current = pc.and_not(has_server, is_first_release)
-        for key, values in server_columns.items() if pc.any(is_current).as_py() else ():
-            rows = rows.append_column(key, pc.if_else(is_current, values, None))
+    for old_key in (*settings.RENAMED, *settings.OLD_SELECTORS):
+        has_only_current_meaning = old_key in server_columns and not has_old_columns
+        if old_key in names and not has_only_current_meaning:
+            rows = _merge_old_column(rows, old_key, is_first_release)
+    if may_mix_releases:
+        rows = _restore_server_columns(rows, server_columns, is_first_release)
     return clusters.columns(rows), packed
+
+
+def _merge_old_column(rows: pa.Table, old_key: str, is_first_release: Any) -> pa.Table:
+    """Drop the column `old_key`, and move the first release's values to the current column.
+
+    An old value usually fills only a gap. An old selector, such as `server.name`, chose the class
+    of a component, and overrides the current column unless it has its neutral value.
+    """
+    old_values = rows[old_key]
+    new_key = settings.current_key(old_key)
+    is_selector = old_key in settings.OLD_SELECTORS
+    applies = is_first_release
+    if is_selector:
+        _, neutral = settings.OLD_SELECTORS[old_key]
+        applies = pc.and_(is_first_release, pc.not_equal(old_values, neutral))
+    null = pa.scalar(None, old_values.type)
+    values = pc.if_else(pc.fill_null(applies, fill_value=False), old_values, null)
+    if new_key in rows.column_names:
+        current = rows[new_key].cast(values.type, safe=False)
+        # `coalesce` takes the first value that is not null.
+        values = pc.coalesce(values, current) if is_selector else pc.coalesce(current, values)
+    return _set_column(rows.drop_columns(old_key), new_key, values)
+
+
+def _restore_server_columns(
+    rows: pa.Table, server_columns: Mapping[str, Any], is_first_release: Any
+) -> pa.Table:
+    """Append the `server.*` columns again for the runs in which they set a server optimizer."""
+    has_server = pa.array(
+        ["server" in settings.parse_config(text.as_py()) for text in rows["config"]]
+    )
+    has_server_optimizer = pc.and_not(has_server, is_first_release)
+    if pc.any(has_server_optimizer).as_py():
+        for key, values in server_columns.items():
+            rows = rows.append_column(key, pc.if_else(has_server_optimizer, values, None))
+    return rows
 
 
 def _set_column(rows: pa.Table, name: str, values: Any) -> pa.Table:
@@ -149,20 +166,23 @@ def upgrade(root: str, sweep: str) -> None:
     system, folder = folder_of(root, sweep)
     listing = list_results(system, folder)
     run_files = listing.run_files["runs"]
-    unpacked = {file.run_id: file for file in run_files if f"/{LIVE}/" in file.path}
-    old_files = [file for file in run_files if file.run_id not in unpacked]
+    # The runs that have the current format are either live or packed.
+    live = {file.run_id: file for file in run_files if f"/{LIVE}/" in file.path}
+    old_files = [file for file in run_files if file.run_id not in live]
     packed = set[str]().union(*packs.members(listing).values()) if old_files else set()
     for file in old_files:
         (row,) = read_file(system, "runs", file).to_pylist()
         with suppress(ConfigError):
             run = upgrade_configuration(settings.parse_config(row["config"]))
             if any(part.correction for part in run.parts):
-                continue  # its results were wrong, so it is rerun
-            if run.run_id not in packed | unpacked.keys():
+                continue  # a bug fix has changed its results, so it is rerun
+            if run.run_id not in packed | live.keys():
                 _move_checkpoint(root, sweep, file.run_id, run)
                 _write_rows(listing, file.run_id, row, run)
-            elif run.run_id in packed or row["start"] != _start_time(system, unpacked[run.run_id]):
+            elif run.run_id in packed or row["start"] != _start_time(system, live[run.run_id]):
                 continue  # a newer run already has this ID
+            # The run now has a copy: the one written above, or a live run with the same start time,
+            # which an interrupted migration left. Its old files can be deleted.
             for table in packs.ORDER:
                 files.remove_folder(system, f"{folder}/{table}/run_id={file.run_id}")
     searches = journal.read(files.join(root, sweep))
@@ -206,10 +226,11 @@ def _move_checkpoint(root: str, sweep: str, old: str, run: RunConfig) -> None:
     carried = run.optimizer is not None and run.optimizer.carry
     payload = {}
     for name, value in saved.payload.items():
+        if name.startswith("kept.") and not carried:
+            continue  # This state would be reset anyway.
         old_prefix = next((prefix for prefix in ENTRIES if name.startswith(prefix)), "")
-        if carried or not name.startswith("kept."):  # other optimizer state is reset anyway
-            new_prefix = ENTRIES.get(old_prefix, "").format(first_moment)
-            payload[new_prefix + name.removeprefix(old_prefix)] = value
+        new_prefix = ENTRIES.get(old_prefix, "").format(first_moment)
+        payload[new_prefix + name.removeprefix(old_prefix)] = value
     checkpoint.write(root, sweep, run.run_id, replace(saved, payload=payload))
     checkpoint.remove(root, sweep, old)
 
