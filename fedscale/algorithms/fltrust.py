@@ -52,10 +52,12 @@ class FLTrust(fs.Algorithm):
         local = server.config.local
         loader = server.public_loader()
         optimizer = server.optimizer(model.parameters())
-        size = statistics.median_high(update.num_samples for update in updates)
-        if server.config.privacy:  # Privacy hides the clients' sizes.
-            size = len(loader.dataset)
-        steps = local.epochs * math.ceil(size / local.batch_size)
+        # The server imitates a client of median size. If privacy hides the clients' sizes, it uses
+        # the size of the root data.
+        num_samples = statistics.median_high(update.num_samples for update in updates)
+        if server.config.privacy:
+            num_samples = len(loader.dataset)
+        steps = local.epochs * math.ceil(num_samples / local.batch_size)
         if local.steps:
             steps = min(steps, local.steps)
 
@@ -74,14 +76,17 @@ class FLTrust(fs.Algorithm):
     def aggregate(self, server: fs.Server, updates: list[fs.Update]) -> None:
         """Rescale the updates, and average them with their trust scores as weights."""
         model = server.model
-        # `start` has a tied weight under each of its names, whereas `names` lists it only once.
+        # The global model before this round. A tied weight appears under each of its names.
         named = model.named_parameters(remove_duplicate=False)
         start = {name: w.detach().clone() for name, w in named if w.requires_grad}
         buffers = {name: buffer.clone() for name, buffer in model.named_buffers()}
-        names = [name for name, w in model.named_parameters() if w.requires_grad]
+        distinct_names = [name for name, w in model.named_parameters() if w.requires_grad]
 
         def change(state: Any) -> Tensor:
-            return torch.cat([(state[name].double() - start[name]).flatten() for name in names])
+            """Return `state` minus `start` as one vector, which counts a tied weight once."""
+            return torch.cat(
+                [(state[name].double() - start[name]).flatten() for name in distinct_names]
+            )
 
         self.train_on_root(server, updates)
         root_change = change(model.state_dict())
@@ -93,11 +98,13 @@ class FLTrust(fs.Algorithm):
             product = float(client_change @ root_change)
             if product > 0:  # The trust score is the ReLU of the cosine similarity.
                 update.weight = product / float(client_change.norm() * root_change.norm())
+                # Clients send whole models, so the rescaled one is start + scale · (model − start).
                 scale = float(root_change.norm() / client_change.norm())
                 for name, w in start.items():
                     update["model"][name] = w.lerp(update["model"][name], scale)
                 trusted.append(update)
         server.log("trusted_share", len(trusted) / len(updates))
+        # This count is only for the user, who reads it from the run's `server_state()`.
         server.state.setdefault("skipped_rounds", 0)
         if not trusted:
             server.state["skipped_rounds"] += 1

@@ -68,24 +68,35 @@ def regular(nodes: int, degree: int, rng: np.random.Generator) -> EdgeList:
     if degree > nodes - 1 - degree:  # Pairing rarely succeeds for dense graphs: use the complement.
         absent = regular(nodes, nodes - 1 - degree, rng).adjacency().toarray()
         return EdgeList(nodes, np.argwhere(np.triu(absent == 0, 1)))
-    # Each node gets `degree` stubs (half edges), which are shuffled and paired. The stubs of
-    # self-loops and repeated edges are paired again. If none of them can be, sampling restarts.
-    while True:
-        keys = np.array([nodes * nodes])  # Sorted edges as u · nodes + v, followed by a sentinel.
-        stubs = np.tile(np.arange(nodes, dtype=np.int32), degree)
-        while len(stubs):
-            _shuffle(stubs, rng)
-            pairs = np.sort(stubs.reshape(-1, 2), axis=1).astype(np.int64)
-            pair_keys, first_rows = np.unique(pairs[:, 0] * nodes + pairs[:, 1], return_index=True)
-            positions = np.asarray(np.searchsorted(keys, pair_keys))
-            valid = (pair_keys // nodes != pair_keys % nodes) & (keys[positions] != pair_keys)
-            keys = np.insert(keys, positions[valid], pair_keys[valid])
-            unpaired = Counter(np.delete(pairs, first_rows[valid], axis=0).ravel().tolist())
-            if unpaired and _is_stuck(list(unpaired), keys, nodes):
-                break
-            stubs = np.fromiter(unpaired.elements(), np.int32)
-        else:
-            return EdgeList(nodes, np.stack(np.divmod(keys[:-1], nodes), axis=1))
+    keys: np.ndarray | None = None
+    while keys is None:
+        keys = _pair_stubs(nodes, degree, rng)
+    return EdgeList(nodes, np.stack(np.divmod(keys, nodes), axis=1))
+
+
+def _pair_stubs(nodes: int, degree: int, rng: np.random.Generator) -> np.ndarray | None:
+    """Try once to sample a regular graph; return its sorted edge keys u · nodes + v, or None.
+
+    Each node gets `degree` stubs (half edges), which are shuffled and paired. The stubs of
+    self-loops and repeated edges are paired again. The attempt fails if none of them can be.
+    """
+    # A last key beyond all edges keeps every result of `searchsorted` a valid index.
+    keys = np.array([nodes * nodes])
+    stubs = np.tile(np.arange(nodes, dtype=np.int32), degree)
+    while len(stubs):
+        _shuffle(stubs, rng)
+        pairs = np.sort(stubs.reshape(-1, 2), axis=1).astype(np.int64)
+        pair_keys, first_rows = np.unique(pairs[:, 0] * nodes + pairs[:, 1], return_index=True)
+        positions = np.asarray(np.searchsorted(keys, pair_keys))
+        joins_two_nodes = pair_keys // nodes != pair_keys % nodes
+        is_new_edge = joins_two_nodes & (keys[positions] != pair_keys)
+        keys = np.insert(keys, positions[is_new_edge], pair_keys[is_new_edge])
+        # The number of stubs that each node has left in the rejected pairs.
+        unpaired = Counter(np.delete(pairs, first_rows[is_new_edge], axis=0).ravel().tolist())
+        if unpaired and _is_stuck(list(unpaired), keys, nodes):
+            return None
+        stubs = np.fromiter(unpaired.elements(), np.int32)
+    return keys[:-1]
 
 
 def _shuffle(values: np.ndarray, rng: np.random.Generator) -> None:
@@ -96,9 +107,11 @@ def _shuffle(values: np.ndarray, rng: np.random.Generator) -> None:
         # Fisher–Yates: swap `last` with a position from the top bits of a random 32-bit word, and
         # reject positions beyond `last`.
         bits = (last + 1).bit_length()
-        # Every position needs at least one word, so none is wasted and `bits` stays constant.
-        count = min(last + 2 - (1 << (bits - 1)), 1 << 14)
-        for other in (np.frombuffer(rng.bytes(4 * count), ">u4") >> (32 - bits)).tolist():
+        # Words are drawn in batches, but no more than there are positions left with this value of
+        # `bits`. Each position takes at least one word, so none is wasted.
+        positions_left = last + 2 - (1 << (bits - 1))
+        words = np.frombuffer(rng.bytes(4 * min(positions_left, 1 << 14)), ">u4")
+        for other in (words >> (32 - bits)).tolist():
             if other <= last:
                 view[last], view[other] = view[other], view[last]
                 last -= 1
@@ -151,7 +164,8 @@ def watts_strogatz(
         if rng.random() >= rewiring or len(excluded[u]) == nodes:
             continue
         w = int(rng.integers(nodes - len(excluded[u])))
-        for node in sorted(excluded[u]):  # Convert a rank among the non-neighbours to a node.
+        # `w` is a rank among the allowed nodes. Skipping the excluded ones turns it into a node.
+        for node in sorted(excluded[u]):
             w += node <= w
         excluded[u].remove(v)
         excluded[v].remove(u)

@@ -68,11 +68,13 @@ def gradients(
     grads = Payload({name: torch.zeros_like(value) for name, value in trained.items()})
     losses = torch.zeros(len(counts), device=labels.device)
     clients_per_pass = CLIENTS_PER_PASS
-    if isinstance(learner, Learner):
+    if isinstance(learner, Learner):  # A custom learner need not have this base class.
         clients_per_pass = learner.clients_per_pass(len(counts), inputs[: max(counts)])
 
     def forward_passes() -> Iterator[tuple[slice, Payload, Tensor]]:
         """Yield groups of clients with equal batch sizes, their parameters and mean losses."""
+        # `group` is a slice of the clients, `rows` the slice of their samples in `inputs`, and
+        # `size` the number of samples per client.
         for group, rows, size in group_adjacent_batches(counts, clients_per_pass * max(counts)):
             x = inputs[rows].unflatten(0, (-1, size))
             targets = labels[rows].split(size)
@@ -86,9 +88,8 @@ def gradients(
                     for name, model in references.items()
                 }
             sample_losses = []
-            for client, (client_outputs, y) in enumerate(
-                zip(_unbind(outputs), targets, strict=True)
-            ):
+            outputs_and_targets = zip(_unbind(outputs), targets, strict=True)
+            for client, (client_outputs, y) in enumerate(outputs_and_targets):
                 client_references = {
                     name: values[client] for name, values in reference_outputs.items()
                 }
@@ -96,6 +97,7 @@ def gradients(
                 sample_losses.append(_checked(result, samples=size))
             yield group, params, torch.stack(sample_losses).mean(1)
 
+    # `run_backward_passes` differentiates each group's losses with respect to its parameters.
     for group, group_grads, mean in passes.run_backward_passes(forward_passes(), labels.device):
         for name, grad in group_grads.items():
             grads[name][group] = grad

@@ -110,34 +110,62 @@ def call_sklearn(
     if name in _LABEL_RANKINGS:
         relevant = labels if labels.ndim == 2 else labels[:, None] == classes
         return function(relevant.astype(int), logits, **options)
-    if labels.ndim == 2:  # multi-label data
-        if name in _THRESHOLD_CURVES:
-            return _one_vs_rest(function, labels == 1, logits, options)
-        if name == "top_k_accuracy_score":
-            raise ValueError(
-                "top-k accuracy needs one class per sample, but the data is multi-label; choose "
-                "another metric, such as sklearn.metrics:roc_auc_score"
-            )
-        # Treat each label as a binary task with logits (B, 1), and average the results.
-        pairs = zip(labels.T, logits.T[:, :, None], strict=True)
-        return float(np.mean([call_sklearn(function, name, *pair, options) for pair in pairs]))
-    if len(classes) == 2:
-        # The log-odds of class 1, from either two logits or a single one.
-        margin = logits[:, -1] - (logits[:, 0] if logits.shape[1] == 2 else 0)
-        class_0_is_positive = options.get("pos_label") == 0
-        if name == "hinge_loss":
-            # scikit-learn treats a lone class as negative, even if it is class 1.
-            return function(labels, -margin if labels.all() else margin, **options)
-        if name in _THRESHOLD_CURVES:  # Unlike probabilities, margins do not saturate into ties.
-            if labels.min() == labels.max():
-                return float("nan")
-            return function(labels, -margin if class_0_is_positive else margin, **options)
-        scores = 1 - scores[:, -1] if class_0_is_positive else scores[:, -1]
-    elif name in _THRESHOLD_CURVES and options.get("multi_class") != "ovo":
+    if labels.ndim == 2:
+        return _call_multi_label(function, name, labels, logits, options)
+
+    has_two_classes = len(classes) == 2
+    if has_two_classes and name in ("hinge_loss", *_THRESHOLD_CURVES):
+        return _call_with_margin(function, name, labels, logits, options)
+    if name in _THRESHOLD_CURVES and options.get("multi_class") != "ovo":  # "ovo" is one-vs-one.
         return _one_vs_rest(function, labels[:, None] == classes, scores, options)
-    if options.get("labels", classes) is None:  # The evaluated samples may lack some classes.
+    if has_two_classes:  # The metric takes only the probability of the positive class.
+        scores = 1 - scores[:, -1] if options.get("pos_label") == 0 else scores[:, -1]
+    # By default, scikit-learn infers the classes from the samples, which may lack some of them.
+    if "labels" in options and options["labels"] is None:
         options = {**options, "labels": classes}
     return function(labels, logits if name == "hinge_loss" else scores, **options)
+
+
+def _call_multi_label(
+    function: Callable[..., float],
+    name: str,
+    labels: np.ndarray,
+    logits: np.ndarray,
+    options: dict[str, Any],
+) -> float:
+    """Evaluate a metric on multi-label data, where `labels` and `logits` are both (B, K)."""
+    if name in _THRESHOLD_CURVES:
+        return _one_vs_rest(function, labels == 1, logits, options)
+    if name == "top_k_accuracy_score":
+        raise ValueError(
+            "top-k accuracy needs one class per sample, but the data is multi-label; choose "
+            "another metric, such as sklearn.metrics:roc_auc_score"
+        )
+    # Treat each label as a binary task with logits (B, 1), and average the results.
+    pairs = zip(labels.T, logits.T[:, :, None], strict=True)
+    return float(np.mean([call_sklearn(function, name, *pair, options) for pair in pairs]))
+
+
+def _call_with_margin(
+    function: Callable[..., float],
+    name: str,
+    labels: np.ndarray,
+    logits: np.ndarray,
+    options: dict[str, Any],
+) -> float:
+    """Evaluate the hinge loss, ROC AUC or average precision of a binary task on its log-odds.
+
+    Unlike probabilities, log-odds do not saturate into ties.
+    """
+    # The log-odds of class 1, from either two logits or a single one.
+    margin = logits[:, -1] - (logits[:, 0] if logits.shape[1] == 2 else 0)
+    if name == "hinge_loss":
+        # scikit-learn treats a lone class as negative, even if it is class 1.
+        return function(labels, -margin if labels.all() else margin, **options)
+    if labels.min() == labels.max():  # The curves need samples of both classes.
+        return float("nan")
+    class_0_is_positive = options.get("pos_label") == 0
+    return function(labels, -margin if class_0_is_positive else margin, **options)
 
 
 def _one_vs_rest(

@@ -95,7 +95,7 @@ def _snapshot_classes(kinds: Iterable[type]) -> Snapshot:
         if kind.__module__.partition(".")[0] in LIBRARIES:
             continue
         for key, value in vars(kind).items():
-            unwrapped = getattr(value, "__func__", value)
+            unwrapped = getattr(value, "__func__", value)  # as for a `classmethod`
             if isinstance(unwrapped, FunctionType):
                 for name in referenced_names(unwrapped.__code__):
                     global_value = unwrapped.__globals__.get(name)
@@ -160,7 +160,8 @@ def differs(old: Any, new: Any) -> bool:
     if isinstance(old, dict):
         return any(differs(value, new[key]) for key, value in old.items() if key in new)
     if isinstance(old, list):  # a container's length, followed by its last items
-        return len(old) != len(new) or old[0] != new[0] or any(map(differs, old[1:], new[1:]))
+        is_resized = len(old) != len(new) or old[0] != new[0]
+        return is_resized or any(map(differs, old[1:], new[1:]))
     if isinstance(old, tuple):  # an array's summary
         old_values, old_shape = old
         new_values, new_shape = new
@@ -216,7 +217,9 @@ class StateWatcher:
         kind = type(part)
         now = snapshot_component(part)
         for name in changed_names(self.before.get(kind, {}), now):
-            # Allow one change for lazy initialization, but none for existing dictionary entries.
+            # A variable may change once, when it is initialized lazily. A mapping or an object is
+            # initialized by new keys, which `differs` ignores, so any change to it counts twice and
+            # is reported at once.
             self.times[kind, name] += 2 if isinstance(now[name], dict) else 1
         self.before[kind] = now
 

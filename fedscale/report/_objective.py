@@ -3,7 +3,8 @@
 The task's score is its primary metric, such as the mean accuracy. A sweep may store another
 objective, such as "loss:min", and `fedscale report --objective` may request yet another. `use` puts
 both into context variables, so that every table and figure can ask `current` for the objective
-without passing it along. A summary table has one row per configuration.
+without passing it along. `rounds` is the result table with one row per run and round, and a summary
+table has one row per configuration.
 """
 
 from __future__ import annotations
@@ -77,14 +78,13 @@ def read(folder: files.Place) -> str:
 def use(text: str = "", folder: files.Place = "", default: str | None = None) -> Iterator[None]:
     """Rank by `text` inside the block, or else by the sweep's own objective. Outer blocks win.
 
-    The sweep's objective is `default`, or the one that is stored in its `folder`.
+    The sweep's objective is the one stored in its `folder`, or `default` if no folder is given.
     """
-    if _saved.get() is not None:
-        default = _saved.get()
-    elif folder:
-        default = read(folder)
+    saved = _saved.get()  # that of an outer block
+    if saved is None:
+        saved = read(folder) if folder else default
     requested_token = _requested.set(_requested.get() or text)
-    saved_token = _saved.set(default)
+    saved_token = _saved.set(saved)
     try:
         yield
     finally:
@@ -98,24 +98,34 @@ def current(rounds: pd.DataFrame) -> Objective | None:
     Raises:
         ConfigError: The user asked for a column that the completed runs did not record.
     """
-    score = scores.primary_metrics(rounds)[0]
-    column, mode = parse(_saved.get() or "", score.name)
-    if requested := _requested.get():
-        requested_column, requested_mode = parse(requested, score.name)
-        _check_recorded(requested_column, rounds)
-        # A request for the sweep's own objective keeps its direction unless it gives one.
-        if requested_mode or requested_column != column:
-            mode = requested_mode
-        column = requested_column
-    mode = mode or measures.direction(column) or "max"
+    score = scores.primary_metrics(rounds)[0]  # the task's score, such as "accuracy"
+    column, mode = _column_and_mode(rounds, score.name)
     # `score.mean` is the column of the default ranking, such as "accuracy_mean".
     if not column or (column, mode) == (score.mean, "max"):
         return None
-    known = measures.KNOWN.get(column)
-    suffix = column.removeprefix(f"{score.name}_")
-    pattern = _TITLES.get(suffix, known.title if known else column)
-    measure = measures.Measure(VALUE, pattern.replace("{}", score.title), scores.is_percent(column))
+    title = _title(column, score.name, score.title)
+    measure = measures.Measure(VALUE, title, scores.is_percent(column))
     return Objective(column, sign=1 if mode == "max" else -1, measure=measure)
+
+
+def _column_and_mode(rounds: pd.DataFrame, score: str) -> tuple[str, str]:
+    """Return the requested column, or else the sweep's own or "", together with "min" or "max"."""
+    column, mode = parse(_saved.get() or "", score)
+    if requested := _requested.get():
+        requested_column, requested_mode = parse(requested, score)
+        _check_recorded(requested_column, rounds)
+        keeps_saved_mode = requested_column == column and not requested_mode
+        if not keeps_saved_mode:
+            column, mode = requested_column, requested_mode
+    return column, mode or measures.direction(column) or "max"
+
+
+def _title(column: str, score_name: str, score_title: str) -> str:
+    """Return a column's title, such as "lowest client accuracy" for "accuracy_min"."""
+    known = measures.KNOWN.get(column)  # a built-in metric, or None
+    suffix = column.removeprefix(f"{score_name}_")
+    pattern = _TITLES.get(suffix, known.title if known else column)
+    return pattern.replace("{}", score_title)
 
 
 def _check_recorded(column: str, rounds: pd.DataFrame) -> None:

@@ -29,20 +29,22 @@ def select(rounds: pd.DataFrame, runs: pd.DataFrame) -> pd.Series:
     """
     if "attack.scale" not in runs or runs["attack.scale"].nunique() < 2:
         return runs["run_id"][:0]
-    # A case may name an attack's strength, which would make every strength a row of its own.
+    # A case may name an attack's strength, which would make every strength its own configuration.
     rounds = rounds.assign(case="")
     runs = runs.assign(case="")
-    # `by_run` has one row per run, with a `score` that is higher for better runs.
+    # `by_run` has one row per run, with a `score` that is higher for better runs. `keys` names the
+    # settings that vary.
     by_run, keys = compared_runs(rounds, _ATTACK, runs)
     if ATTACK_SUCCESS_RATE in by_run:
         by_run["score"] = (-by_run[ATTACK_SUCCESS_RATE].astype(float)).fillna(by_run["score"])
-    # A "row" is a configuration under one attack, and a "variant" is a row at one strength.
-    row_keys = ["reference", "name", *(key for key in keys if key != "attack.scale")]
-    by_run["row"] = by_run.groupby(row_keys, dropna=False).ngroup()
-    by_run["variant"] = by_run.groupby(["row", "attack.scale"], dropna=False).ngroup()
-    variants = by_run.groupby(["row", "variant"], as_index=False)[["diverged", "score"]].mean()
-    ranked = variants.sort_values(["diverged", "score"], ascending=[False, True])
-    worst = ranked.drop_duplicates("row")["variant"]
+    # Number each "pair" of a configuration and an attack, and each "variant": a pair at one
+    # strength, whose runs differ only in their seeds. The column "reference" flags baselines.
+    pair_keys = ["reference", "name", *(key for key in keys if key != "attack.scale")]
+    by_run["pair"] = by_run.groupby(pair_keys, dropna=False).ngroup()
+    by_run["variant"] = by_run.groupby(["pair", "attack.scale"], dropna=False).ngroup()
+    variants = by_run.groupby(["pair", "variant"], as_index=False)[["diverged", "score"]].mean()
+    worst_first = variants.sort_values(["diverged", "score"], ascending=[False, True])
+    worst = worst_first.drop_duplicates("pair")["variant"]
     if len(worst) == len(variants):  # No configuration ran at several strengths.
         return by_run["run_id"].iloc[:0]
     return by_run.loc[by_run["variant"].isin(worst), "run_id"]
@@ -53,8 +55,8 @@ def table(
 ) -> pd.DataFrame:
     """Return the summary table of the runs that `select` chooses; it may be empty.
 
-    It has no differences, because the strengths are chosen by their results. `trials` holds the
-    number of tuning trials behind each tuned run.
+    It shows no differences from a baseline, because the strengths are chosen by their results.
+    `trials` holds the number of tuning trials behind each tuned run.
     """
     chosen = select(rounds, runs)
     if chosen.empty:

@@ -76,6 +76,7 @@ class DeadlineClock(SamplingClock):
         deadline = fleet.settings.deadline
         if not deadline:
             return
+        # Reject a deadline that no client can meet.
         fastest = math.inf
         for client in range(len(fleet.samples)):
             if fleet.samples[client] and fleet.device(client).availability:
@@ -96,8 +97,9 @@ class DeadlineClock(SamplingClock):
         fleet = self.fleet
         work = self.workload
         device = self.fleet.device(client)
-        samples = fleet.processed(client, 1 if fleet.settings.late == "partial" else None)
-        # A random slowdown may not recur, so the higher of the nominal and the first speed counts.
+        step_limit = 1 if fleet.settings.late == "partial" else None
+        samples = fleet.processed(client, step_limit)
+        # A random slowdown may not recur, so the nominal speed counts if round 1 is slower.
         speed = max(device.speed, fleet.speed(client, 1))
         seconds = 2 * device.latency + work.passes * work.gradient_flops * samples / speed
         seconds += work.model_bytes / min(device.download, fleet.server_rate)
@@ -106,34 +108,50 @@ class DeadlineClock(SamplingClock):
     def _plan(self, step: Step) -> Step:
         """Time the round, advance `now` to its end, and keep the clients that answer in time."""
         settings = self.fleet.settings
-        work = self.workload
         wanted = len(step.cohort.ids)
+        # `TOLERANCE` keeps a rounding error in the product from inviting one more client.
         ids = self._invite(step, math.ceil(wanted * settings.over_selection / TOLERANCE))
         step = self._with_cohort(step, ids)
-        # These arrays hold the times at which each client ends its download, training and upload.
         closing = self.now + (settings.deadline or math.inf)
+        step, trip, trained_fully = self._time_trips(step, ids, closing)
+
+        # The round ends with the first `wanted` arrivals, or at the deadline. Equal arrival times
+        # are ordered at random, so that low IDs are not favoured.
+        ties = self.fleet.stream("ties", step.round).random(len(ids))
+        earliest = np.sort(np.lexsort((ties, trip.arrived))[:wanted])  # Positions in `ids`
+        self.now = float(min(closing, trip.arrived[earliest].max()))
+        accepted = earliest[trip.arrived[earliest] <= closing * TOLERANCE]
+
+        self._record_trip(ids, trip, self.now)
+        late = len(ids) - int(trained_fully[accepted].sum())  # Partial work counts as late too.
+        self.columns = {"late_clients": late, "active_clients": len(accepted)}  # for the results
+        if not len(accepted):
+            # The model stays as it is: the server "averages" the copy of one client, which neither
+            # trains nor sends a message.
+            no_messages = SparseVector(step.cohort.size, ids[:0], ids[:0])
+            return self._with_cohort(step, ids[:1]).replace(train=False, messages=no_messages)
+        return self._with_cohort(step, ids[accepted]).replace(step_limits=step.step_limits)
+
+    def _time_trips(
+        self, step: Step, ids: np.ndarray, closing: float
+    ) -> tuple[Step, RoundTrip, np.ndarray]:
+        """Compute when each client ends its download, training and upload, starting `now`.
+
+        With `devices.late=partial`, clients take fewer local steps in order to arrive by the time
+        `closing`. Return the plan with any such limits, the times, and a mask of the clients whose
+        training is not shortened.
+        """
+        work = self.workload
         start = np.full(len(ids), self.now)
         received = self._download(ids, start, work.model_bytes)
         fully_computed = received + self._compute_seconds(step, ids, work)
         computed = fully_computed
         arrived = self._upload(step, ids, computed, work)
-        if settings.late == "partial" and arrived.max() > closing * TOLERANCE:
+        if self.fleet.settings.late == "partial" and arrived.max() > closing * TOLERANCE:
             step = step.replace(step_limits=self._affordable_steps(step, ids, closing - received))
             computed = received + self._compute_seconds(step, ids, work)
             arrived = self._upload(step, ids, computed, work)
-        # Equal arrival times are ordered at random, so that low IDs are not favoured.
-        ties = self.fleet.stream("ties", step.round).random(len(ids))
-        earliest = np.sort(np.lexsort((ties, arrived))[:wanted])  # Positions in `ids`
-        self.now = float(min(closing, arrived[earliest].max()))
-        accepted = earliest[arrived[earliest] <= closing * TOLERANCE]
-        self._record_trip(ids, RoundTrip(start, received, computed, arrived), self.now)
-        # Clients that sent partial work count as late too.
-        late = len(ids) - int((computed == fully_computed)[accepted].sum())
-        self.columns = {"late_clients": late, "active_clients": len(accepted)}
-        if not len(accepted):  # The server "averages" one unchanged copy of its model.
-            silent = SparseVector(step.cohort.size, ids[:0], ids[:0])  # Nobody sends a message.
-            return self._with_cohort(step, ids[:1]).replace(train=False, messages=silent)
-        return self._with_cohort(step, ids[accepted]).replace(step_limits=step.step_limits)
+        return step, RoundTrip(start, received, computed, arrived), computed == fully_computed
 
     def _affordable_steps(self, step: Step, ids: np.ndarray, seconds: np.ndarray) -> SparseVector:
         """Return how many local steps each client can take and still upload within `seconds`.

@@ -40,7 +40,7 @@ class PerceptronPasses(DirectPasses):
     """Computes gradients for an `nn.Sequential` of `Flatten`, then `Linear` and `ReLU` layers."""
 
     def __init__(self, learner: Any, flatten: nn.Module | None, layers: list[_Layer]) -> None:
-        super().__init__(learner, together=True)
+        super().__init__(learner, together=True)  # Several clients share a forward pass.
         self.flatten = flatten
         self.layers = layers
 
@@ -55,23 +55,23 @@ class PerceptronPasses(DirectPasses):
         flatten = None
         if isinstance(modules[0], nn.Flatten) and not list(modules[0].children()):
             flatten = modules.pop(0)
-        # The payload name of each trained parameter, by the parameter's ID.
-        names = {
+        # The payload names, by parameter ID, of the trained parameters that no layer has claimed.
+        unclaimed = {
             id(network.module.get_parameter(path)): name for name, path in network.entries.items()
         }
         layers: list[_Layer] = []
         for module in modules:
-            is_trained = all(id(parameter) in names for parameter in module.parameters())
+            is_trained = all(id(parameter) in unclaimed for parameter in module.parameters())
             if type(module) is nn.ReLU and layers:
                 layers[-1] = layers[-1]._replace(relu=True)
             elif type(module) is nn.Linear and is_trained:
-                # Removing the names rejects weights that several layers share.
-                weight = names.pop(id(module.weight))
-                bias = names.pop(id(module.bias), None)
+                # A second layer with the same weight then fails the `is_trained` test.
+                weight = unclaimed.pop(id(module.weight))
+                bias = unclaimed.pop(id(module.bias), None)
                 layers.append(_Layer(weight, bias))
             else:
                 return None
-        if names:  # A trained parameter belongs to none of the layers.
+        if unclaimed:  # A trained parameter belongs to none of the layers.
             return None
         return cls(learner, flatten, layers)
 
@@ -84,6 +84,7 @@ class PerceptronPasses(DirectPasses):
             x = self._features(block)
             shared = x.reshape(1, -1, x.shape[-1]).expand(clients, -1, -1)
             blocks.append(self._activations(payload, slice(None), shared)[-1])
+        # Restore any axes between batch and features, which exist if the model does not flatten.
         outputs = torch.cat(blocks, 1).view(clients * len(inputs), *x.shape[1:-1], -1)
         return self.network.logits(outputs).unflatten(0, (clients, len(inputs)))
 
@@ -113,9 +114,15 @@ class PerceptronPasses(DirectPasses):
         counts: Sequence[int],
         chunk: int,
     ) -> Tensor:
-        """Add each client's gradients, times `scales`, to `totals`, and return the mean losses."""
+        """Add each client's gradients, times `scales`, to `totals`, and return the mean losses.
+
+        Both mappings are keyed by payload name, and parameters without a scale are skipped. To get
+        the gradients, a caller passes zeros with the scale 1. For an SGD step in place, it passes
+        the parameters themselves, with the negative learning rates as scales.
+        """
         losses = torch.zeros(len(counts), device=inputs.device)
-        # A group is the batches of adjacent clients that share one pass.
+        # A group lists the batches of adjacent clients that share one pass. `_batch` pads them to
+        # one size, which gives `x` (clients · batch, …) and `y` (clients, batch, …).
         for group in self._groups(counts, chunk):
             clients = slice(group[0].client, group[-1].client + 1)
             x, y = _batch(inputs, labels, group)
@@ -132,7 +139,8 @@ class PerceptronPasses(DirectPasses):
             for index, layer in reversed(list(enumerate(self.layers))):
                 if layer.relu:  # This is the kernel that autograd uses for a ReLU.
                     grad = torch.ops.aten.threshold_backward(grad, activations[index + 1], 0)
-                # This comes first, because adding to `totals` may change the weights.
+                # The input's gradient must use the weights before an SGD step changes them. The
+                # first layer's input needs no gradient.
                 input_grad = torch.bmm(grad, weights[index]) if index > 0 else grad
                 if layer.bias and layer.bias in scales:
                     totals[layer.bias][clients].add_(grad.sum(1), alpha=scales[layer.bias])

@@ -2,9 +2,10 @@
 
 `learner` is the `LanguageLearner`, which trains many clients on one shared copy of the model. The
 factory here builds ordinary modules from it, for methods that are written in plain PyTorch. The
-learner's `lora` is set only for LoRA, and its `entries` is non-empty only for full fine-tuning;
-with neither, clients tune soft prompts. `lora.prefixes` maps the path of each adapted layer to the
-prefix of its matrices' names, and `lora.frozen` has the A matrices if they are not trained.
+learner's `lora` is set only for LoRA, and its `entries`, the trained parameters' paths by name, is
+non-empty only for full fine-tuning. With neither, clients tune soft prompts.
+
+The imported `_modules` is `fedscale.models._modules`, which has the helpers for all kinds of model.
 """
 
 from __future__ import annotations
@@ -55,6 +56,8 @@ def _copy_parameters(source: nn.Module, target: nn.Module) -> None:
 
 def _add_adapters(model: Any, lora: LoRAParameters) -> None:
     """Add new LoRA matrices to every adapted layer of `model`."""
+    # The matrices of the layer at `path` are named PREFIX.a and PREFIX.b. `lora.frozen` has the A
+    # matrices if they are not trained.
     for path, prefix in lora.prefixes.items():
         layer = model.get_submodule(path)
         # Index 0 removes the client axis.
@@ -63,18 +66,25 @@ def _add_adapters(model: Any, lora: LoRAParameters) -> None:
         apply_factors(layer)
 
 
+def _state_dict_keys(learner: Any) -> dict[str, str]:
+    """Map the names of a client's trained tensors to state dict keys; empty for prompt tuning."""
+    lora = learner.lora
+    if not lora:
+        return dict(learner.entries)
+    # `lora.initial` has a client's tensors. Only the matrices are named differently in the module.
+    keys = {name: name for name in lora.initial}
+    for path, prefix in lora.prefixes.items():
+        keys[f"{prefix}.a"] = f"model.{path}.lora_A"
+        keys[f"{prefix}.b"] = f"model.{path}.lora_B"
+    return {name: key for name, key in keys.items() if name not in lora.frozen}
+
+
 class LanguageModules(_modules.ModuleFactory):
     """Builds `transformers` models whose frozen weights are those that the learner has loaded."""
 
     def __init__(self, learner: Any, entries: Mapping[str, Tensor]) -> None:
-        # `keys` maps the names of a client's tensors to their keys in the module's state dict.
-        keys = dict(learner.entries)
-        if lora := learner.lora:
-            keys = {name: name for name in lora.initial}
-            for path, prefix in lora.prefixes.items():
-                keys[f"{prefix}.a"] = f"model.{path}.lora_A"
-                keys[f"{prefix}.b"] = f"model.{path}.lora_B"
-            keys = {name: key for name, key in keys.items() if name not in lora.frozen}
+        """Prepare to build modules; `entries` holds one client's tensors, such as prompts."""
+        keys = _state_dict_keys(learner)
         self.count: int | None = None  # the number of soft prompts
         if not keys:  # prompt tuning
             self.count = len(entries["prompts"])
@@ -85,9 +95,11 @@ class LanguageModules(_modules.ModuleFactory):
         """Build a model with the pretrained weights and new adapters, prompts or classifier."""
         learner = self.learner
         pretrained = learner.shared_model.model
-        _modules.check_arguments(factory_arguments, (), learner.part.display_name)
+        backbone = learner.part  # the `backbone.*` settings
+        # A language model takes no arguments, so any that are given raise an error.
+        _modules.check_arguments(factory_arguments, (), backbone.display_name)
         # The skeleton is the model on the meta device; it gets the memory of the loaded weights.
-        model = copy.deepcopy(library.build_skeleton(learner.part.model))
+        model = copy.deepcopy(library.build_skeleton(backbone.model))
         _modules.share_tensors(model, pretrained)
         if learner.entries:  # full fine-tuning
             _copy_parameters(pretrained, model)
@@ -95,11 +107,13 @@ class LanguageModules(_modules.ModuleFactory):
                 _modules.use_autocast(model, learner.device)
         else:
             frozen_linear.accelerate(model)
-        if learner.part.gradient_checkpointing:
+        if backbone.gradient_checkpointing:
             layers.enable_checkpointing(model)
         if learner.lora:
             _add_adapters(model, learner.lora)
-        if not learner.source.causal:
+
+        # Wrap the model for its task. The attribute `OUTPUT_LAYER` marks the layer of the logits.
+        if not learner.source.causal:  # a text encoder, which gets a classification head
             encoder = full.Encoder(model, learner.classes)
             setattr(encoder.head.to(learner.device), _modules.OUTPUT_LAYER, True)
             return encoder.train()
@@ -113,6 +127,6 @@ class LanguageModules(_modules.ModuleFactory):
 
     def loss(self, outputs: Any, y: Tensor) -> Tensor:
         """Return the mean loss of a batch; for a causal model, the mean over its tokens."""
-        weights = self.learner._sample_weights(y)
+        weights = self.learner._sample_weights(y)  # each sample's number of target tokens, or 1
         losses: Tensor = self.learner.task.losses(self.logits(outputs), y)
         return (losses * weights).sum() / weights.sum().clamp(min=1)
