@@ -19,6 +19,7 @@ Images = NDArray[np.uint8]
 Labels = NDArray[np.int64]
 
 LETTERS = "ABCDEFGHIJ"
+"""The classes of notMNIST."""
 
 
 class RawSplit(NamedTuple):
@@ -50,27 +51,29 @@ def mnist(folder: Path, train: bool, size: int) -> RawSplit:
 
 
 def _idx(folder: Path, name: str, dimensions: int) -> NDArray[np.uint8]:
+    """Read an IDX file: a 4-byte magic number, a big-endian uint32 per dimension, and the data."""
     content = read_decompressed(folder / name)
-    start = 4 + 4 * dimensions
-    if content[:4] != bytes((0, 0, 8, dimensions)) or len(content) < start:
+    magic_number = bytes((0, 0, 8, dimensions))  # The type code 8 means uint8.
+    header_size = 4 + 4 * dimensions
+    if content[:4] != magic_number or len(content) < header_size:
         raise ValueError(
             f"{name} is not an IDX file (MNIST's format) with a {dimensions}-dimensional uint8 "
             "array; use the official file"
         )
     shape = np.frombuffer(content, ">u4", dimensions, offset=4).astype(np.int64)
-    if len(content) - start != shape.prod():
+    if len(content) - header_size != shape.prod():
         raise ValueError(
-            f"{name} has {len(content) - start} bytes of data, but its header declares "
+            f"{name} has {len(content) - header_size} bytes of data, but its header declares "
             f"{shape.prod()}; use a complete copy of the file"
         )
-    return np.frombuffer(content, np.uint8, offset=start).reshape(shape)
+    return np.frombuffer(content, np.uint8, offset=header_size).reshape(shape)
 
 
 def read_decompressed(path: Path) -> bytes:
     """Return the decompressed contents of `path`.gz if it exists, otherwise those of `path`."""
     packed = path.with_name(f"{path.name}.gz")
     content = gzip.decompress(packed.read_bytes()) if packed.exists() else b""
-    return content or path.read_bytes()
+    return content or path.read_bytes()  # An empty archive counts as missing.
 
 
 def cifar(files: Mapping[bool, Sequence[str]], key: str) -> Reader:
@@ -101,6 +104,7 @@ class _ArraysOnly(pickle.Unpickler):
         if (module, name) in (("numpy", "ndarray"), ("numpy", "dtype")):
             return getattr(np, name)
         if name == "_reconstruct" and module in ("numpy.core.multiarray", "numpy._core.multiarray"):
+            # This is `_reconstruct`, which unpickles arrays, from whichever module now holds it.
             return np.empty(0).__reduce__()[0]
         raise pickle.UnpicklingError(
             f"{module}.{name} is not allowed in a CIFAR batch file, because unpickling it could "

@@ -4,7 +4,7 @@ A pattern gives the parts of a path their roles: {client}, {label} or {split}. P
 form are first reduced to a skeleton, in which a "slot" stands for each name. For example,
 north/train/cat/1.png and south/test/dog/2.png have the skeleton SLOT/{split}/SLOT/*. Each way to
 give roles to the varying slots is then tried, such as {client}/{split}/{label}/*, and is offered if
-it divides the files consistently.
+it divides the files consistently. These three steps are `_shapes`, `_candidates` and `_fits`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ Kind = Literal["images", "texts", "tables", "unlabelled"]
 of a table or of a text without a label may be a client."""
 
 _MAX_OFFERS = 4
+_MAX_SHAPES = 4
 _MAX_SLOTS = 4
+"""Roles are tried on the first `_MAX_SLOTS` varying slots of the first `_MAX_SHAPES` skeletons."""
 _SLOT = "\0"
 """Marks a slot in a skeleton. No path can contain this character."""
 _SEPARATORS = "_-. "
@@ -53,7 +55,7 @@ class _Shape:
     rows: list[list[str]] = field(default_factory=list)
 
     def slots(self) -> list[tuple[set[str], str]]:
-        """Return each slot's values and their common ending, such as _data, separately."""
+        """Return (values, common ending) per slot: a_data and b_data give ({a, b}, "_data")."""
         slots = []
         for column in zip(*self.rows, strict=True):
             values = set(column)
@@ -62,11 +64,11 @@ class _Shape:
         return slots
 
     def pattern(self, roles: Sequence[str]) -> str:
-        """Return the pattern in which the slots have these fields, or "" for no role."""
+        """Return the pattern in which each slot has its role, such as {client}; "" is no role."""
         pattern = self.skeleton
         for (values, suffix), role in zip(self.slots(), roles, strict=True):
-            fixed = literal(min(values)) if len(values) == 1 else "*"
-            pattern = pattern.replace(_SLOT, (role or fixed) + literal(suffix), 1)
+            without_role = literal(min(values)) if len(values) == 1 else "*"
+            pattern = pattern.replace(_SLOT, (role or without_role) + literal(suffix), 1)
         return re.sub(r"(/\*)+$", "/*", pattern)  # A final * also matches folders.
 
 
@@ -105,9 +107,9 @@ def fitting_layouts(files: Sequence[File], kind: Kind, in_names: bool = False) -
     labellings = {"images": [True], "texts": [True, False]}.get(kind, [False])
     for labelled in labellings:
         # Without classes, each table or text may be a client, which its file name identifies.
-        named = kind in ("tables", "texts") and not labelled
-        examples = files if named else _examples(files, in_names)
-        shapes = _shapes(examples, named, in_names)
+        client_in_name = kind in ("tables", "texts") and not labelled
+        examples = files if client_in_name else _examples(files, in_names)
+        shapes = _shapes(examples, client_in_name, in_names)
         for pattern in _candidates(shapes, labelled):
             if pattern not in offers and _fits(pattern, examples, labelled):
                 offers.append(pattern)
@@ -119,17 +121,18 @@ def _examples(files: Sequence[File], in_names: bool) -> list[File]:
     examples: dict[object, File] = {}
     for file in files:
         folder, _, name = file.name.rpartition("/")
+        # Numbered files, such as test_1.png and test_2.png, need only one example.
         key = (folder, re.sub(r"\d", "", name)) if in_names else folder
         examples.setdefault(key, file)
     return list(examples.values())
 
 
-def _shapes(files: Sequence[File], named: bool, in_names: bool) -> list[_Shape]:
+def _shapes(files: Sequence[File], client_in_name: bool, in_names: bool) -> list[_Shape]:
     """Group paths by their skeleton. Those with the most slots, then the most paths, come first.
 
     The flags decide what becomes of the file name. For the path north/a_test.csv:
 
-    - With `named`, the name may identify a client, so it has slots: SLOT/SLOT_{split}.csv.
+    - With `client_in_name`, the name may identify a client, so it has slots: SLOT/SLOT_{split}.csv.
     - With only `in_names`, the name may state the split, but nothing else: SLOT/*_{split}.
     - With neither, the name is ignored: SLOT/*.
     """
@@ -138,26 +141,17 @@ def _shapes(files: Sequence[File], named: bool, in_names: bool) -> list[_Shape]:
     for file in files:
         *folders, name = file.name.split("/")
         stem = name[: name.lower().rindex(delimited.file_extension(name))]
-        paths.append([*folders, stem if named or in_names else ""])
-        endings.append(name[len(stem) :] if named else "")
-
-    # Below the folders that all paths share, find the depths at which names look like splits.
-    enclosing = len(_common_start([path[:-1] for path in paths]))
-    splits_at = [
-        [depth for depth in range(enclosing, len(path)) if split_words(path[depth])]
-        for path in paths
-    ]
-    paths_per_depth = Counter(itertools.chain.from_iterable(splits_at))
+        paths.append([*folders, stem if client_in_name or in_names else ""])
+        endings.append(name[len(stem) :] if client_in_name else "")
 
     shapes: dict[str, _Shape] = {}
-    for path, depths, ending in zip(paths, splits_at, endings, strict=True):
-        # Of several such names in a path, the split is at the depth that most paths have.
-        split_depth = max(depths, key=paths_per_depth.__getitem__, default=-1)
+    for path, split_depth, ending in zip(paths, _split_depths(paths), endings, strict=True):
         parts = []
         row = []
         for depth, name in enumerate(path):
             part, values = _slots(name, has_split=depth == split_depth)
-            if depth == len(path) - 1 and not named:  # The file's name can only state the split.
+            is_file_name = depth == len(path) - 1
+            if is_file_name and not client_in_name:  # It can only state the split.
                 part = part.replace(_SLOT, "*")
                 values = []
             parts.append(part)
@@ -165,6 +159,19 @@ def _shapes(files: Sequence[File], named: bool, in_names: bool) -> list[_Shape]:
         skeleton = "/".join(parts) + literal(ending)
         shapes.setdefault(skeleton, _Shape(skeleton)).rows.append(row)
     return sorted(shapes.values(), key=lambda shape: (-len(shape.rows[0]), -len(shape.rows)))
+
+
+def _split_depths(paths: Sequence[Sequence[str]]) -> list[int]:
+    """Return for each path the index of the name that states its split, or -1 if none does."""
+    # Below the folders that all paths share, find the depths at which names look like splits.
+    enclosing = len(_common_start([path[:-1] for path in paths]))
+    splits_at = [
+        [depth for depth in range(enclosing, len(path)) if split_words(path[depth])]
+        for path in paths
+    ]
+    # Of several such names in a path, the split is at the depth that most paths have.
+    paths_per_depth = Counter(itertools.chain.from_iterable(splits_at))
+    return [max(depths, key=paths_per_depth.__getitem__, default=-1) for depths in splits_at]
 
 
 def _slots(name: str, has_split: bool) -> tuple[str, list[str]]:
@@ -188,28 +195,36 @@ def _slots(name: str, has_split: bool) -> tuple[str, list[str]]:
 
 
 def _candidates(shapes: Sequence[_Shape], labelled: bool) -> Iterator[str]:
-    """Yield a pattern for each way to give roles to the varying slots of one form of paths."""
-    for main in shapes[:_MAX_SLOTS]:
+    """Yield a pattern for each way to give roles to the varying slots of one `main` shape.
+
+    The pattern also covers the other shapes, whose slots take the role of the main shape's slot
+    with the same values.
+    """
+    for main in shapes[:_MAX_SHAPES]:
         slots = main.slots()
         varying = [index for index, (values, _) in enumerate(slots) if len(values) > 1]
-        varying = varying[:_MAX_SLOTS]
-        choices: list[dict[int, str]]  # Each gives roles to some slots, by their index.
-        if labelled:
-            pairs = itertools.permutations(varying, 2)
-            choices = [{client: CLIENT, label: LABEL} for client, label in pairs]
-            choices += [{label: LABEL} for label in varying]
-        else:
-            choices = [{client: CLIENT} for client in varying]
-            choices += [dict.fromkeys(varying, CLIENT), {}]
-        for choice in choices:
+        for choice in _role_choices(varying[:_MAX_SLOTS], labelled):
             main_roles = [choice.get(index, "") for index in range(len(slots))]
             patterns = [main.pattern(main_roles)]
             known = [(slots[index][0], role) for index, role in choice.items()]
             for shape in shapes:
-                if shape is not main:  # Its slots take the role of the slot with the same values.
+                if shape is not main:
                     roles = [_role_of(values, known) for values, _ in shape.slots()]
                     patterns.append(shape.pattern(roles))
             yield join_patterns(patterns)
+
+
+def _role_choices(varying: Sequence[int], labelled: bool) -> list[dict[int, str]]:
+    """Return the ways to give roles to the `varying` slots, each as {slot index: role}."""
+    choices: list[dict[int, str]]
+    if labelled:
+        pairs = itertools.permutations(varying, 2)
+        choices = [{client: CLIENT, label: LABEL} for client, label in pairs]
+        choices += [{label: LABEL} for label in varying]
+    else:  # The client is named by one slot, by all of them together, or by none.
+        choices = [{client: CLIENT} for client in varying]
+        choices += [dict.fromkeys(varying, CLIENT), {}]
+    return choices
 
 
 def _role_of(values: set[str], known: Sequence[tuple[set[str], str]]) -> str:
@@ -219,23 +234,19 @@ def _role_of(values: set[str], known: Sequence[tuple[set[str], str]]) -> str:
 
 def _fits(pattern: str, files: Sequence[File], labelled: bool) -> bool:
     """Return whether a pattern matches all files, with consistent clients and labels."""
+    # Each file that matches becomes an entry with its `split`, `client` and `label`, or "".
     entries = Layout(pattern).match(files)
     train, test = Assignment(entries).splits()
     if len(entries) < len(files) or not train:
         return False
-    # The same checks apply first to the classes and then to the clients.
-    for required, names, test_names in (
-        (labelled, {entry.label for entry in train}, {entry.label for entry in test}),
-        (CLIENT in pattern, {entry.client for entry in train}, {entry.client for entry in test}),
-    ):
-        # A role that is in use needs two or more values, and one for every training file. If the
-        # values include words such as "train" and "test", the pattern has mistaken splits for them.
-        if required and (len(names) < 2 or "" in names or names_both_splits("\n".join(names))):
-            return False
-        # Every class or client of the test set must occur in training. The exception is a test
-        # set without any, such as one that all clients share.
-        if not test_names <= names and test_names != {""}:
-            return False
+    train_labels = {entry.label for entry in train}
+    test_labels = {entry.label for entry in test}
+    if not _are_consistent(train_labels, test_labels, is_in_use=labelled):
+        return False
+    train_clients = {entry.client for entry in train}
+    test_clients = {entry.client for entry in test}
+    if not _are_consistent(train_clients, test_clients, is_in_use=CLIENT in pattern):
+        return False
     if labelled and not all(entry.label for entry in test):
         return False
     # An .npz file holds a whole split of a client, so no two may have the same split and client.
@@ -243,3 +254,16 @@ def _fits(pattern: str, files: Sequence[File], labelled: bool) -> bool:
         (entry.split, entry.client) for entry in entries if entry.file.name.lower().endswith(".npz")
     )
     return all(count == 1 for count in archives.values())
+
+
+def _are_consistent(train_names: set[str], test_names: set[str], is_in_use: bool) -> bool:
+    """Check the classes or the clients that a pattern finds; "" stands for a file without one."""
+    if is_in_use:
+        if len(train_names) < 2 or "" in train_names:
+            return False
+        # With names such as "train" and "test", the pattern has mistaken the splits for this role.
+        if names_both_splits("\n".join(train_names)):
+            return False
+    # Every class or client of the test set must occur in training. The exception is a test set
+    # without any, such as one that all clients share.
+    return test_names <= train_names or test_names == {""}

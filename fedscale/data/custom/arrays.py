@@ -52,57 +52,75 @@ def read_named_arrays(
         read: converts each value to a NumPy array.
         client: name of the array of client IDs; empty to use the recognized names.
     """
-    original_names = {name_key(name): name for name in by_name}
-    known = ARRAY_NAMES | {"clients": client_keys(client)}
-    if label:
-        known["labels"] = (name_key(label),)
-    used: set[str] = set()
+    arrays = _NamedArrays(by_name, label, client)
+    test_name = next((split for split in TESTS if arrays.has_split(split)), "test")
+    train = arrays.read_split("train", read)
+    test = arrays.read_split(test_name, read)
+    assert train is not None
 
-    def named(role: str, split: str) -> str:
-        """Return the key of the array with a role, such as "labels", in a split, or ""."""
-        candidates = [f"{name}_{split}" for name in known[role]]
-        candidates += [f"{split}_{name}" for name in known[role]]
-        if split == TRAINS[0]:  # An array without a split in its name is training data.
-            candidates += known[role]
-        return next((name for name in candidates if name in original_names), "")
+    data_names = []
+    # A scikit-learn dataset has the entry DESCR. Its unused entries describe or repeat its data,
+    # so they need no warning.
+    if "DESCR" not in by_name:
+        data_names = [name for name, value in by_name.items() if _is_data(name, value)]
+    train = train.with_notes(ignored_note("arrays", data_names, arrays.used))
+    # Earlier releases read only "test" arrays, and ignored those such as x_val. A nonzero revision
+    # changes the dataset's hash, so that their results are not reused.
+    revision = 0 if test_name == "test" else REVISION
+    return replace(train, revision=revision), test
 
-    def find(role: str, split: str) -> tuple[str, Any]:
-        """Return the key and the array with a role in a split, and mark the array as used."""
-        if not (name := named(role, split)):
-            return "", None
-        used.add(original_names[name])
-        return name, by_name[original_names[name]]
 
-    complete = (split for split in TESTS if named("samples", split) and named("labels", split))
-    test_name = next(complete, "test")
-    splits: list[RawSplit | None] = []
-    for split in ("train", test_name):
-        sample_name, samples = find("samples", split)
-        label_name, labels = find("labels", split)
+class _NamedArrays:
+    """Finds arrays by their role and split. An array's key is the `name_key` of its name."""
+
+    def __init__(self, by_name: Mapping[str, Any], label: str, client: str) -> None:
+        self.by_name = by_name
+        self.name_of_key = {name_key(name): name for name in by_name}
+        self.keys_by_role = ARRAY_NAMES | {"clients": client_keys(client)}
+        if label:
+            self.keys_by_role["labels"] = (name_key(label),)
+        self.requires_clients = client not in ("", NO_CLIENTS)  # The user has named their array.
+        self.used: set[str] = set()  # The names of the arrays that `_take` has returned
+
+    def has_split(self, split: str) -> bool:
+        """Return whether a split, such as "val", has both samples and labels."""
+        return bool(self._key("samples", split) and self._key("labels", split))
+
+    def read_split(self, split: str, read: Callable[[Any], np.ndarray]) -> RawSplit | None:
+        """Read the arrays of a split. Only "test" may be absent, which gives None."""
+        sample_key, samples = self._take("samples", split)
+        label_key, labels = self._take("labels", split)
         if samples is None and labels is None and split == "test":
-            splits.append(None)
-            continue
-        client_name, clients = find("clients", split)
+            return None
+        client_key, clients = self._take("clients", split)
+
         required = {"samples": samples, "labels": labels}
-        if client not in ("", NO_CLIENTS) and split == "train":
+        if self.requires_clients and split == "train":
             required["clients"] = clients
         for role, array in required.items():
             if array is None:
-                raise _missing_array(f"{split} {role}", list(original_names), known[role])
-        tokens = any(name in sample_name for name in TOKENS)
-        rows = RawSplit(read(samples), read(labels), None if clients is None else read(clients))
-        splits.append(replace(rows, label=label_name, tokens=tokens, client=client_name))
+                found = list(self.name_of_key)
+                raise _missing_array(f"{split} {role}", found, self.keys_by_role[role])
 
-    train, testing = splits
-    assert train is not None
-    data_names = []
-    # The other entries of scikit-learn's datasets describe or repeat their data.
-    if "DESCR" not in by_name:
-        data_names = [name for name, value in by_name.items() if _is_data(name, value)]
-    train = train.with_notes(ignored_note("arrays", data_names, used))
-    # A nonzero revision changes the dataset's hash, so that older results are not reused.
-    revision = 0 if test_name == "test" else REVISION  # Earlier releases read only "test" arrays.
-    return replace(train, revision=revision), testing
+        are_tokens = any(word in sample_key for word in TOKENS)
+        rows = RawSplit(read(samples), read(labels), None if clients is None else read(clients))
+        return replace(rows, label=label_key, tokens=are_tokens, client=client_key)
+
+    def _key(self, role: str, split: str) -> str:
+        """Return the key of the array with a role in a split, or "" if there is none."""
+        candidates = [f"{key}_{split}" for key in self.keys_by_role[role]]
+        candidates += [f"{split}_{key}" for key in self.keys_by_role[role]]
+        if split == TRAINS[0]:  # An array without a split in its name is training data.
+            candidates += self.keys_by_role[role]
+        return next((key for key in candidates if key in self.name_of_key), "")
+
+    def _take(self, role: str, split: str) -> tuple[str, Any]:
+        """Return the key and the array with a role in a split, or ("", None); mark it as used."""
+        if not (key := self._key(role, split)):
+            return "", None
+        name = self.name_of_key[key]
+        self.used.add(name)
+        return key, self.by_name[name]
 
 
 def _missing_array(role: str, found: list[str], known: tuple[str, ...]) -> BadDataError:
