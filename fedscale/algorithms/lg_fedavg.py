@@ -40,20 +40,23 @@ class LGFedAvg(fs.Algorithm):
     def _not_downloaded(self, client: fs.Client) -> Collection[str]:
         """Return the state dict keys that the server need not send to `client`.
 
-        A client needs the server's body only if FedAvg trained it, and until it has its own.
+        These are the body's keys, unless FedAvg has trained the server's body and the client does
+        not have its own yet.
         """
         # `total_steps` is the run's number of communication rounds.
         has_fedavg_phase = self.fedavg_fraction * client.config.total_steps >= 1
-        if has_fedavg_phase and "body" not in client.state:
+        needs_server_body = has_fedavg_phase and "body" not in client.state
+        if needs_server_body:
             return ()
         body, _ = fs.body_and_head(client.model)
         return body
 
     def client_update(self, client: fs.Client, message: dict[str, Any]) -> dict[str, Any]:
         """Train both parts together; after the FedAvg phase, keep the body and upload the head."""
-        model = self.eval_model(client, message)
+        model = self.eval_model(client, message)  # Training starts from the same combined model.
         client.train(model)
-        if client.round <= self.fedavg_fraction * client.config.total_steps:
+        in_fedavg_phase = client.round <= self.fedavg_fraction * client.config.total_steps
+        if in_fedavg_phase:
             return {"model": model.state_dict()}
         body, head = fs.body_and_head(model)
         client.state["body"] = body
@@ -61,5 +64,7 @@ class LGFedAvg(fs.Algorithm):
 
     def eval_model(self, client: fs.Client, message: dict[str, Any]) -> nn.Module:
         """Put the received head on the client's body."""
+        # `client.model` already has the received weights. `client.state` lasts across rounds,
+        # and has no body until the client has trained after the FedAvg phase.
         client.model.load_state_dict(client.state.get("body", {}), strict=False)
         return client.model

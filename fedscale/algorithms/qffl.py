@@ -47,20 +47,24 @@ class QFFL(fs.Algorithm):
     @torch.no_grad()
     def aggregate(self, server: fs.Server, updates: list[fs.Update]) -> None:
         """Scale each change by its share of the step, then apply the run's aggregation rule."""
-        start = {name: w for name, w in server.model.named_parameters() if w.requires_grad}
+        global_params = {name: w for name, w in server.model.named_parameters() if w.requires_grad}
         # The lower bounds keep a zero loss or learning rate out of the denominators.
         losses = [max(update["loss"], 1e-10) for update in updates]
-        eta = max(server.lr, 1e-12)
-        powers = [(loss / max(losses)) ** self.q for loss in losses]  # The common factor cancels.
+        eta = max(server.lr, 1e-12)  # `server.lr` is the clients' learning rate in this round.
+        # Fᵢ^q, divided by its maximum to avoid overflow. This factor cancels in the server's step.
+        powers = [(loss / max(losses)) ** self.q for loss in losses]
 
+        # The denominator is Σ pᵢ Fᵢ^q (1 + q ‖Δᵢ‖² / (Fᵢ η)), and `update.weight` is pᵢ.
         denominator = 0.0
         for update, loss, power in zip(updates, losses, powers, strict=True):
-            deltas = (update["model"][name] - w for name, w in start.items())
+            deltas = (update["model"][name] - w for name, w in global_params.items())
             squared_norm = float(sum(delta.double().square().sum() for delta in deltas))
             ratio = squared_norm / (loss * eta)
             denominator += update.weight * power * (1 + self.q * ratio)
 
-        # A tied weight occurs in the state dict under each of its names.
+        # Each client's model w + Δᵢ becomes w + Δᵢ Fᵢ^q / denominator. The default aggregation then
+        # averages these with the weights pᵢ, which gives the step of q-FedAvg.
+        # A tied weight occurs in the state dict under each of its names, so duplicates are kept.
         for name, w in server.model.named_parameters(remove_duplicate=False):
             if not w.requires_grad:
                 continue

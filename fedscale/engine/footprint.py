@@ -78,11 +78,11 @@ class PayloadSizes:
         # The optimizer state outlives a round with `carry`, or if rounds are grouped into cycles.
         if run.trains and (run.optimizer.carry or run.regime.cycles):
             moments = 2 * sum(sizes[name] for name in blocks.trained(initial))  # As in Adam
-        server = sum(size for name, size in sizes.items() if name.startswith(SERVER_STATE))
+        server_state = sum(size for name, size in sizes.items() if name.startswith(SERVER_STATE))
         total = sum(sizes.values()) + statistics + moments
         message = sum(sizes[name] for name in sent) + statistics
         shapes = {name: value.shape[1:] for name, value in initial.items()}
-        return cls(shapes, total, sent=message, private=total - message - server)
+        return cls(shapes, total, sent=message, private=total - message - server_state)
 
 
 @dataclass(frozen=True)
@@ -114,12 +114,15 @@ class MemoryEstimate:
 
     def check_machines(self, workers: Sequence[dict[str, Any]]) -> None:
         """Raise a ConfigError if the workers' hosts lack the memory or temporary disk space."""
-        disk = replace(self, advice="set TMPDIR to a larger disk, or lower data.clients or rounds")
-        hosts = Counter(worker["host"] for worker in workers)
+        # Each worker is described by its host's name, total memory and free disk space.
+        for_disk = replace(
+            self, advice="set TMPDIR to a larger disk, or lower data.clients or rounds"
+        )
+        workers_on = Counter(worker["host"] for worker in workers)
         for worker in workers:
-            share = hosts[worker["host"]] / len(workers)
+            share = workers_on[worker["host"]] / len(workers)  # The host's share of the run
             self.require(max(self.worker_bytes, int(share * self.total_bytes)), worker["memory"])
-            disk.require(int(share * self.disk_bytes), worker["disk"], "temporary disk space")
+            for_disk.require(int(share * self.disk_bytes), worker["disk"], "temporary disk space")
 
 
 def dense_reason(run: RunConfig) -> str:
@@ -128,10 +131,12 @@ def dense_reason(run: RunConfig) -> str:
     For example, a custom `receive` hook may change the global model differently on each client.
     Return "" if the configuration gives no such reason.
     """
+    # With the default `receive`, a client simply adopts the global model.
     if not (run.regime.server and run.trains and overrides_hook(run.local, "receive")):
         return ""
     if getattr(run.prompts or run.backbone, "init", "") == "per_client":
         return f"{run.local.as_setting} starts from a different model on every client"
+    # A user's class declares with `cohort_aware` that its hooks work on a subset of the clients.
     if has_custom_hook(run.local, "receive") and not type(run.local).cohort_aware:
         return f"{run.local.as_setting} has a receive hook"
     return ""
@@ -155,29 +160,30 @@ def footprint(
     frozen weights. `dense` means that a worker processes all its clients at once.
     """
     # `run.blocks()` has each worker's range of client IDs.
-    workers = len(run.blocks())
-    owned = math.ceil(run.data.clients / workers)
-    chunk = min(scheduling.chunk_size(sizes.total), owned)
+    num_workers = len(run.blocks())
+    owned = math.ceil(run.data.clients / num_workers)  # clients per worker
+    chunk = min(scheduling.chunk_size(sizes.total), owned)  # clients that train at a time
     if dense:
-        clients = _dense_cost(run, sizes, owned)
+        client_cost = _dense_cost(run, sizes, owned)
     elif spills(run, dense):
         chunk = min(chunk, cohort_size(run))
-        clients = _server_cost(run, sizes, owned, workers)
+        client_cost = _server_cost(run, sizes, owned, num_workers)
     else:
-        clients = _gossip_cost(run, sizes, owned, chunk)
+        client_cost = _gossip_cost(run, sizes, owned, chunk)
 
-    model = (CHUNK_COPIES * chunk + _SHARED_COPIES) * sizes.total + weights
-    worker = PROCESS_BYTES + model + clients.per_worker
+    model_bytes = (CHUNK_COPIES * chunk + _SHARED_COPIES) * sizes.total + weights
+    worker_bytes = PROCESS_BYTES + model_bytes + client_cost.per_worker
+    # The advice that is given addresses the largest of these amounts.
     bytes_by_advice = {
-        "choose a smaller model, or set backbone.train=lora or head": model * workers,
-        clients.advice: clients.per_worker * workers + clients.gathered,
+        "choose a smaller model, or set backbone.train=lora or head": model_bytes * num_workers,
+        client_cost.advice: client_cost.per_worker * num_workers + client_cost.gathered,
         "lower data.train_size": data,
-        "lower workers": PROCESS_BYTES * (workers - 1),
+        "lower workers": PROCESS_BYTES * (num_workers - 1),
     }
     return MemoryEstimate(
-        worker_bytes=worker + clients.gathered,
-        total_bytes=worker * workers + clients.gathered + data,
-        disk_bytes=clients.disk,
+        worker_bytes=worker_bytes + client_cost.gathered,
+        total_bytes=worker_bytes * num_workers + client_cost.gathered + data,
+        disk_bytes=client_cost.disk,
         advice=max(bytes_by_advice, key=bytes_by_advice.__getitem__),
     )
 
@@ -212,7 +218,8 @@ def _dense_cost(run: RunConfig, sizes: PayloadSizes, owned: int) -> _ClientCost:
 def _server_cost(run: RunConfig, sizes: PayloadSizes, owned: int, workers: int) -> _ClientCost:
     """Return the cost of clients that share one model, and keep only their private state."""
     cohort = cohort_size(run)
-    private = min(run.data.clients, cohort * run.rounds) * sizes.private
+    ever_sampled = min(run.data.clients, cohort * run.rounds)
+    private_bytes = ever_sampled * sizes.private
     advice = "lower regime.clients_per_round"
     # The factors below are rough allowances, not exact counts. The factor 3 leaves room for each
     # gathered model and two temporary copies of it.
@@ -230,11 +237,13 @@ def _server_cost(run: RunConfig, sizes: PayloadSizes, owned: int, workers: int) 
         gathered_models = 3 * cohort
     else:
         gathered_models = 0  # The mean needs only a running sum.
+    # A worker keeps private state in memory up to its budget, and the rest in temporary files.
+    exceeds_budget = owned * sizes.private > state.MEMORY_BUDGET
     return _ClientCost(
-        per_worker=min(private // workers, state.MEMORY_BUDGET),
+        per_worker=min(private_bytes // workers, state.MEMORY_BUDGET),
         gathered=gathered_models * sizes.sent,
         advice=advice,
-        disk=private if owned * sizes.private > state.MEMORY_BUDGET else 0,
+        disk=private_bytes if exceeds_budget else 0,
     )
 
 

@@ -41,12 +41,14 @@ def sent_entries(run: RunConfig, learner: Learner, step: Step, entries: Iterable
             patterns = part.not_sent(step)
         if isinstance(patterns, str):
             patterns = (patterns,)
+        # A pattern is `BATCH_NORM`, the start of tensor names (such as "head"), or the user's name
+        # for a layer (such as "fc1"). Any other pattern has no effect.
         for pattern in patterns:
             if pattern == BATCH_NORM:
                 personal.update(_batch_norm_entries(part, learner))
             elif matches := [name for name in names if name.startswith(pattern)]:
                 personal.update(matches)
-            elif _must_match(run, part, step, pattern):
+            elif _is_layer_name(run, part, step, pattern):
                 personal.update(_layer_entries(part, pattern, paths))
     personal.update(_entries_of_personal_layers(paths, personal))
     return [name for name in names if name not in personal and not name.startswith(KEPT)]
@@ -56,8 +58,9 @@ def _entries_of_personal_layers(paths: dict[str, str], personal: set[str]) -> li
     """Return the parameters and buffers of the layers whose parameters are all `personal`."""
     layer_of = {name: path.rpartition(".")[0] for name, path in paths.items()}
     parameters = {name for name in layer_of if not name.startswith(BUFFERS)}
-    personal_layers = {layer_of[name] for name in parameters & personal}
-    personal_layers -= {layer_of[name] for name in parameters - personal}
+    with_personal = {layer_of[name] for name in parameters & personal}
+    with_shared = {layer_of[name] for name in parameters - personal}
+    personal_layers = with_personal - with_shared
     return [name for name, layer in layer_of.items() if layer in personal_layers]
 
 
@@ -68,17 +71,19 @@ def _module_paths(learner: Learner, names: Sequence[str]) -> dict[str, str]:
     return {
         name: parameter_paths.get(name, name.removeprefix(f"{BUFFERS}."))
         for name in names
+        # Algorithm state has no path. `BUFFERS` is tested first, because it starts with `SENT`.
         if name.startswith(BUFFERS) or not name.startswith((SENT, KEPT))
     }
 
 
-def _must_match(run: RunConfig, part: Part, step: Step, pattern: str) -> bool:
-    """Return whether a layer name pattern must match at least one of the client's tensors.
+def _is_layer_name(run: RunConfig, part: Part, step: Step, pattern: str) -> bool:
+    """Return whether a pattern that starts no tensor name is to be looked up among the layers.
 
-    The pattern comes from a `not_sent` hook, which lists the tensors that stay local. To catch
-    typos, user-written patterns must match, unless they may refer to state that is created later.
+    This holds for the patterns that a user has written, unless they may refer to state that is
+    created later. A typo in them then causes an error.
     """
-    if not has_custom_hook(part, "not_sent") or pattern.startswith(KEPT):
+    is_user_hook = has_custom_hook(part, "not_sent")
+    if not is_user_hook or pattern.startswith(KEPT):
         return False
     # The feature statistics of a closed-form head are created only after training has begun.
     if run.head.from_statistics and pattern.startswith(SENT):
@@ -86,7 +91,8 @@ def _must_match(run: RunConfig, part: Part, step: Step, pattern: str) -> bool:
     # The user has not written the patterns that the class inherits from a built-in one.
     bases = type(part).__mro__
     built_in: Any = next(base for base in bases if base.__module__.startswith("fedscale."))
-    return pattern not in built_in.not_sent(part, step)
+    inherited_patterns = built_in.not_sent(part, step)
+    return pattern not in inherited_patterns
 
 
 def _layer_entries(part: Part, pattern: str, paths: dict[str, str]) -> list[str]:
@@ -107,6 +113,8 @@ def _layer_entries(part: Part, pattern: str, paths: dict[str, str]) -> list[str]
             "buffer; to keep a layer on the clients, return its name or a prefix of its tensor "
             f"names ({examples})"
         )
+    # A pattern of only letters, such as "bn", matches at any depth even if the root has such a
+    # layer. Others, such as "bn1", do so only if the root has none.
     is_full_path = bool(from_root) and not pattern.isalpha()
     return from_root if is_full_path else at_any_depth
 

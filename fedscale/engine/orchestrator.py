@@ -3,6 +3,10 @@
 It passes Ray references between workers and never holds the state of all clients. After each
 evaluated round, it writes the metrics first and then the checkpoint.
 
+The constructor calls `_partition`, `_set_up_workers` and `_start`. Each call of `advance` then
+trains up to an evaluation (`_advance`) and saves its results (`_commit`). If a worker is lost,
+`_restore` returns to the last saved round.
+
 The run's `regime` is its communication protocol, which plans each round as a `Step`. The executor
 submits the steps to the workers, and a step with `measure` is evaluated. A survey collects
 per-client measurements, such as losses, for the protocol. In the dense layout, a worker processes
@@ -96,14 +100,13 @@ class RoundOrchestrator:
 
     Attributes:
         layout: the clients whose state each worker stores.
-        machine: the first worker's description of its device and of the data.
-        past: the progress that checkpoints keep, such as the duration and the best round. Its
-            "dense" is the reason why all clients are processed at once, or "".
+        machine: the first worker's description of its device and, under "samples", of the data.
+        past: the progress that checkpoints keep; the constructor lists its entries.
         since: the time up to which `past` has counted the duration.
         tables: the result rows that have been recorded since the run started or resumed.
         committed: the last round whose results have been recorded.
         location: the results folder, the sweep and the run ID.
-        parts: each client's training samples.
+        parts: each client's training samples. In contrast, `run.parts` are the run's components.
         shares: the clients' sample and label counts.
         client_stats: those counts, and what the protocol has measured before training.
         evaluated: the IDs of the clients that are evaluated.
@@ -140,8 +143,13 @@ class RoundOrchestrator:
         self.past: dict[str, Any] = {
             "start": provenance.now(),
             "seconds": 0.0,
-            "notes": [],
-            "dense": dense_reason(run),
+            "notes": [],  # warnings that are repeated whenever the run resumes
+            "dense": dense_reason(run),  # why the run needs the dense layout, or ""
+            # These entries may be added later:
+            # - "best": the best round so far, as the fields of `Best`, with early stopping;
+            # - "last_round": the round at which the run stopped early or ran out of simulated time;
+            # - "applied", "violated" and "has_trained": see `_note_conditions`;
+            # - "precision" and "versions": those with which the checkpoint was written.
         }
         self.since = time.perf_counter()
         self.tables: dict[str, list[dict[str, Any]]] = {
@@ -163,7 +171,7 @@ class RoundOrchestrator:
         self._record("running")
         if sink.root and self.tables["clusters"]:
             store.write_rows(*self.location, "clusters", self.tables["clusters"])
-        if self.done:
+        if self.done:  # The run has no rounds, or has resumed after its last one.
             self._record("completed")
 
     def _partition(self, dataset: Dataset) -> None:
@@ -175,6 +183,7 @@ class RoundOrchestrator:
         self.evaluated = problems.evaluated_clients(run)
         self.client_columns = self._describe_clients(dataset)
         self._add_initial_warnings(dataset)
+        # These are the simulated devices of the clients, not those on which the workers compute.
         self.devices = None
         if run.devices:
             self.devices = effective_devices(run)._for_dataset(run, dataset)
@@ -210,8 +219,11 @@ class RoundOrchestrator:
             self.warnings += part._warnings(run, dataset)
 
     def _set_up_workers(self, problem: Any) -> None:
+        """Have each worker build the model, and collect the workers' descriptions and warnings."""
         setups = [(self.config, problem, owned, self.parts, self.shares) for owned in self.layout]
         self.workers = WorkerGroup(self.pool, setups)
+        # `all` calls the named method of every worker, each with its own arguments. `guarded`
+        # replaces any worker that dies meanwhile, and then retries.
         self.machines = self.workers.guarded(lambda: self.workers.all("setup", setups))
         self.machine = self.machines[0]
         if 0 < len(self.client_names) <= MAX_SAVED_NAMES:
@@ -232,7 +244,7 @@ class RoundOrchestrator:
         try:
             return self.workers.guarded(work, retry)
         except DenseLayoutError as error:
-            self.past["dense"] = str(error)
+            self.past["dense"] = str(error)  # `retry` then chooses the dense layout.
         return self.workers.guarded(retry)
 
     def _start(self, resume: bool) -> None:
@@ -253,6 +265,7 @@ class RoundOrchestrator:
         run = self.config
         reason = self.past["dense"]
         is_dense = bool(reason)
+        # Every worker prepares the initial model and returns the sizes of one client's state.
         self.sizes = self.workers.all("probe", [(is_dense,)] * len(self.layout))[0]
         memory_estimate = footprint(run, self.sizes, is_dense)
         if is_dense:
@@ -321,7 +334,7 @@ class RoundOrchestrator:
         regime = run.regime
         client_stats = dict(self.shares)
         if regime.needs_survey(run):
-            self.checkpoints.restore(None)
+            self.checkpoints.restore(None)  # None gives the workers their initial state.
             client_stats |= self.executor.collect_client_stats()
         with protocol_error_context(run, "before round 1"):
             groups = regime.groups(run, client_stats)
@@ -343,6 +356,7 @@ class RoundOrchestrator:
         if saved and saved.round > self.committed:  # This run has not recorded that round.
             saved = None
         restored = saved.round if saved else 0
+        # An attack may change the training data in some rounds, so the workers get this round's.
         self.executor._enter_round(max(1, restored))
         self.checkpoints.restore(saved)
         self.executor.observer = self.observer
@@ -355,6 +369,7 @@ class RoundOrchestrator:
         self.steps = steps(
             self.config, self.client_stats, start=restored + 1, look=survey, clock=self.clock
         )
+        # The results of the repeated rounds are discarded, because they are already recorded.
         for step in islice(self.steps, self.committed - restored):
             self.executor.collect(self.executor.submit(step))
 
@@ -392,6 +407,7 @@ class RoundOrchestrator:
         """Run the rounds up to the next evaluation, and return the last one's metrics."""
         in_flight: deque[PendingStep] = deque()
         records: list[dict[str, Any]] = []
+        # Rounds are submitted ahead of their results, except across an evaluation.
         window = 0 if self._plans_from_results() else WINDOW
         for step in self.steps:
             in_flight.append(self.executor.submit(step))
@@ -412,23 +428,29 @@ class RoundOrchestrator:
         return bool(self.config.regime.survey_each_step or self.clock or selects)
 
     def _commit(self, step: Step, records: list[dict[str, Any]]) -> dict[str, Any]:
-        """Evaluate the models, save the metrics of all unsaved rounds, then save a checkpoint."""
+        """Evaluate the models, save the metrics of all unsaved rounds, then save a checkpoint.
+
+        `records` has a row of the `rounds` table for each unsaved round. The last is that of
+        `step`; it receives the evaluation's metrics and is returned.
+        """
         record = records[-1]
-        progress: dict[str, Any] = {}
+        progress: dict[str, Any] = {}  # The new entries of `past`
         evaluation_round = step.round
         if self.clock and self.clock.out_of_time:
             progress["last_round"] = step.round
-            evaluation_round = self.config.total_steps  # The last round uses all test data.
+            # The run ends here, so it is evaluated like the planned last round, on all test data.
+            evaluation_round = self.config.total_steps
         progress |= self._validate(record)
         best_round = progress["best"].round if "best" in progress else None
         is_last = "last_round" in progress or evaluation_round == self.config.total_steps
 
-        reports, population = self.executor.evaluate(evaluation_round, self.evaluated)
-        self.warnings += rows.new_warnings([*reports, population], self.warnings, records)
+        # `reports` has each worker's per-client metrics, and `overall` those of all clients.
+        reports, overall = self.executor.evaluate(evaluation_round, self.evaluated)
+        self.warnings += rows.new_warnings([*reports, overall], self.warnings, records)
         record |= rows.finetuning_columns(reports, record)
-        record |= rows.evaluation_columns(reports, population)
+        record |= rows.evaluation_columns(reports, overall)
         self._note_conditions(records, is_last)
-        clients = rows.client_rows(step.round, reports, population["measure"], self.client_columns)
+        clients = rows.client_rows(step.round, reports, overall["measure"], self.client_columns)
         if best_round:
             clients = [row | {BEST_ROUND: best_round} for row in clients]
 
@@ -470,11 +492,12 @@ class RoundOrchestrator:
         value = self.executor._validate(round, self.evaluated)
         if math.isnan(value):
             self._warn(f"early_stopping.monitor={stopping.monitor} was undefined in some rounds")
-        earlier_best = Best(*self.past.get("best", ()))
+        earlier_best = Best(*self.past.get("best", ()))  # `Best()` is the state before any round.
         best = stopping._updated(self.config, earlier_best, round, value)
         record |= {VALIDATION_VALUE: value, BEST_ROUND: best.round}
         stops = stopping._stops(best)
         last_round = round if stops else self.config.total_steps
+        # The workers evaluate the best and the last round in full, so they must know both.
         self.workers.all("_note_stopping", [(best.round, last_round)] * len(self.layout))
         if stops:
             return {"best": best, "last_round": round}
@@ -486,6 +509,7 @@ class RoundOrchestrator:
         # algorithm's own code may fail to apply. Without any local training, none can be checked.
         if all(record["gradient_samples"] is None for record in records):
             return
+        # `effort` is the workers' account of local training: its samples and its conditions.
         effort = self.executor.effort
         applied = sorted({*self.past.get("applied", ()), *effort.applied})
         violated = sorted({*self.past.get("violated", ()), *effort.violated})

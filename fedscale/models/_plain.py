@@ -7,6 +7,9 @@ The learner is the object that computes gradients and predictions for many clien
 a `PlainPath` if no faster path applies. A `payload` maps names to tensors with one row per client.
 Its property `trained` selects the trainable parameters, and its entry `DRAWS` has each client's
 seed for its next mini-batch. `chunk` limits the samples per forward pass.
+
+For each row of the payload, `PlainPath.open` lends a `ClientModule` with that client's weights,
+`backward` or `outputs` runs it, and `ClientModule.store` writes its buffers back to the row.
 """
 
 from __future__ import annotations
@@ -67,19 +70,21 @@ class ClientModule:
         flatten_recurrent_weights(module)
         self.parameters = tensors.trained
         own = {id(value) for value in tensors.values()}
-        # The remaining tensors must not change. `_version` counts a tensor's in-place updates.
-        # For buffers, `_constants` has (path, the layer's buffers, name, saved value).
+        # All clients share the remaining tensors, so `_check_constants` verifies that training
+        # leaves them unchanged. A frozen parameter is saved with its count of in-place updates.
         self._frozen = [
             (name, value, value._version)
             for name, value in module.named_parameters()
             if id(value) not in own
         ]
+        # A dense buffer is saved as (path, its layer's buffers by name, name, copy of its value).
         self._constants = [
             (f"{path}.{name}".lstrip("."), layer._buffers, name, value.detach().clone())
             for path, layer in module.named_modules()
             for name, value in layer.named_buffers(recurse=False)
             if id(value) not in own and value.layout == torch.strided
         ]
+        # This saves the module's Python state, such as counters and lists, for `PlainPath.open`.
         self.snapshot = Snapshot(module, shared)
 
     def load(self, payload: Mapping[str, Tensor], client: int) -> None:
@@ -146,10 +151,10 @@ class PlainPath:
 
     def __init__(self, learner: Any, keys: Mapping[str, str]) -> None:
         """Serve `learner`; `keys` maps its payload names to the paths of a module's tensors."""
-        self.learner = learner
+        self.learner = learner  # It provides the `device`, and the `task` for losses and scores.
         self.keys = dict(keys)
         self.shared: dict[int, Any] = {}  # by ID, the objects that all modules share
-        self._idle: list[ClientModule] = []
+        self._idle: list[ClientModule] = []  # restored modules that `open` can lend again
 
     def build(self) -> nn.Module:
         """Return a new module on the learner's device."""
@@ -174,9 +179,10 @@ class PlainPath:
         return total
 
     def part_size(self, chunk: int | None) -> tuple[int, bool]:
-        """Return how many samples share a dropout seed, and whether they may be a separate pass.
+        """Return the size of a mini-batch's parts, and whether each may be a separate pass.
 
-        A size of 0 stands for the whole batch.
+        The fast paths cut a large mini-batch into parts, each with its own dropout seed. This path
+        draws the same masks, even if it runs the batch in one pass. A size of 0 means one part.
         """
         return 0, False
 
@@ -190,6 +196,7 @@ class PlainPath:
         if self._idle:
             module = self._idle.pop()
         else:
+            # The module may be reused for training, even if it is built during an evaluation.
             with torch.inference_mode(mode=False), torch.enable_grad():
                 module = ClientModule(self.build(), self.keys, {*self.shared})
         module.load(payload, client)
@@ -230,7 +237,7 @@ class PlainPath:
         finally:
             if hook is not None:
                 hook.remove()
-        features = logits
+        features = logits  # They stand in for the features if the output layer received no tensor.
         if head_inputs and isinstance(head_inputs[-1], Tensor):
             features = head_inputs[-1]
         return Outputs(logits, features.flatten(1).float())
@@ -254,11 +261,12 @@ class PlainPath:
         # A custom loss may couple the samples, so it gets the whole batch in one pass.
         part_size, separate_passes = (0, False) if loss else self.part_size(chunk)
         pass_size = part_size if separate_passes else len(x)
-        means = []
+        means = []  # Each pass's contribution to the mean loss of the whole batch
         for start in range(0, len(x), pass_size):
             inputs = x[start : start + pass_size]
             labels = y[start : start + pass_size]
             self._seed(key + start)
+            # Inside this context, dropout uses seeded masks. `place` is needed only under vmap.
             dropout = ClientDropout([key + start], place=None, parts=(len(inputs), part_size))
             if loss:
                 with dropout:
@@ -277,18 +285,22 @@ class PlainPath:
     def gradients(
         self, payload: Payload, inputs: Tensor, labels: Tensor, counts: Sequence[int], chunk: Any
     ) -> tuple[Payload, Tensor]:
-        """Implement `Learner.gradients`; a parameter that is not used gets zeros."""
+        """Return each client's gradients and mean loss; a parameter that is not used gets zeros.
+
+        `inputs` and `labels` concatenate the clients' mini-batches, whose sizes are `counts`. The
+        buffers and seeds in `payload` are updated in place.
+        """
         grads = Payload(
             {name: value.new_zeros(value.shape) for name, value in payload.trained.items()}
         )
         buffers = {name: value for name, value in payload.items() if name not in grads}
-        keys = dropout_keys(payload)
+        seeds = dropout_keys(payload)
         losses = []
         with self.keeping_generators():
             for row, stop in enumerate(accumulate(counts)):
-                part = slice(stop - counts[row], stop)
+                own = slice(stop - counts[row], stop)
                 with self.open(payload, row) as client:
-                    loss = self.backward(client, inputs[part], labels[part], keys[row], chunk=chunk)
+                    loss = self.backward(client, inputs[own], labels[own], seeds[row], chunk=chunk)
                     losses.append(loss)
                     for name, grad in client.gradients().items():
                         if grad is not None:
@@ -301,15 +313,17 @@ class PlainPath:
     def stacked_outputs(
         self, payload: Payload, inputs: Sequence[Tensor], training: bool
     ) -> Outputs:
-        """Implement `Learner.outputs`, which is differentiable in the parameters of `payload`."""
-        keys = dropout_keys(payload)
+        """Run each client on its batch of `inputs`; the result is differentiable in `payload`."""
+        seeds = dropout_keys(payload)
         trained = payload.trained
         buffers = {name: value for name, value in payload.items() if name not in trained}
         client_outputs = []
         with self.keeping_generators():
             for row, x in enumerate(inputs):
-                self._seed(keys[row] if training else 0)
-                with self.open(payload, row) as client, ClientDropout([keys[row]], place=None):
+                self._seed(seeds[row] if training else 0)
+                with self.open(payload, row) as client, ClientDropout([seeds[row]], place=None):
+                    # `open` has only copied the values. For gradients to reach the payload, its
+                    # rows must replace the module's parameters during the call.
                     weights = {
                         f"module.{self.keys[name]}": value[row]
                         for name, value in trained.items()
@@ -332,10 +346,11 @@ class PlainPath:
         keep: Tensor | None,
         total: Callable[[Tensor, Tensor], Tensor] | None,
     ) -> tuple[Tensor, Tensor]:
-        """Evaluate like `passes.score`, in batches of `size`; `total` replaces the model's loss.
+        """Evaluate every client on the same samples, in batches of `size`.
 
         Return each client's score on each sample, and its loss. If `keep` is given, the logits are
-        written to it as (clients, samples, …).
+        written to it as (clients, samples, …). If `total` is given, it replaces the model's loss;
+        like `task.scores`, it takes logits and labels with a leading client axis.
         """
         device = self.learner.device
         task = self.learner.task
@@ -346,18 +361,18 @@ class PlainPath:
             for row in range(clients):
                 with self.open(payload, row) as client:
                     self._seed(0)
-                    for rows, _ in passes.plan_evaluation_passes(len(labels), size, 1):
-                        x = inputs[rows].to(device)
-                        y = labels[rows].to(device)
+                    for batch, _ in passes.plan_evaluation_passes(len(labels), size, 1):
+                        x = inputs[batch].to(device)
+                        y = labels[batch].to(device)
                         self.set_mode(client, training=False, size=len(x))
                         logits = self.forward(client.module, x, training=False)
                         if keep is not None:
-                            keep[row, rows] = logits.to(keep)
+                            keep[row, batch] = logits.to(keep)
                         if total:
                             loss = total(logits[None], y[None])
                         else:
                             loss = self.total(client.module, logits, y).double()[None]
-                        yield rows, slice(row, row + 1), task.scores(logits[None], y[None]), loss
+                        yield batch, slice(row, row + 1), task.scores(logits[None], y[None]), loss
 
         with self.keeping_generators():
             return passes.collect_scores(scored(), clients, len(labels), device)

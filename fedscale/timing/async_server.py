@@ -35,6 +35,10 @@ class Arrival(NamedTuple):
     version: int
 
 
+_Buffer = list[Arrival]
+"""The client updates that one server update aggregates."""
+
+
 class AsyncServerClock(EventClock):
     """Simulates the timing of an asynchronous server (FedBuff or FedAsync).
 
@@ -67,6 +71,7 @@ class AsyncServerClock(EventClock):
 
     def _plan(self, round: int) -> Step:
         server_updates, buffer_size = self._regime.round_shape(self.run)
+        # A client is busy from the start of its download until its update has been aggregated.
         busy = {client for _, _, _, client, _ in self.queue}
         buffers = []
         for _ in range(server_updates):
@@ -75,6 +80,7 @@ class AsyncServerClock(EventClock):
             self.version += 1
         arrivals = [arrival for buffer in buffers for arrival in buffer]
         staleness = sum(arrival.version - arrival.base for arrival in arrivals) / len(arrivals)
+        # `columns` are added to the round's results.
         self.columns = {"staleness": staleness, "active_clients": len(arrivals)}
         clients = [arrival.client for arrival in arrivals]
         step = uniform_step(round, self.run.data.clients, clients)
@@ -88,7 +94,7 @@ class AsyncServerClock(EventClock):
                 self._fill_vacancies(busy)
             elif kind == COMPUTED:
                 self._push(self._transfer(client, upload=True), ARRIVED, client, base)
-            else:
+            else:  # ARRIVED
                 self.vacancies += 1
                 self._push(self.now, STARTED)
                 return Arrival(client, base, self.version)
@@ -106,22 +112,25 @@ class AsyncServerClock(EventClock):
         if not self.vacancies:
             return
         fleet = self.fleet
-        retry = math.inf
+        retry_at = math.inf  # It stays infinite if no idle client will come online later.
         for client in fleet.shuffled(self.rng):
-            online = math.inf if client in busy else fleet.next_online(client, self.now)
-            if online > self.now:
-                retry = min(retry, online)
+            available_at = math.inf if client in busy else fleet.next_online(client, self.now)
+            if available_at > self.now:
+                retry_at = min(retry_at, available_at)
                 continue
             received = self._transfer(client, upload=False)
-            computed = received + self._start_update(client, fleet.processed(client))
+            training_seconds = self._start_update(client, samples=fleet.processed(client))
+            computed = received + training_seconds
             self.timeline.add(client, COMPUTING, received, computed)
             self._push(computed, COMPUTED, client, self.version)
             busy.add(client)
             self.vacancies -= 1
             if not self.vacancies:
                 return
-        if retry < math.inf and not any(event[:2] == [retry, STARTED] for event in self.queue):
-            self._push(retry, STARTED)
+        if retry_at < math.inf:
+            is_scheduled = any(event[:2] == [retry_at, STARTED] for event in self.queue)
+            if not is_scheduled:
+                self._push(retry_at, STARTED)
 
     def _transfer(self, client: int, upload: bool) -> float:
         """Simulate a client's upload or download starting now, and return its arrival time.
@@ -132,27 +141,18 @@ class AsyncServerClock(EventClock):
         work = self.workload
         size = work.message_bytes if upload else work.model_bytes
         # As an index, False selects the server's outgoing link, and True its incoming link.
-        free = max(self.now, self.link_free[upload]) + size / self.fleet.server_rate
-        self.link_free[upload] = free
-        sent = self.now + size / (device.upload if upload else device.download)
-        arrival = float(max(free, sent) + device.latency)
+        server_done = max(self.now, self.link_free[upload]) + size / self.fleet.server_rate
+        self.link_free[upload] = server_done
+        device_done = self.now + size / (device.upload if upload else device.download)
+        arrival = float(max(server_done, device_done) + device.latency)
         self.timeline.add(client, SENDING if upload else RECEIVING, self.now, arrival)
         return arrival
 
-    def _waves(self, round: int, buffers: list[list[Arrival]]) -> list[ServerWave]:
-        """Group an asynchronous round's client updates into batches that can train in parallel.
-
-        `buffers` lists the client updates that each server update aggregates. A new batch starts
-        when a client needs a global model that the current batch produces.
-        """
-        # A group holds the buffers of one wave. Its first arrival has the version before the wave.
-        groups: list[list[list[Arrival]]] = []
-        for buffer in buffers:
-            if not groups or max(arrival.base for arrival in buffer) > groups[-1][0][0].version:
-                groups.append([])
-            groups[-1].append(buffer)
-        # The server keeps the model versions that unfinished clients or later waves start from,
-        # so the waves are built from last to first.
+    def _waves(self, round: int, buffers: list[_Buffer]) -> list[ServerWave]:
+        """Return the waves that train and aggregate the client updates of a round's `buffers`."""
+        groups = _group_by_wave(buffers)
+        # After each wave, the server must keep the model versions `in_use`: those from which
+        # unfinished clients or later waves start. The waves are therefore built from last to first.
         in_use = frozenset(base for _, kind, _, _, base in self.queue if kind != STARTED)
         waves = []
         for index, group in reversed(list(enumerate(groups))):
@@ -162,8 +162,27 @@ class AsyncServerClock(EventClock):
             scales = np.array([self._regime.weight(age) for age in staleness])
             members = [np.array([arrival.client for arrival in buffer]) for buffer in group]
             step = uniform_step(round, self.run.data.clients, ids, index)
-            version = group[0][0].version
+            version = _version_before(group)
             uploads_changes = self._regime._uploads_changes
             waves.append(ServerWave(step, version, bases, scales, members, in_use, uploads_changes))
             in_use |= set(bases.tolist())
         return waves[::-1]
+
+
+def _group_by_wave(buffers: list[_Buffer]) -> list[list[_Buffer]]:
+    """Group consecutive buffers whose clients can train in parallel.
+
+    A new group starts when a client needs a global model that the current group produces.
+    """
+    groups: list[list[_Buffer]] = []
+    for buffer in buffers:
+        if groups and max(arrival.base for arrival in buffer) <= _version_before(groups[-1]):
+            groups[-1].append(buffer)
+        else:
+            groups.append([buffer])
+    return groups
+
+
+def _version_before(group: list[_Buffer]) -> int:
+    """Return the server's model version before it aggregates the first buffer of a group."""
+    return group[0][0].version

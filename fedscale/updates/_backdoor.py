@@ -67,27 +67,46 @@ class Backdoor(Attack):
         return {} if self.changes_updates else {"on": "attack.scale=1 changes only the data"}
 
     def _warnings(self, run: RunSettings, dataset: object) -> list[str]:
-        return super()._warnings(run, dataset) if run.trains else []  # There is no update to scale.
+        if not run.trains:  # The base class warns about `scale`, but there is no update to scale.
+            return []
+        return super()._warnings(run, dataset)
 
     def _check_samples(self, run: RunSettings, dataset: Dataset, partition: Partition) -> None:
-        # `side` is 0 if the samples are not images. Only data without single classes has `targets`.
+        """Raise a ValueError if the attack cannot poison this dataset and partition."""
+        # `side` is 0 if the samples are not images. Regression and multi-label data have `targets`.
         side = min(map(_trigger.shortest_side, (dataset.train, dataset.test)))
-        # For each sample of a faulty client, the number of clients that hold it
-        num_owners = np.bincount(partition.indices)[partition[self.faulty(run)].indices]
-        conflicts = {
+        is_image_classification = side > 0 and dataset.train.targets is None
+        # `faulty` is a mask over the clients, and `indices` has the rows of a partition's samples.
+        owners_per_row = np.bincount(partition.indices)
+        faulty_rows = partition[self.faulty(run)].indices
+        shares_faulty_rows = (owners_per_row[faulty_rows] > 1).any()
+
+        needs_images = (
             f"the trigger needs images with one class each, which {dataset.name} does not have; "
-            "use attack.name=label_flip, or other data": not side
-            or dataset.train.targets is not None,
+            "use attack.name=label_flip, or other data"
+        )
+        too_large = (
             f"attack.trigger_size={self.trigger_size} is too large for images with a side of "
-            f"{side} pixels; use a smaller trigger": self.trigger_size >= side,
+            f"{side} pixels; use a smaller trigger"
+        )
+        unknown_class = (
             f"attack.target_class={self.target_class} does not exist; use a class from 0 to "
-            f"{dataset.num_classes - 1}": self.target_class >= dataset.num_classes,
+            f"{dataset.num_classes - 1}"
+        )
+        poisons_others = (
             f"{run.data.as_setting} gives a faulty client's samples to other clients too, which "
-            "would poison those; assign each sample to at most one client": (num_owners > 1).any(),
+            "would poison those; assign each sample to at most one client"
+        )
+        conflicts = {
+            needs_images: not is_image_classification,
+            too_large: self.trigger_size >= side,
+            unknown_class: self.target_class >= dataset.num_classes,
+            poisons_others: shares_faulty_rows,
         }
-        refuse(self, conflicts)
+        refuse(self, conflicts)  # This raises the first message whose condition holds.
 
     def _change_samples(self, run: RunSettings, dataset: Dataset, partition: Partition) -> Dataset:
+        """Return the dataset with a random share of each faulty client's samples poisoned."""
         poisoned = []
         for client in np.flatnonzero(self.faulty(run)).tolist():
             rows = partition[client]
@@ -105,6 +124,8 @@ class Backdoor(Attack):
         return self._triggered(dataset, split, np.flatnonzero(others)), others
 
     def _triggered(self, dataset: Dataset, split: Split, rows: np.ndarray) -> Split:
-        # Poisoning keeps the extreme values of the training set, and thus the pattern.
+        """Return `split` with the trigger and the target class in the given `rows`."""
+        # The pattern's black and white come from the extreme values of the training set. Poisoning
+        # does not change these, so training and evaluation get the same pattern.
         pattern = _trigger.checkerboard(self.trigger_size, dataset.train)
         return _trigger.with_trigger(split, rows, pattern, self.target_class)

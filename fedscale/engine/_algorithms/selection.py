@@ -6,7 +6,9 @@ clients (`cohort`) and the mixing weights. These are a sparse matrix with one ro
 `Step`, so training, bytes and simulated time follow from it.
 
 `selected_step` runs in the orchestrator, and the functions that take a `worker` run on the workers.
-`workers.layout` has the range of client IDs that each worker stores.
+`workers.layout` has the range of client IDs that each worker stores. `pool.call` starts a function
+on the worker with a given index and returns a future for each of its results, and `pool.get` waits
+for one. Each call's report, which has its logs, is appended to `reports`.
 """
 
 from __future__ import annotations
@@ -34,10 +36,13 @@ RECENT_REPORTS = 8
 def selected_step(workers: Workers, step: Step, reports: list[Future]) -> Step:
     """Return the plan of an exchange after the algorithm's choice, for which this call waits."""
     algorithm = workers.run.algorithm
-    if algorithm is None or not (algorithm._selects and step.train):
+    has_select_hook = algorithm is not None and algorithm._selects
+    if not (has_select_hook and step.train):
         return step
+    # If an earlier call has failed, waiting for its report raises that error. Otherwise, `select`
+    # could fail first, with an error that only follows from it.
     for report in reports[-RECENT_REPORTS * len(workers.layout) :]:
-        workers.pool.get(report)  # This raises the first error instead of one that follows from it.
+        workers.pool.get(report)
     if workers.run.regime.server:
         return _with_chosen_clients(workers, step, reports)
     return _with_chosen_neighbours(workers, step, reports)
@@ -56,12 +61,13 @@ def _with_chosen_neighbours(workers: Workers, step: Step, reports: list[Future])
         kept_links.append(kept)
         reports.append(report)
 
+    # The workers' masks have one element per stored weight, in the order of `matrix.data`.
     matrix = matrix.copy()
     matrix.data *= np.concatenate([pool.get(kept) for kept in kept_links])
     has_no_weights = matrix.sum(axis=1) == 0
     matrix = matrix + diags_array(has_no_weights.astype(float))  # Such a node keeps its model.
     weights = Mixing.of(diags_array(1 / matrix.sum(axis=1)) @ matrix)
-    # The position keeps the whole graph, so that nodes still know all their neighbours.
+    # `_position.graph` keeps the weights before the choice, so that nodes know all neighbours.
     return step.replace(weights=weights, _position=step._position._replace(graph=step.mixing))
 
 
@@ -69,9 +75,11 @@ def _with_chosen_clients(workers: Workers, step: Step, reports: list[Future]) ->
     """Return the step with only the clients that the server chooses; their weights are rescaled."""
     chosen, server_state, report = workers.pool.call(0, choose_clients, step, returns=3)
     ids = workers.pool.get(chosen)
+    # `select` ran on worker 0 and may have changed the server's state, which every worker needs.
     reports += [report, *workers.call_all(share, server_state)]
 
     assert step.mixing.row is not None
+    # `SparseVector(size, ids, values)` has one element per client, which is 0 except at `ids`.
     population = step.cohort.size
     weights = step.mixing.row.at(ids)
     return step.replace(
@@ -84,24 +92,33 @@ def _with_chosen_clients(workers: Workers, step: Step, reports: list[Future]) ->
 def _call_select(
     worker: ClientWorker, step: Step, id: int, candidates: np.ndarray, report: StageReport
 ) -> tuple[np.ndarray, Block]:
-    """Call `select` on the server of client `id`; return its choice and its changed state."""
+    """Call `select` on the candidates with samples; return its choice and the state it changed.
+
+    The hook takes a `Server`. In gossip, each node has its own, and `id` is the node. For a central
+    server, `id` is 0. A `Block` maps the names of state arrays to their values.
+    """
     runner = worker.algorithm
     assert runner is not None
-    candidates = candidates[worker.context.client_stats["samples"][candidates] > 0]
+    has_samples = worker.context.client_stats["samples"][candidates] > 0
+    candidates = candidates[has_samples]
     if not len(candidates):
         return candidates, {}
-    # During some rounds, the nodes' state stays on the device and is not in the worker's store.
-    if worker.nodes is not None and worker.nodes.nodes:
-        return worker.nodes.select(step, id, candidates.tolist(), report), {}
+    # During some rounds, the nodes are loaded: their state stays on the device, where the hook
+    # changes it directly, so there is nothing to write back to `worker.state`.
+    live = worker.nodes
+    if live is not None and live.nodes:
+        return live.select(step, id, candidates.tolist(), report), {}
+
     block = worker.state.read(np.array([id]))
     server = runner.server(step, block, "select", id)
-    with runner.counting_operations(server):
+    with runner.counting_operations(server):  # The operations may count as simulated time.
         chosen = runner.hooks.choice(server, id, candidates.tolist())
     if runner.hooks.changed_model("select", server, block):
         from fedscale.algorithms._runtime import advice  # This imports torch.
 
         raise runner.hooks.error("select", advice.CHANGED_IN_SELECT)
-    return chosen, runner.finish("select", server, id, report)
+    changed_state = runner.finish("select", server, id, report)
+    return chosen, changed_state
 
 
 def choose_clients(worker: ClientWorker, step: Step) -> tuple[np.ndarray, Block, StageReport]:
@@ -125,10 +142,10 @@ def choose_neighbours(
     report = StageReport()
     kept = np.ones(len(rows.data), bool)
     with worker.algorithm.hooks.session():
-        for place, node_id in enumerate(worker.context.clients):
+        for row, node_id in enumerate(worker.context.clients):
             if not worker.context.client_stats["samples"][node_id]:
                 continue  # A node without samples cannot judge its neighbours.
-            links = slice(rows.indptr[place], rows.indptr[place + 1])
+            links = slice(rows.indptr[row], rows.indptr[row + 1])  # The row's part of `rows.data`
             senders = rows.indices[links]
             is_self = senders == node_id
             with error_context(f"round {step.round}", [node_id]):

@@ -32,7 +32,11 @@ def to_channels_first(images: Tensor) -> Tensor:
 
 
 class RejectFaultyKernel(TorchFunctionMode):
-    """Raises an error in a forward pass that must not have channels-last activations."""
+    """A context in which `F.conv2d` raises an error if it `needs_channels_first`.
+
+    It guards the trial pass that tests whether a model can use the channels-last layout. If the
+    error occurs, the model keeps the default layout.
+    """
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
@@ -52,5 +56,6 @@ def _check_convolution(
     *other_args: object,
     **other_kwargs: object,
 ) -> None:
+    """Take the arguments of `F.conv2d`, and raise if they would select the faulty kernel."""
     if needs_channels_first(weight, stride):
         raise RuntimeError("a narrow, strided 1 × 1 convolution needs the channels-first layout")

@@ -5,9 +5,14 @@ others, clients share a forward pass under torch.func.vmap. Batches of different
 except with BatchNorm, where only batches of equal size share a pass. On a CPU, `DirectPasses`
 replaces vmap for all but the smallest models, whose convolutions use `GroupedKernels`.
 
-Running one real module per client is the plain path; all other ways are fast paths. If only the
-output layer (the head) is trained, the frozen layers may run once in advance; `network.deep` then
-says that the inputs are their cached features.
+Running one real module per client is the plain path; all other ways are fast paths. `_analyze`
+chooses the path once, and `gradients`, `logits` and `outputs` dispatch to it. If only the output
+layer (the head) is trained, the frozen layers may run once in advance; `network.deep` then says
+that the inputs are their cached features.
+
+A tensor has a `name` in the payload, such as `head.bias`, and a `path` in the module, such as
+`fc.bias`. `network.entries` maps names to paths for the trained parameters, and `network.buffers`
+for the buffers that training changes. `network.values` is the number of activations per sample.
 
 In a training step, `inputs` and `labels` concatenate the clients' mini-batches, `counts` has their
 sizes, and `chunk` limits the samples per forward pass. The payload entry `DRAWS` has each client's
@@ -87,7 +92,16 @@ SMALL_COHORT = 64
 
 
 class ModelSource(Protocol):
-    """The methods and settings that a backbone component provides to build a trainable model."""
+    """The methods and settings that a backbone component provides to build a trainable model.
+
+    Attributes:
+        train, rank: what is trained ("all", "head" or "lora"), and the rank of LoRA.
+        coloured: whether grayscale images are expanded to three channels.
+        pure: whether the model is declared to be stateless and to treat samples separately.
+        alone: whether the model asks for the plain path.
+        prepare: returns the image size and normalization that the model requires.
+        drawn: builds a module for inputs like `x`, with random initial weights from `rng`.
+    """
 
     # ruff: noqa: D102
     @property
@@ -133,7 +147,7 @@ class Stacked(Learner):
     """
 
     device: torch.device
-    ahead = 0  # Clients share one module, so they are evaluated serially.
+    ahead = 0  # No evaluation pass runs ahead in another thread, since all share one module.
     plain_reason = ""
     _direct: DirectPasses | None = None  # Replaces vmap in training if it is faster.
     _grouped = False  # Whether vmap uses `GroupedKernels`.
@@ -168,7 +182,8 @@ class Stacked(Learner):
         self._loaded: set[str] = set()  # The paths of the tensors that `fix` has restored
 
         # Keep a few evenly spaced samples for trial passes. `given` applies the dataset's
-        # standardization, if it has one.
+        # standardization, if it has one. `view.inputs` converts samples to the form that workers
+        # cache, `ready` resizes and normalizes that, and `unpack` separates several inputs.
         array = dataset.train.images[0]
         rows = np.linspace(0, len(array) - 1, PROBE_SAMPLES).astype(int)
         cached = self.view.inputs(dataset.train.given(array[rows]), self.device)
@@ -208,11 +223,14 @@ class Stacked(Learner):
         mask_shape: tuple[int, ...],
         half: bool,
     ) -> None:
-        """Find out how to train `module`, from the samples `x` and their stored form."""
+        """Wrap `module` in a `Network`, choose its path, and test that path on a few samples.
+
+        `cached` has the samples as workers cache them, and `x` after resizing and normalization.
+        """
         self._unregistered = [] if self.part.pure else find_unregistered_weights(module)
         self.copyable = self.part.pure or survives_deepcopy(module)
         full_length = x
-        if isinstance(module, Encoder):
+        if isinstance(module, Encoder):  # Trial passes on shortened texts are faster.
             x = x[:, :PROBE_TOKENS]
             cached = x
         self.network = Network(
@@ -226,7 +244,7 @@ class Stacked(Learner):
             unpack=self.view.unpack,
             stateless=self.part.pure,
         )
-        if x.shape != full_length.shape:
+        if x.shape != full_length.shape:  # The size of a pass must suit the real texts.
             self.network.count_activations(full_length, self.classes)
         self.network.configure_lora(run.lora or LoRA(), self.seed, x)
         self.body = self._samples_per_pass()
@@ -238,8 +256,10 @@ class Stacked(Learner):
         self.network.half = half
         # An algorithm's own loss may train layers that the model's loss does not reach.
         own_loss = run.algorithm is not None and overrides_hook(run.algorithm, "client_update")
-        ModelProbe(self, cached, x, unused_layers=not own_loss).run()
-        if run.head.from_statistics:  # A closed-form classifier needs a linear output layer.
+        warns_of_unused_layers = not own_loss
+        ModelProbe(self, cached, x, unused_layers=warns_of_unused_layers).run()
+        # A closed-form classifier needs a linear output layer; `network.width` raises without one.
+        if run.head.from_statistics:
             self.width = self.network.width
 
     def _choose_plain_path(self, reason: str) -> None:
@@ -267,6 +287,7 @@ class Stacked(Learner):
 
         # `deepen` enables feature caching and returns the features, or None if that is impossible.
         # The frozen layers of a `pure` model need no inspection before their features are cached.
+        # `inspect_model` raises UnknownModelError if it finds anything that it does not know.
         features = network.deepen(x) if self.part.pure else None
         if features is not None:
             findings = inspect_model(network, network._head_module, features)
@@ -283,6 +304,9 @@ class Stacked(Learner):
             network.spoils = True
         self.random = findings.dropout or bool(network.lora.dropout)
 
+        # The fast paths are direct passes, vmap with grouped kernels, and plain vmap. `choose`
+        # returns None if it has nothing faster than vmap. With `together`, the clients of direct
+        # passes still share a forward pass.
         direct = DirectPasses.choose(self, findings)
         self._direct = direct
         self.one_by_one = direct is not None and not direct.together
@@ -338,6 +362,8 @@ class Stacked(Learner):
             module = copy_module(module)  # The factory returns layers that exist outside it.
         module.to(self.device)
         per_client = self.network._client_paths
+        # Of the shared buffers, only those restored from a saved model need the template's values.
+        # They are copied, because a module may change its buffers.
         buffers = {path: value for path, value in module.named_buffers() if path in self._loaded}
         for path, value in (dict(module.named_parameters()) | buffers).items():
             if path not in per_client:
@@ -360,6 +386,7 @@ class Stacked(Learner):
         return torch.cat(list(features))
 
     def _keeps_pixels(self, images: np.ndarray) -> bool:
+        """Return whether `inputs` neither resizes these images nor replaces them by features."""
         return not self.network.deep and self.view.keeps_pixels(images)
 
     def ready(self, x: Tensor) -> Tensor:
@@ -372,7 +399,7 @@ class Stacked(Learner):
         With `init="per_client"`, each client gets different random weights.
         """
         sources = [0 if init == "shared" else client for client in clients]
-        arrays = {}
+        arrays = {}  # `held` returns a client's initial parameters and buffers, by name.
         for client in dict.fromkeys(sources):
             # The stream of round 0 initializes the module, and this one its LoRA factors.
             rng = seeds.stream(self.seed, "weights", round=1, client=client)
@@ -413,7 +440,8 @@ class Stacked(Learner):
         expected = self.network.held(self.network.module, seeds.stream(0, "weights"))
         fixed = dict(fixed)
         for name, path in self.network.buffers.items():
-            if name not in payload and path in fixed:  # An earlier release took it for a constant.
+            # A model from an earlier release may have saved this buffer among the frozen tensors.
+            if name not in payload and path in fixed:
                 payload[name] = fixed.pop(path)[None].to(self.device, torch.float32)
         residuals = self.network.added  # the names of updates that LoRA aggregation may add
         saved = {name: value[0] for name, value in payload.items() if name not in residuals}
@@ -482,15 +510,24 @@ class Stacked(Learner):
     def _sgd_steps(
         self, payload: Payload, batches: Iterator[Batch], rates: Mapping[str, float], width: int
     ) -> Tensor | None:
+        """Take plain SGD steps in place, without storing gradients; return the summed losses.
+
+        `rates` has each parameter's learning rate, and `width` is the largest batch size. Return
+        None, without any step, if the caller must use `gradients` instead.
+        """
         direct = self._compiled or self._direct
         if direct is None:
             return None
         chunk = self._samples_per_training_pass()
-        if width > chunk and not self.uncut_batches:  # `width` is the largest batch size.
+        if width > chunk and not self.uncut_batches:
             return None  # The second pass of a batch would see the update of the first.
         return direct.sgd_steps(payload, batches, rates, chunk)
 
     def _compile(self, batch_size: int) -> str:
+        """Use `torch.compile` for training batches of this size, or stop using it for size 0.
+
+        Return why the model cannot be compiled, or "".
+        """
         self._compiled = None
         if not batch_size:
             return ""
@@ -507,6 +544,7 @@ class Stacked(Learner):
     def _vmap_gradients(
         self, payload: Payload, inputs: Tensor, labels: Tensor, counts: Sequence[int], chunk: int
     ) -> tuple[Payload, Tensor]:
+        """Compute `gradients` in passes, each of which runs a group of batches or their parts."""
         groups = list(passes.plan_training_passes(counts, chunk, self.uncut_batches))
         # If one pass holds all clients in order, nothing needs to be gathered or scattered.
         all_clients = False
@@ -516,6 +554,7 @@ class Stacked(Learner):
             self._forward(payload, inputs, labels, counts, group, all_clients) for group in groups
         )
         with preserve_rng_state(self.device, needed=self.random):
+            # Each result is (the indices of a pass's clients, their gradients, their losses).
             results = passes.run_backward_passes(forward, self.device)
             if all_clients:
                 ((_, grads, losses),) = results
@@ -594,8 +633,8 @@ class Stacked(Learner):
         alone_on_cpu = self.one_by_one and self.device.type == "cpu"
         if not (any_batch_size and alone_on_cpu and network.convolutions):
             return 0
-        # Evaluation keeps no earlier layers' activations. oneDNN reorders the weights in every
-        # pass, so a large model needs a large batch.
+        # Evaluation keeps no earlier layers' activations, so only those of the `widest` layer
+        # count. oneDNN reorders the weights in every pass, so a large model needs a large batch.
         weights = sum(parameter.numel() for parameter in network.module.parameters())
         return max(1, max(EVALUATED_LAYER_VALUES, weights) // network.widest)
 
@@ -608,9 +647,9 @@ class Stacked(Learner):
         if clients <= SMALL_COHORT:
             return self.sharing  # the default number of clients per pass
         network = self.network
-        paths = (*network.entries.values(), *network.low)  # trained and LoRA-adapted weights
+        paths = (*network.entries.values(), *network.low)  # `low` has the LoRA-adapted weights.
         weights = sum(network.module.get_parameter(path).numel() for path in paths)
-        activations = len(batch) * network.values  # `values` counts them per sample.
+        activations = len(batch) * network.values
         values_per_client = weights + batch.numel() + activations
         budget = self._samples_per_pass() * network.values
         return max(self.sharing, budget // values_per_client)
@@ -659,10 +698,12 @@ class Stacked(Learner):
 
         Each item is (slice of `inputs`, features of those samples).
         """
-        if self.network.train != "head" or self._plain:
+        shares_frozen_body = self.network.train == "head" and not self._plain
+        if not shares_frozen_body:
             yield from super().features(payload, inputs, client)
             return
-        for start in range(0, len(inputs), self._samples_per_pass()):  # The layers are frozen.
+        # All clients then have the same features, so `payload` is not needed.
+        for start in range(0, len(inputs), self._samples_per_pass()):
             part = slice(start, start + self._samples_per_pass())
             yield part, self.network.features(self.ready(inputs[part].to(self.device))).flatten(1)
 
@@ -694,7 +735,8 @@ class Stacked(Learner):
     ) -> Outputs:
         """Run every client's model on `x` and return the stacked logits and features.
 
-        `x` has one batch per client or, if `shared` is true, a single batch for all clients.
+        `x` has one batch per client or, if `shared` is true, a single batch for all clients. `keys`
+        has the clients' dropout seeds, or is empty if no masks are drawn.
         """
 
         def forward(
@@ -710,7 +752,9 @@ class Stacked(Learner):
             # `ClientDropout` draws all clients' masks at once, so vmap must not vary the draws.
             batched = vmap(forward, in_dims=(0, 0, x_axis, 0), randomness="same")
             return batched(dict(params), dict(buffers), x, positions)
-        # The backward pass of `value[client]` would allocate all clients' gradients for each one.
+
+        # The clients run one after the other. Their rows come from `unbind`, because the backward
+        # pass of `value[client]` would allocate all clients' gradients for each one.
         unbound = {
             name: value.unbind() if count > 1 else [value.squeeze(0)]
             for name, value in params.items()
