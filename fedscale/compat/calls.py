@@ -1,6 +1,8 @@
 """Adapters that translate the calls of older releases, and replacements for removed helpers.
 
-An adapter receives the undecorated function as `original`; see `decorators.backward_compatible`.
+A current function with the decorator `@backward_compatible("calls.NAME")` passes each call to the
+adapter NAME, which also receives the undecorated function as `original`. Most public functions
+without that argument replace removed helpers, whose old names resolve to them.
 
 The "first release" is commit a9610d0. In the adapters that build a `RunConfig`, `changes` holds the
 user's overrides by dotted key, and `spare` is None or a list that collects the keys of overrides
@@ -54,34 +56,46 @@ def preset(
         return original(method, scale, changes, spare, benchmark=benchmark)
 
     if any(map(_is_legacy_key, changes)):
-        # The translation depends on the run's components, so a provisional run is built first: from
-        # the model's name alone or, if that is invalid, with its data and task too.
-        model_choice = {key: changes[key] for key in ("backbone.name",) if key in changes}
-        try:
-            run = make(model_choice, [])
-        except ConfigError:
-            model_and_data = {
-                k: v
-                for k, v in changes.items()
-                if k.startswith(MODEL_INPUT_PREFIXES) and not _is_legacy_key(k)
-            }
-            run = make(model_and_data, [])
-        changes = _translate(changes, run)
+        changes = _translate(changes, _provisional_run(make, changes))
     try:
         # An override of a whole component, such as merge=…, cannot come from the first release.
-        # The keys of `UNIVERSAL_SETTINGS` are the slots.
-        names_component = not changes.keys().isdisjoint(settings.UNIVERSAL_SETTINGS)
-        return _build_leniently(make, changes, spare, names_component or called_by_package())
+        slots = settings.UNIVERSAL_SETTINGS.keys()
+        names_component = not changes.keys().isdisjoint(slots)
+        is_current_call = names_component or called_by_package()
+        return _build_leniently(make, changes, spare, strict=is_current_call)
     except ConfigError as error:
-        current_keys = {
-            key: settings.current_key(key) for key in overrides or () if key not in settings.REUSED
-        }
-        notes = [
-            f"{key} is now {new_key}" for key, new_key in current_keys.items() if key != new_key
-        ]
+        notes = _renaming_notes(overrides or {})
+        # `METHOD_NOTES` explains the method names whose meaning has changed.
         if method in settings.METHOD_NOTES and any(key.startswith("prompts.") for key in changes):
             notes.append(f"{method} is {settings.METHOD_NOTES[method]}")
         raise ConfigError(f"{error} ({'; '.join(notes)})" if notes else str(error)) from None
+
+
+def _provisional_run(
+    make: Callable[[Settings, list[str] | None], RunConfig], changes: Settings
+) -> RunConfig:
+    """Build a run whose components show how to translate the overrides `changes`.
+
+    It takes only the model's name from them or, if that is invalid alone, the data and task too.
+    """
+    model_choice = {key: changes[key] for key in ("backbone.name",) if key in changes}
+    try:
+        return make(model_choice, [])
+    except ConfigError:
+        model_and_data = {
+            key: value
+            for key, value in changes.items()
+            if key.startswith(MODEL_INPUT_PREFIXES) and not _is_legacy_key(key)
+        }
+        return make(model_and_data, [])
+
+
+def _renaming_notes(overrides: Settings) -> list[str]:
+    """Return "OLD is now NEW" for each renamed key, except those that are still valid keys."""
+    current_keys = {
+        key: settings.current_key(key) for key in overrides if key not in settings.REUSED
+    }
+    return [f"{key} is now {new_key}" for key, new_key in current_keys.items() if key != new_key]
 
 
 def _is_legacy_key(key: str) -> bool:
@@ -109,11 +123,15 @@ def _means_server_optimizer(changes: Settings, run: RunConfig) -> bool:
     from fedscale.methods import METHODS
 
     name = changes.get("server.name", changes.get("server", "none"))
+    # Given a name or an existing server optimizer, only a distillation's name has the old meaning.
     if name != "none" or run.server is not None:
         return name not in settings.DISTILLATION
-    distils = changes.get("merge.name", run.merge.key) in settings.DISTILLATION
-    # One-shot methods are those whose definition sets rounds=1.
-    return not distils and getattr(METHODS.get(run.method), "parts", {}).get("rounds") != 1
+    # Otherwise, `server.lr` keeps its old meaning for methods that distil or have one round.
+    if changes.get("merge.name", run.merge.key) in settings.DISTILLATION:
+        return False
+    method_definition = getattr(METHODS.get(run.method), "parts", {})
+    is_one_shot = method_definition.get("rounds") == 1
+    return not is_one_shot
 
 
 def _translate(changes: Settings, run: RunConfig) -> dict[str, Any]:
@@ -121,44 +139,57 @@ def _translate(changes: Settings, run: RunConfig) -> dict[str, Any]:
 
     The translation depends on `run`, the configuration that the overrides will be applied to.
     """
+    # The `REUSED` keys, `server.name` and `server.lr`, have both an old and a current meaning.
     untranslated = settings.REUSED if _means_server_optimizer(changes, run) else ()
     translated = settings.translate_keys(
         {key: changes[key] for key in changes if key not in untranslated}
     )
     translated |= {key: changes[key] for key in untranslated if key in changes}
     # The remaining keys kept their names, but used to select or configure another component.
-    if run.prompts is None and "prompts.init" in translated:
-        translated["backbone.init"] = translated.pop("prompts.init")
-    if (
-        run.prompts is not None
-        and "prompts.pool" in translated
-        and "prompts.name" not in translated
-    ):
-        # A pool size of 0 meant that all prompts are used.
+    _translate_prompts(translated, run)
+    _translate_mu(translated, run)
+    _translate_mixed_optimizer(translated, run, given=changes)
+    return translated
+
+
+def _translate_prompts(translated: dict[str, Any], run: RunConfig) -> None:
+    """Translate in place `prompts.init`, which applied to any model, and `prompts.pool`."""
+    if run.prompts is None:
+        if "prompts.init" in translated:
+            translated["backbone.init"] = translated.pop("prompts.init")
+    elif "prompts.pool" in translated and "prompts.name" not in translated:
+        # The pool size selected the component, and 0 meant that all prompts are used.
         if not int(translated["prompts.pool"]):
             translated["prompts.name"] = "all"
             del translated["prompts.pool"]
         elif run.prompts.key != "batch_pool":
             translated["prompts.name"] = "pool"
-    has_mu = run.local is None or "mu" in type(run.local).model_fields
-    if (
-        "local.mu" in translated
-        and not has_mu
-        and translated.keys().isdisjoint(("local", "local.name"))
-    ):
-        # A nonzero proximal weight selected FedProx.
-        if float(translated["local.mu"]):
-            translated |= {"local.name": "fedprox", "local.on": "prompts" if run.prompts else "all"}
-        elif run.local.display_name == "train":
-            del translated["local.mu"]
-    # The optimizer "mixed" gives the clients different variants of SGD. It used to be written as
-    # local.optimizer=sgd with local.devices=mixed.
-    if run.optimizer is not None and run.optimizer.display_name == "mixed":
-        if changes.get("local.devices") == "same":
-            translated.setdefault("optimizer.name", "sgd")
-        elif translated.get("optimizer.name") == "sgd" and "local.optimizer" in changes:
-            del translated["optimizer.name"]
-    return translated
+
+
+def _translate_mu(translated: dict[str, Any], run: RunConfig) -> None:
+    """Translate in place the proximal weight `local.mu`, which selected FedProx unless it was 0."""
+    accepts_mu = run.local is None or "mu" in type(run.local).model_fields
+    chooses_local_update = "local" in translated or "local.name" in translated
+    if "local.mu" not in translated or accepts_mu or chooses_local_update:
+        return
+    if float(translated["local.mu"]):
+        translated |= {"local.name": "fedprox", "local.on": "prompts" if run.prompts else "all"}
+    elif run.local.display_name == "train":  # Plain local training has no such setting.
+        del translated["local.mu"]
+
+
+def _translate_mixed_optimizer(translated: dict[str, Any], run: RunConfig, given: Settings) -> None:
+    """Translate in place the overrides `given` for a run whose optimizer is "mixed".
+
+    That optimizer gives the clients different variants of SGD. It used to be written as
+    local.optimizer=sgd with local.devices=mixed.
+    """
+    if run.optimizer is None or run.optimizer.display_name != "mixed":
+        return
+    if given.get("local.devices") == "same":
+        translated.setdefault("optimizer.name", "sgd")
+    elif translated.get("optimizer.name") == "sgd" and "local.optimizer" in given:
+        del translated["optimizer.name"]  # The run stays "mixed".
 
 
 def _build_leniently(
@@ -179,6 +210,8 @@ def _build_leniently(
         if strict and spare is None:
             raise
         first_error = error
+
+    # Build it again with a list that collects the unused keys, to see whether they were the cause.
     unused_keys: list[str] = []
     try:
         run = make(changes, unused_keys)
@@ -190,14 +223,15 @@ def _build_leniently(
         run = make({key: v for key, v in changes.items() if key != "diagnostics"}, unused_keys)
     if not all(settings.was_universal(key) for key in unused_keys):
         raise first_error from None
-    if spare is None:
-        # Ignoring a file would train another model. The first release did so only for the CNN.
-        is_file = changes.get("backbone.weights", "random") not in ("random", "pretrained")
-        if "backbone.weights" in unused_keys and is_file and run.backbone.key != "cnn":
-            raise first_error from None
-        warn_once(f"{run.method} has no use for {', '.join(unused_keys)}; ignoring these settings")
-    else:
+    if spare is not None:
         spare += unused_keys
+        return run
+
+    # Ignoring a weights file would train another model. The first release did so only for the CNN.
+    is_file = changes.get("backbone.weights", "random") not in ("random", "pretrained")
+    if "backbone.weights" in unused_keys and is_file and run.backbone.key != "cnn":
+        raise first_error from None
+    warn_once(f"{run.method} has no use for {', '.join(unused_keys)}; ignoring these settings")
     return run
 
 
@@ -222,11 +256,10 @@ def run_config(original: Any, run: RunConfig, **values: Any) -> None:
 def from_json(original: Any, text: str, **own: Any) -> RunConfig:
     """Parse a JSON run configuration, converting it if the first release wrote it."""
     tree = settings.parse_config(text)
-    return (
-        original(text, **own)
-        if own or not settings.is_first_release(tree)
-        else upgrade_configuration(tree)
-    )
+    # `own` has custom components by slot; a call with any does not come from the first release.
+    if not own and settings.is_first_release(tree):
+        return upgrade_configuration(tree)
+    return original(text, **own)
 
 
 def upgrade_configuration(tree: Settings) -> RunConfig:
@@ -241,7 +274,7 @@ def upgrade_configuration(tree: Settings) -> RunConfig:
     # These values switch off features that the current presets may enable.
     complete = {"data.eval_size": 0, "local.decay": 1.0, "local.steps": 0} | translated
     method = str(flat.get("method", "dfrost"))
-    method = settings.METHODS.get(method, method)
+    method = settings.METHODS.get(method, method)  # the current name of a renamed method
     return preset(method, str(flat.get("scale", "paper")), complete, [])
 
 
@@ -274,6 +307,7 @@ def part_attribute(original: Any, part: Any, name: str) -> Any:
     # The selector is the setting that chooses the class, such as "name" in `merge.name`.
     if name == type(part).selector:
         return part.display_name
+    # SSD-FL's removed settings `rule` and `accept` are derived from its current ones.
     if (value := clusters.attribute(part, name)) is not None:
         return value
     new_key = settings.current_key(f"{part.slot}.{name}")
@@ -306,12 +340,15 @@ def sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 
     In such old-style calls, `overrides` applies only to the "offline" dataset and model preset.
     """
-    if len(args) > 1 or "methods" in kwargs:
+    if len(args) > 1 or "methods" in kwargs:  # Positional arguments then have the old order.
         kwargs = {**dict(zip(SWEEP_PARAMETERS, args, strict=False)), **kwargs}
         args = ()
-    # Only old calls have these two arguments. A call with just old names could be of either kind.
-    is_legacy = not kwargs.keys().isdisjoint({"space", "paper_overrides"})
-    looks_legacy = not args and {"name", "overrides"} <= kwargs.keys() <= set(SWEEP_PARAMETERS)
+    # Only old calls have these two arguments.
+    is_legacy = "space" in kwargs or "paper_overrides" in kwargs
+    # A call with `name`, `overrides` and only old argument names could be of either kind. It is
+    # treated as an old one, with a warning.
+    has_only_old_names = not args and kwargs.keys() <= set(SWEEP_PARAMETERS)
+    looks_legacy = has_only_old_names and "name" in kwargs and "overrides" in kwargs
     if not (is_legacy or looks_legacy):
         original(self, *args, **kwargs)
         return
@@ -365,10 +402,10 @@ def conductance(original: Any, A: Any, order: Any = "auto", method: str = "auto"
     """
     if not isinstance(order, str):
         return original(A, order)
-    from fedscale.regimes.ssdfl import _conductance as by
+    from fedscale.regimes.ssdfl import _conductance
     from fedscale.regimes.ssdfl._fiedler import spectrum
 
-    method = method if order == "auto" else order
+    method = method if order == "auto" else order  # An old call may pass it in place of `order`.
     A = _matrix(A)
     if method not in ("auto", "exact", "sweep"):
         raise ValueError(
@@ -380,9 +417,11 @@ def conductance(original: Any, A: Any, order: Any = "auto", method: str = "auto"
             "method='exact': exact conductance can be computed for at most 20 nodes, but the "
             f"graph has {A.shape[0]}; use method='sweep' for an approximation"
         )
-    if method == "auto" or not by.connected(A):
+    if method == "auto" or not _conductance.connected(A):
         return original(A, spectrum(A).order)
-    return by.exact(A) if method == "exact" else by.sweep_conductance(A, spectrum(A).order)
+    if method == "exact":
+        return _conductance.exact(A)
+    return _conductance.sweep_conductance(A, spectrum(A).order)
 
 
 def cheeger_bound(A: Any) -> float:
@@ -396,6 +435,7 @@ def cheeger_bound(A: Any) -> float:
 
 
 def _matrix(A: Any) -> Any:
+    """Return a sparse or dense matrix; a NetworkX graph gives its Metropolis mixing matrix."""
     import networkx as nx
 
     if not isinstance(A, nx.Graph):
@@ -493,9 +533,8 @@ def load(original: Any, *args: Any, **kwargs: Any) -> Any:
     deferred = {
         key: where[key] for key in (*clusters.REMOVED_KEYS, *settings.REUSED) if key in where
     }
-    if deferred or not where.keys().isdisjoint(
-        {*settings.RENAMED, *settings.OLD_SELECTORS, *SPELLINGS}
-    ):
+    translated_keys = {*settings.RENAMED, *settings.OLD_SELECTORS, *SPELLINGS}
+    if deferred or where.keys() & translated_keys:
         where = settings.translate_keys(
             {key: value for key, value in where.items() if key not in deferred}
         )
@@ -504,7 +543,7 @@ def load(original: Any, *args: Any, **kwargs: Any) -> Any:
             where[key] = [SPELLINGS[key].get(name, name) for name in _as_list(where[key])]
         args = args[:2]
         kwargs = {**kwargs, "where": where}
-    table = Records(original(*args, **kwargs))
+    table = Records(original(*args, **kwargs))  # a DataFrame that also accepts old column names
     for key, value in deferred.items():
         column = table[key]
         wanted = _as_list(value)

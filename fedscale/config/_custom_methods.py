@@ -14,15 +14,16 @@ from fedscale.methods import METHODS
 
 
 def custom_method(method: Any) -> tuple[str, dict[str, Any]] | None:
-    """Return the name and the overrides of FedAvg for an `Algorithm`; None for other methods.
+    """Return a custom method's name and settings, or None if `method` names other methods.
 
-    `method` may be a class, an instance, FILE.py:Class or package.module:Class.
+    A custom method is an `Algorithm`: a class, an instance, FILE.py:Class or package.module:Class.
+    It runs with the preset of FedAvg, to which the returned settings add the algorithm.
     """
     # A text without a colon is a built-in name, and one with a comma is a list of methods.
     if isinstance(method, str) and (":" not in method or "," in method):
         return None
     is_class = isinstance(method, type) and issubclass(method, Algorithm)
-    if not isinstance(method, str | Algorithm) and not is_class:
+    if not (is_class or isinstance(method, str | Algorithm)):
         raise ConfigError(
             f"method={method!r:.60}: this is not a method; pass a name such as fedavg, or a "
             "subclass of fs.Algorithm"
@@ -34,7 +35,8 @@ def custom_method(method: Any) -> tuple[str, dict[str, Any]] | None:
             f"method={cls.__name__}: a custom method is named after its class, and this name is "
             "taken or invalid; rename the class, using ASCII letters and digits"
         )
-    return cls.__name__, {"algorithm": method} if is_instance else {"algorithm.name": cls}
+    overrides: dict[str, Any] = {"algorithm": method} if is_instance else {"algorithm.name": cls}
+    return cls.__name__, overrides
 
 
 def missing_class(file: str) -> str:
@@ -48,10 +50,11 @@ def missing_class(file: str) -> str:
         tree = ast.parse("")
     classes = [node for node in tree.body if isinstance(node, ast.ClassDef) and node.bases]
     algorithms = [node for node in classes if "Algorithm" in ast.unparse(node.bases[0])]
+    # Without a direct subclass of `Algorithm`, suggest any subclass, or else a placeholder.
     examples = [f"{file}:{node.name}" for node in algorithms or classes] or [f"{file}:CLASS"]
     return f"a file alone names no method; add its fs.Algorithm, as in {' or '.join(examples[:3])}"
 
 
 def preset_source(config: RunConfig) -> Any:
-    """Return the argument of `preset` from which a configuration started."""
+    """Return the `method` to pass to `preset` for a run: a built-in name, or a custom class."""
     return config.method if config.method in METHODS else type(config.algorithm)

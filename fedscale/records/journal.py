@@ -38,10 +38,9 @@ def read(place: files.Place) -> list[dict[str, Any]]:
     if content is None:
         return []
     try:
-        searches = json.loads(content)
-        return [
-            _validate(search) for search in (searches if isinstance(searches, list) else [searches])
-        ]
+        stored = json.loads(content)
+        searches = stored if isinstance(stored, list) else [stored]  # A single search may be bare.
+        return [_validate(search) for search in searches]
     except (ValueError, TypeError, KeyError) as error:
         raise SearchJournalError(
             f"{files.display_path(place)}/{NAME}: the log of the hyperparameter search is damaged "
@@ -55,15 +54,18 @@ def _validate(search: Mapping[str, Any]) -> dict[str, Any]:
     for kind, number, value in search["events"]:
         if kind == "ask" and number == asked and isinstance(value, dict):
             asked += 1
-        elif kind not in ("tell", "report", "prune", "fail") or number >= asked:
+            continue
+        # Every other event must report on a trial that has already been suggested.
+        if kind not in ("tell", "report", "prune", "fail") or number >= asked:
             raise ValueError(
                 f"the hyperparameter search log has an unknown or out-of-order event {kind!r} for "
                 f"trial {number}, so the search cannot be resumed"
             )
-        elif kind != "fail" and not math.isfinite(
-            # A report is [round, value]; the sum checks both numbers at once.
-            value[1] + int(value[0]) if kind == "report" else value
-        ):
+        if kind == "fail":  # It has no value.
+            continue
+        # A report is [round, value]; the sum checks both numbers at once.
+        checked_number = value[1] + int(value[0]) if kind == "report" else value
+        if not math.isfinite(checked_number):
             raise ValueError(
                 f"the {kind!r} event of trial {number} has the non-finite value {value}; "
                 "scores in the hyperparameter search log must be finite"
@@ -106,6 +108,7 @@ def _finished_trials(search: Mapping[str, Any]) -> list[optuna.trial.FrozenTrial
     from optuna.distributions import json_to_distribution
     from optuna.trial import TrialState, create_trial
 
+    # Each trial is a dictionary of arguments for `create_trial`; it gets a "state" when it ends.
     trials = list[dict[str, Any]]()
     space = search["about"]["space"]
     axes = {key: json_to_distribution(json.dumps(axis)) for key, axis in space.items()}

@@ -43,15 +43,21 @@ def final_values(rounds: pd.DataFrame, names: Iterable[str], last: int = 1) -> p
             finals[name] = values.groupby(run_ids).last()
         else:
             values = values.mask(is_discarded)
-            # A method may record a value only in rounds without an evaluation.
-            # Such a run uses the rounds that have the value, and other runs use their evaluated
-            # rounds.
-            has_evaluated_value = (values.notna() & is_evaluated).groupby(run_ids).transform("any")
-            candidates = values[
-                is_evaluated.where(has_evaluated_value, values.notna()) & ~is_discarded
-            ]
-            finals[name] = candidates.groupby(run_ids).tail(last).groupby(run_ids).mean()
+            is_candidate = _rounds_that_count(values, is_evaluated, run_ids) & ~is_discarded
+            last_values = values[is_candidate].groupby(run_ids).tail(last)
+            finals[name] = last_values.groupby(run_ids).mean()
     return pd.DataFrame(finals, index=pd.Index(run_ids.unique(), name="run_id"))
+
+
+def _rounds_that_count(values: pd.Series, is_evaluated: pd.Series, run_ids: pd.Series) -> pd.Series:
+    """Return which rounds a metric's final value may come from: normally the evaluated ones.
+
+    A method may record a value only in rounds without an evaluation. Such a run uses the rounds
+    that have the value instead.
+    """
+    has_value = values.notna()
+    run_has_evaluated_value = (has_value & is_evaluated).groupby(run_ids).transform("any")
+    return is_evaluated.where(run_has_evaluated_value, other=has_value)
 
 
 def is_after_best(records: pd.DataFrame) -> pd.Series:
@@ -69,6 +75,7 @@ def until_best(records: pd.DataFrame) -> pd.DataFrame:
 
 
 def _stops_early(records: pd.DataFrame) -> pd.Series:
+    """Return which rows belong to runs with early stopping; the column is absent if none do."""
     return records.filter(["early_stopping.name"]).notna().any(axis=1)
 
 
@@ -86,7 +93,11 @@ def reported_round(rounds: pd.DataFrame, last: int = 1) -> str:
 
 
 def by_round(done: pd.DataFrame, name: str) -> pd.Series:
-    """Return a column of per-round results, a counter per active client, or a counter's total."""
+    """Return the value of `name` in each round.
+
+    A counter is divided by the number of active clients, and `total_<counter>` is its running sum.
+    Any other name is a column of `done`.
+    """
     if name in COUNTERS:
         return done[name].astype(float) / done["active_clients"].where(done["active_clients"] > 0)
     if name in _CUMULATIVE and name.startswith(TOTAL):

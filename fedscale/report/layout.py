@@ -3,7 +3,8 @@
 A summary `table` comes from `sweep_table` and has one row per configuration: its `name`, its swept
 settings, its number of completed `runs`, and each metric's mean and `*_std`. `reference` marks the
 baselines that the sweep declares. Options add columns with prefixes such as `tuned.` and `target.`.
-`tasks` holds the primary metric of each task, such as accuracy.
+A score is a task's primary metric, such as accuracy. `tasks` has the score of each task as a
+`Measure`, which gives its column's `name` and its format.
 
 `table.attrs` describes the table as a whole. Its less obvious entries are:
 
@@ -11,6 +12,7 @@ baselines that the sweep declares. Options add columns with prefixes such as `tu
 - "ranked_by": the objective that ranks the rows in place of the score, or None;
 - "tuned" and "objective": the settings that `--tune` chose, and the metric by which it chose them;
 - "compared" and "unpaired": the baseline, and the methods that share no seed with it;
+- "rising" and "unimproved": the rows that were still improving, and that tuning did not improve;
 - "last": the number of final evaluations that are averaged;
 - "round", "experiment", "subset", "sample" and "caveats": finished texts for the caption.
 """
@@ -78,7 +80,8 @@ def render(table: pd.DataFrame, title: str = "", width: int = 140) -> Table:
     if status_column := _not_completed(table):
         shown_columns.append(status_column)
         shown.add_column(status_column.heading)
-    last_swept = int((~table["reference"]).sum()) - 1  # A rule separates the references.
+    # The reference rows come last, and a horizontal rule separates them from the swept ones.
+    last_swept = int((~table["reference"]).sum()) - 1
     for index in range(len(table)):
         cells = [column.cells[index] for column in shown_columns]
         add_row(shown, *cells, end_section=index == last_swept)
@@ -93,8 +96,9 @@ def _value_columns(table: pd.DataFrame, width: int) -> list[_Column]:
     objective_column = objective.column if objective else ""
     tuned = _tuning_columns(table)
     to_target = _target_columns(table)
-    if tuned or to_target:  # These columns take the place of the secondary ones.
-        width = min(width, NARROW - 1)
+    has_spare_room = not (tuned or to_target)  # These take the place of the secondary columns.
+    fits_consensus = has_spare_room and width >= NARROW
+    fits_costs = has_spare_room and width >= WIDE
 
     shown = [
         _Column(legends.name(key), [format_cell(row[key]) for row in rows])
@@ -106,17 +110,14 @@ def _value_columns(table: pd.DataFrame, width: int) -> list[_Column]:
     shown += _comparison_columns(table, tasks)
     shown += to_target
     extra = [name for name in table.attrs["noted"] if name != objective_column]
-    shown += _extra_columns(table, extra, count=1 if width < WIDE else 3)
+    shown += _extra_columns(table, extra, count=3 if fits_costs else 1)
     shown += _client_columns(table, tasks)
     if _shows_local_scores(table):
-        for score in tasks:
-            if objective_column != f"{score.name}_own_mean":
-                cells = [_score(row, f"{score.name}_own", score) for row in rows]
-                shown.append(_Column(f"local {scores.title(score)}", cells))
-    if width >= NARROW and table["consensus_error"].notna().any():
+        shown += _local_score_columns(table, tasks, objective_column)
+    if fits_consensus and table["consensus_error"].notna().any():
         errors = [_mean_std(row["consensus_error"], row["consensus_error_std"]) for row in rows]
         shown.append(_Column(_CONSENSUS, errors))
-    if width >= WIDE:
+    if fits_costs:
         shown.append(_Column(_AGGREGATION, [_number(row["merge_seconds"]) for row in rows]))
         shown.append(_Column(_SENT, [_bytes(row["bytes_sent"]) for row in rows]))
     return shown
@@ -127,12 +128,26 @@ def _score_columns(table: pd.DataFrame, tasks: Sequence[Measure], prefix: str) -
     objective = table.attrs.get("ranked_by")
     best = _best_means(table)
     shown = []
-    for score in [*tasks, objective.measure] if objective else tasks:
+    shown_scores = [*tasks, objective.measure] if objective else tasks
+    for score in shown_scores:
         cells: list[str | Text] = []
         for row in table.to_dict("records"):
             text = _score(row, score.name, score)
             cells.append(Text(text, "bold") if row[score.name] == best.get(score.name) else text)
         shown.append(_Column(prefix + scores.title(score), cells))
+    return shown
+
+
+def _local_score_columns(
+    table: pd.DataFrame, tasks: Sequence[Measure], objective_column: str
+) -> list[_Column]:
+    """Return the scores on the clients' own data (`*_own`), except one shown as the objective."""
+    rows = table.to_dict("records")
+    shown = []
+    for score in tasks:
+        if objective_column != f"{score.name}_own_mean":
+            cells = [_score(row, f"{score.name}_own", score) for row in rows]
+            shown.append(_Column(f"local {scores.title(score)}", cells))
     return shown
 
 
@@ -170,24 +185,27 @@ def _not_completed(table: pd.DataFrame) -> _Column | None:
 
 def _tasks(table: pd.DataFrame) -> list[Measure]:
     """Return the score of each task in the table."""
+    # `measures.score` takes a run's settings, and returns the `Measure` of its primary metric.
     return [measures.score({"task.measures": name}) for name in table.attrs["scores"]]
 
 
 def _setting_keys(table: pd.DataFrame) -> list[str]:
-    """Return the names of the columns that hold the swept settings."""
-    known = {"name", "method", "reference", "stored", "verdict"}
-    known |= {*columns(_tasks(table)), *table.attrs["noted"]}
-    keys = [name for name in table.columns if not {name, name.removesuffix("_std")} & known]
-    added = ("tuned.", "target.", "clients.", "objective.", "subset.", "effort.")
-    return [key for key in keys if not key.startswith(added)]
+    """Return the names of the swept settings' columns, which are those with no other meaning."""
+    others = {"name", "method", "reference", "stored", "verdict"}
+    others |= {*columns(_tasks(table)), *table.attrs["noted"]}  # metrics, costs and run counts
+    keys = [name for name in table.columns if others.isdisjoint((name, name.removesuffix("_std")))]
+    option_prefixes = ("tuned.", "target.", "clients.", "objective.", "subset.", "effort.")
+    return [key for key in keys if not key.startswith(option_prefixes)]
 
 
 def _best_means(table: pd.DataFrame) -> dict[str, float]:
     """Return the best value of the objective, or else of each task's score, by column."""
-    eligible = table[table["diverged"] + table["failed"] == 0]  # Avoid survivorship bias.
+    # The mean of a row that has lost runs is too favourable, so other rows take precedence.
+    eligible = table[table["diverged"] + table["failed"] == 0]
     if not eligible["runs"].any():
         eligible = table
     if objective := table.attrs.get("ranked_by"):
+        # `ranking` multiplies the objective by its `sign`, 1 or -1, so that higher is better.
         return {_objective.VALUE: objective.sign * _objective.ranking(eligible).max()}
     return {name: eligible[name].max() for name in table.attrs["scores"]}
 
@@ -269,11 +287,12 @@ def _client_columns(table: pd.DataFrame, tasks: Sequence[Measure]) -> list[_Colu
 
 
 def _shows_local_scores(table: pd.DataFrame) -> bool:
-    """Return False if they are hidden, or if the main score already uses each client's samples."""
+    """Return whether the scores on the clients' own data get columns besides the main score."""
     if not table.attrs.get("shows_local", True):
         return False
     is_per_client = table.attrs.get("split", "test").startswith("per-client")
-    return not (is_per_client and _client_keys(table))
+    main_score_is_local = is_per_client and bool(_client_keys(table))
+    return not main_score_is_local
 
 
 def _option_notes(table: pd.DataFrame) -> list[str]:
@@ -388,10 +407,10 @@ def latex(table: Table) -> str:
 
     Further lines of the caption are footnotes, which stand below the table.
     """
-    columns = [
+    cells_by_column = [
         [_latex_cell(cell) for cell in (column.header, *column.cells)] for column in table.columns
     ]
-    head, *rows = zip(*columns, strict=True)
+    head, *rows = zip(*cells_by_column, strict=True)
     alignment = "".join("r" if column.justify == "right" else "l" for column in table.columns)
     first, *footnotes = _text(table.caption or "").split("\n")
     parts = (_latex_cell(table.title or ""), _latex_cell(first))

@@ -43,7 +43,8 @@ class Delivery(threading.Thread):
         self.failed = failed
         self.tracker: Tracker | None = None
         self.waiting: dict[str, object] = {}
-        """The runs to update, each with an object that is replaced when the run changes again."""
+        """The runs to update, each with a marker that `add` replaces. A new marker shows that the
+        run has changed again while it was being sent."""
         self.open: dict[str, Receipt] = {}
         """What has been sent of each run that has begun and not ended."""
         self.ended: set[str] = set()
@@ -93,24 +94,29 @@ class Delivery(threading.Thread):
         if self.is_abandoned or not (batch or must_connect):
             return
         try:
-            stored = self.history.stored(batch)
+            stored = self.history.stored(batch)  # The IDs of the runs that have results
             self._remove(batch, batch.keys() - set(stored))  # These have no results yet.
             if self.tracker is None:
                 self.tracker = self.connect()
         except Exception as error:
             self._report(error)
             return
+        self._send_runs(self.tracker, stored, batch, is_last)
 
+    def _send_runs(
+        self, tracker: Tracker, run_ids: list[str], batch: dict[str, object], is_last: bool
+    ) -> None:
+        """Send runs one by one, until the tracker seems to be down; `batch` has their markers."""
         has_failed = False
         consecutive_errors = 0
         # A run that always meets an error must not keep the others from being sent.
-        for run_id in sorted(stored, key=lambda run_id: self.errors[run_id]):
+        for run_id in sorted(run_ids, key=lambda run_id: self.errors[run_id]):
             if self.is_abandoned or consecutive_errors == MAX_ERRORS:
                 break
             if self.closing.is_set() and not is_last:  # The last update sends the other runs.
                 break
             try:
-                self._send(self.tracker, run_id, is_last)
+                self._send(tracker, run_id, is_last)
             except Exception as error:
                 self.open.pop(run_id, None)  # The next attempt asks the tracker what it holds.
                 self.errors[run_id] += 1
@@ -127,10 +133,11 @@ class Delivery(threading.Thread):
         """Send one run's new evaluations, and its status if it has ended."""
         sent = self.open.get(run_id)
         last_sent_round = -1 if sent is None else sent.round
-        run = self.history.read(run_id, last_sent_round)
+        run = self.history.read(run_id, after=last_sent_round)  # with only the new evaluations
         if is_last and run.status == "running":
             run = replace(run, status=STOPPED)
         has_ended = run.status != "running"
+        # `receipt` describes what the tracker will hold after this call. `Receipt()` means nothing.
         receipt = sent or Receipt()
         if run.evaluations:
             receipt = _receipt(run, max(run.evaluations))
@@ -138,11 +145,12 @@ class Delivery(threading.Thread):
 
         if sent is None:  # This thread has not opened the run, so it asks what the tracker holds.
             held = tracker.receipt(run_id)
-            if has_ended and held == final_receipt:
-                return
+            is_up_to_date = has_ended and held == final_receipt
             # A run that has started again is compared with the tracked one once it has caught up.
-            if run.status in ("running", STOPPED) and receipt.round < held.round:
+            is_catching_up = run.status in ("running", STOPPED) and receipt.round < held.round
+            if is_up_to_date or is_catching_up:
                 return
+            # A tracked run with other results is replaced; otherwise it is created or continued.
             has_other_results = _receipt(run, held.round).digest != held.digest
             tracker.begin(run, has_other_results)
         if sent is None or run.evaluations:
@@ -167,7 +175,7 @@ class Delivery(threading.Thread):
 
 
 def _receipt(run: StoredRun, round: int) -> Receipt:
-    """Return the receipt of a running run up to `round`. Its hash ignores measured times."""
+    """Return a run's receipt for `round`, with the status "running". Its hash ignores times."""
     if round not in run.evaluations:
         return Receipt()
     evaluation = run.evaluations[round]

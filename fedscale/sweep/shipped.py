@@ -9,6 +9,7 @@ import ast
 import difflib
 import runpy
 import shlex
+from collections.abc import Collection
 from pathlib import Path
 
 from fedscale.config import ConfigError
@@ -51,25 +52,37 @@ def find(word: str) -> Path | None:
     if word in METHODS and word in paths:
         command = qualify_commands(shlex.join(["python", str(paths[word])]))
         print(f"{word}: using the method of this name; for the sweep, run: {command}")
-    if word in METHODS or "," in word:
+    names_methods = word in METHODS or "," in word
+    if names_methods:
         return None
     if word in paths:
         return paths[word]
+
     if word.endswith(".py"):
-        name = Path(word).stem
-        if name not in paths and _defines_only_classes(Path(word)):
-            return None  # The check of the method then names the classes.
-        correct_command = (
-            f"fedscale sweep {name}" if name in paths else shlex.join(["python", word])
-        )
-        raise ConfigError(
-            f"{word}: `fedscale sweep` expected a name of a method or built-in sweep, not a "
-            f"script; run: {correct_command}"
-        )
-    matches = difflib.get_close_matches(word, [*METHODS, *paths], n=1)
-    if matches and matches[0] in paths:
+        _reject_script(word, paths)
+    else:
+        _reject_misspelled_sweep(word, paths)
+    return None  # It may be a custom method; the later check of the methods reports it otherwise.
+
+
+def _reject_script(file: str, sweep_names: Collection[str]) -> None:
+    """Raise a ConfigError that says how to run a script, unless the file only defines classes."""
+    name = Path(file).stem
+    is_built_in = name in sweep_names
+    if not is_built_in and _defines_only_classes(Path(file)):
+        return  # The user probably means FILE.py:Class, which the check of the methods suggests.
+    correct_command = f"fedscale sweep {name}" if is_built_in else shlex.join(["python", file])
+    raise ConfigError(
+        f"{file}: `fedscale sweep` expected a name of a method or built-in sweep, not a "
+        f"script; run: {correct_command}"
+    )
+
+
+def _reject_misspelled_sweep(word: str, sweep_names: Collection[str]) -> None:
+    """Raise a ConfigError if the known name that is closest to `word` is that of a sweep."""
+    matches = difflib.get_close_matches(word, [*METHODS, *sweep_names], n=1)
+    if matches and matches[0] in sweep_names:
         raise ConfigError(f"{word}: unknown method or sweep; did you mean {matches[0]}?")
-    return None
 
 
 def load(path: Path) -> Sweep:

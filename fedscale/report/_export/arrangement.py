@@ -5,9 +5,10 @@ This is the layout of a `fedscale.compare` table. A key is the name of a setting
 ["method"] and the column keys ["data.alpha"], the cell `(("fedavg",), (0.1,))` holds one FedAvg run
 per seed at α = 0.1.
 
-A run's `row` is its record in the `runs` table, and its `selection` is the result of tuning. Stored
-baselines are results that come with a benchmark and were not trained in this sweep. A slot is the
-first part of a dotted key, such as `attack`.
+`run.settings` maps keys to values, `run.row` is the run's record in the `runs` table (not a row of
+this table), and `run.selection.chosen` has the settings that tuning chose. Stored baselines are
+results that come with a benchmark and were not trained in this sweep. A slot is the first part of a
+dotted key, such as `attack`.
 """
 
 from __future__ import annotations
@@ -69,7 +70,14 @@ def capitalize(text: str) -> str:
 
 
 class Arrangement:
-    """The runs of each cell of a table, and the printed names of its rows and columns."""
+    """The runs of each cell of a table, and the printed names of its rows and columns.
+
+    Attributes:
+        sweeps: the loaded runs. Its `legend` has the user's labels, and its `by_client` is empty
+            unless the table shows single clients.
+        rows, columns: their positions, in the order in which they are printed.
+        cells: the runs of each (row, column) that has any, in the order of their seeds.
+    """
 
     def __init__(
         self,
@@ -130,6 +138,8 @@ class Arrangement:
 
     @staticmethod
     def _position(run: Run, keys: Sequence[str]) -> Position:
+        """Return a run's values of `keys`, which determine its row or column."""
+
         def value(key: str) -> Any:
             if key == "method":
                 return run.settings[key] + (STORED if run.is_stored else "")
@@ -140,25 +150,30 @@ class Arrangement:
         return tuple(map(value, keys))
 
     def _under_every_topology(self, grouped: _Cells) -> _Cells:
-        """Repeat the runs without a graph, such as FedAvg's, in the column of each topology."""
+        """Repeat the runs without a graph, such as FedAvg's, in the column of each topology.
+
+        With the column keys graph.name and data.alpha, the runs of (None, 0.1) move to both
+        ("ring", 0.1) and ("torus", 0.1). They stay where they are if no such column exists.
+        """
         non_graph_indices = [
             i for i, key in enumerate(self.column_keys) if not key.startswith("graph.")
         ]
-        if len(non_graph_indices) == len(self.column_keys):
+        has_graph_key = len(non_graph_indices) < len(self.column_keys)
+        if not has_graph_key:
             return grouped
-        with_graph = {
+        graph_columns = {
             column for (_, column), runs in grouped.items() if "graph.name" in runs[0].settings
         }
 
-        def without_graph(column: Position) -> Position:
+        def other_values(column: Position) -> Position:
             return tuple(column[index] for index in non_graph_indices)
 
         repeated: _Cells = {}
         for (row, column), runs in grouped.items():
             targets = []
-            if column not in with_graph:
+            if column not in graph_columns:
                 targets = [
-                    other for other in with_graph if without_graph(other) == without_graph(column)
+                    other for other in graph_columns if other_values(other) == other_values(column)
                 ]
             for target in targets or [column]:
                 repeated.setdefault((row, target), []).extend(runs)
@@ -166,7 +181,7 @@ class Arrangement:
 
     def _sorted(self, positions: set[Position], keys: Sequence[str]) -> list[Position]:
         """Sort by the user's order, then by number or name, with custom methods last."""
-        natural = {
+        default_orders = {
             "method": [*citations.METHODS],
             "sweep": [*self.sweeps.names],
             "benchmark": [*citations.BENCHMARKS],
@@ -174,10 +189,11 @@ class Arrangement:
         }
 
         def rank(key: str, value: Any) -> tuple[Any, ...]:
+            """Return (place in the key's order, kind of value, number, text) to sort by."""
             name = value.removesuffix(STORED) if key == "method" else value
-            order: Sequence[Any] = self._order.get(key) or natural.get(key) or ()
+            order: Sequence[Any] = self._order.get(key) or default_orders.get(key) or ()
             places = (index for index, word in enumerate(order) if matches(name, word))
-            place = next(places, len(order))
+            place = next(places, len(order))  # Unlisted values follow the listed ones.
             # Among unlisted values, a missing one comes first, then numbers, then names.
             if value in (None, "none"):
                 return place, 0, 0, str(value)
@@ -188,8 +204,11 @@ class Arrangement:
         return sorted(positions, key=lambda position: [*map(rank, keys, position)])
 
     def _one_per_seed(self, runs: list[Run], cell: Position, distinct: Sequence[str]) -> list[Run]:
-        """Return a cell's runs without those that another sweep repeats."""
-        # Completed runs come last, so that they replace unfinished ones in the dictionaries.
+        """Return one run per seed; raise ConfigError if a cell has several configurations.
+
+        Several sweeps may hold the same run, or the same configuration and seed. A completed run
+        is then preferred: it is sorted last, and so replaces the others in the dictionaries.
+        """
         runs = sorted(runs, key=lambda run: run.is_completed)
         runs = [*{run.row["run_id"]: run for run in runs}.values()]
         if differing := sweeps.differing_keys(runs, distinct):
@@ -207,7 +226,8 @@ class Arrangement:
         slots = {key.partition(".")[0] for key in self.row_keys if key.endswith(_SELECTORS)}
         found = []
         for column in self.columns:
-            runs = [runs[0] for (_, other), runs in self.cells.items() if other == column]
+            # A cell has a single configuration, so its first run represents it.
+            runs = [cell[0] for (_, other), cell in self.cells.items() if other == column]
             tuned = {key for run in runs if run.selection for key in run.selection.chosen}
             explained = {*self.row_keys, *tuned, *slots}
             for key in sweeps.differing_keys(runs, self._distinct):
@@ -228,6 +248,7 @@ class Arrangement:
         """Return a setting's name in print, such as "α" for data.alpha."""
 
         def short(key: str) -> str:
+            """Return a key's title, or else its last part; for `attack.name`, that is "attack"."""
             slot, _, name = key.rpartition(".")
             if name == "name":
                 name = slot
@@ -252,14 +273,16 @@ class Arrangement:
         short = self.sweeps.legend.parts.get(text, text[:8] if HASH.fullmatch(text) else text)
         # The user may have labelled a custom component by its full or by its short name.
         name = text if text in self.sweeps.legend.labels else short
-        return self.label(name, self.sweeps.source(key, short).title or "–") + mark
+        published_name = self.sweeps.source(key, short).title  # "FedAvg" for "fedavg"
+        return self.label(name, published_name or "–") + mark
 
     def term(self, key: str, value: Any) -> str:
         """Return a value that can stand alone, such as "α = 0.1" or "FedAvg"."""
         title = self.value_title(key, value)
         if value in (None, "none"):
             return f"no {self.key_title(key)}"
-        if key.endswith(_SELF_EXPLANATORY) or (key == "data.alpha" and isinstance(value, str)):
+        is_partition_name = key == "data.alpha" and isinstance(value, str)  # such as IID
+        if key.endswith(_SELF_EXPLANATORY) or is_partition_name:
             return title
         separator = ": " if isinstance(value, bool) else " = "
         return self.key_title(key) + separator + title
@@ -283,14 +306,17 @@ def _ambiguity(runs: Sequence[Run], keys: Sequence[str]) -> str:
 
 
 def _separating_key(runs: Sequence[Run], keys: Sequence[str]) -> str:
-    """Return the key to suggest: the first of `keys`, or a label that explains all of them."""
+    """Return the key to suggest for separating runs that differ in the settings `keys`.
+
+    This is the first of `keys`, unless "case", "benchmark" or "sweep" accounts for all differences.
+    """
     is_single_setting = len(keys) == 1 and not keys[0].endswith(".code")
     if is_single_setting or keys[0] == "method":
         return keys[0]
-    for label in ("case", "benchmark", "sweep"):
+    for group_key in ("case", "benchmark", "sweep"):
         groups: dict[str, list[Run]] = {}
         for run in runs:
-            groups.setdefault(run.settings[label], []).append(run)
+            groups.setdefault(run.settings[group_key], []).append(run)
         if len(groups) > 1 and not any(map(sweeps.differing_keys, groups.values())):
-            return label
+            return group_key
     return keys[0]

@@ -56,7 +56,16 @@ _MARKERS = "osD^v<>P"
 
 
 class Plot:
-    """One panel per quantity and column of a table; see `Comparison.figure` for the arguments."""
+    """A figure with one panel per quantity and column of a table.
+
+    The arguments are the table (`summary`), the quantities to draw (`panels`), the x axis, and the
+    `width` "column" or "page". An empty `x` or `width` is chosen automatically.
+
+    Attributes:
+        lines: the distinct rows, without the setting on the x axis.
+        samples: for each quantity, the sample of each (row, column).
+        panels: the (quantity, condition) of each panel that has any results.
+    """
 
     def __init__(self, summary: Summary, panels: Sequence[Value], x: str, width: str) -> None:
         self.summary = summary
@@ -84,17 +93,20 @@ class Plot:
         for key in (sweeps.CLIENT, "data.test_client"):
             if key in self.grid.column_keys:
                 return key
-        keys = [key for key in self.grid.row_keys if key != "method"]
-        if len(keys) == 1:
-            index = self.grid.row_keys.index(keys[0])
+        setting_keys = [key for key in self.grid.row_keys if key != "method"]
+        if len(setting_keys) == 1:
+            index = self.grid.row_keys.index(setting_keys[0])
             swept = {row[index] for row in self.grid.rows} - {None}
-            if len(swept) > 2 and all(type(value) in (int, float) for value in swept):
-                return keys[0]
-        if keys or any(value.is_cost and value.column not in RUNNING_TOTALS for value in panels):
+            if len(swept) > 2 and all(type(setting) in (int, float) for setting in swept):
+                return setting_keys[0]
+        # Of the costs, only running totals are drawn as curves by default.
+        if setting_keys or any(
+            value.is_cost and value.column not in RUNNING_TOTALS for value in panels
+        ):
             return ROWS
         num_rows = len(self.grid.rows)
         num_panels = len(panels) * len(self.grid.columns)
-        # So many curves would hide each other, so points are drawn if they fit on the page.
+        # More than `_CROWDED` curves would hide each other, so dots are drawn if they fit the page.
         if num_rows > canvas._CROWDED and num_panels * _dots_height(num_rows) <= MAX_HEIGHT:
             return ROWS
         rounds = self.grid.sweeps.rounds
@@ -109,7 +121,7 @@ class Plot:
         return self.x in (ROUND, *RUNNING_TOTALS)
 
     def _without_x(self, keys: Sequence[str], position: Position) -> Position:
-        return tuple(value for key, value in zip(keys, position, strict=True) if key != self.x)
+        return tuple(entry for key, entry in zip(keys, position, strict=True) if key != self.x)
 
     def _line(self, row: Position) -> Position:
         """Return the line to which a row belongs."""
@@ -156,7 +168,7 @@ class Plot:
 
         canvas._show_in_notebooks()
         figure = Figure(figsize=(width, height), layout="constrained")
-        handles: dict[Position, Artist] = {}
+        handles: dict[Position, Artist] = {}  # What represents each line in the legend
         for index, (value, condition) in enumerate(self.panels):
             axes = figure.add_subplot(down, across, index + 1)
             if self.x == ROWS:
@@ -167,7 +179,7 @@ class Plot:
             else:
                 handles |= self._points(axes, value, condition)
             title = markup.to_plot(self.grid.title(self.panel_keys, condition))
-            _style_panel(axes, title, grid="x" if self.x == ROWS else "both")
+            _style_panel(axes, title, gridlines="x" if self.x == ROWS else "both")
         if has_legend:
             named = zip(self.lines, labels, strict=True)
             entries = [(handles[line], label) for line, label in named if line in handles]
@@ -185,7 +197,8 @@ class Plot:
         """Return a line's colour and dashes. The user's colours are looked up by its values."""
         index = sorted(self.lines, key=_is_stored).index(line)  # Own methods get solid lines.
         color, style = COLORS_AND_STYLES[index % len(COLORS_AND_STYLES)]
-        names = [str(value).removesuffix(STORED) for value in line]
+        # The user may name a line by a setting's value, "fedavg", or by its title, "FedAvg".
+        names = [str(setting).removesuffix(STORED) for setting in line]
         names += map(markup.to_text, map(self.grid.value_title, self.line_keys, line))
         user_colors = self.grid.sweeps.legend.colors
         color = next((user_colors[name] for name in names if name in user_colors), color)
@@ -193,10 +206,12 @@ class Plot:
 
     def _curves(self, axes: Axes, value: Value, condition: Position) -> dict[Position, Artist]:
         """Draw each row's mean and standard deviation over the course of training."""
-        rounds = self.grid.sweeps.rounds
+        rounds = self.grid.sweeps.rounds  # a table with one row per run and round
+        # The x axis shows the round or a `cost`, such as the total of the bytes sent.
         cost = None if self.x == ROUND else values.parse(self.x, rounds)
         x = rounds["round"] if cost is None else values.by_round(cost, rounds)
         points = pd.DataFrame({"x": x, "y": values.by_round(value, rounds)}).dropna()
+        # `heading` returns the divisor of a suitable unit, such as MB, and the title with it.
         unit, y_title = self.summary.heading(value, [points["y"].max()])
         if cost is None:
             x_unit = 1.0
@@ -211,7 +226,8 @@ class Plot:
             if runs[0].client is not None:
                 client_rounds = self.grid.sweeps.rounds_of(runs[0].client, value.column)
                 points = points.assign(y=values.by_round(value, client_rounds))
-            by_round = points[rounds["run_id"].isin(run_ids)[points.index]].groupby(rounds["round"])
+            is_in_cell = rounds["run_id"].isin(run_ids)[points.index]
+            by_round = points[is_in_cell].groupby(rounds["round"])
             # A mean over fewer seeds in some rounds would bend the curve.
             has_all_seeds = by_round["y"].count() == len(run_ids)
             mean = by_round.mean()[has_all_seeds]
@@ -245,17 +261,22 @@ class Plot:
         return curve
 
     def _points(self, axes: Axes, value: Value, condition: Position) -> dict[Position, Artist]:
-        """Draw the final values against a setting. A row that lacks it is a horizontal line."""
+        """Draw the final values against a setting.
+
+        A row that lacks the setting has None in its place, and is drawn as a horizontal line, a
+        level. With μ on the x axis, FedProx is a series of points and FedAvg is a level.
+        """
         all_samples = self._panel_samples(value, condition)
         samples = {cell: sample for cell, sample in all_samples.items() if sample.by_seed}
         unit, title = self.summary.heading(value, [sample.mean for sample in samples.values()])
         x_index = [*self.grid.row_keys, *self.grid.column_keys].index(self.x)
         settings = list(dict.fromkeys((row + column)[x_index] for row, column in samples))
-        # A level is the horizontal line of a row that lacks the setting.
-        draws_levels = settings != [None] and self.x in self.grid.row_keys
+        some_row_has_setting = settings != [None]
+        draws_levels = some_row_has_setting and self.x in self.grid.row_keys
         if draws_levels:
             settings = [setting for setting in settings if setting is not None]
         is_numeric = all(type(setting) in (int, float) for setting in settings)
+        # The x coordinate of a number is the number itself, and that of a category is its index.
         places = {
             setting: float(setting if is_numeric else index)
             for index, setting in enumerate(settings)
@@ -276,7 +297,8 @@ class Plot:
             if not by_setting:
                 continue
             shift = 0.0
-            if not is_numeric:  # A category's markers stand side by side, and are not connected.
+            if not is_numeric:
+                # A category's markers are spread over ±0.25 around it, and are not connected.
                 shift = 0.5 * ((number + 0.5) / len(self.lines) - 0.5)
                 look["linestyle"] = ""
             mean = np.array([sample.mean for sample in by_setting.values()]) / unit
@@ -301,7 +323,7 @@ class Plot:
         return handles
 
     def _label_categories(self, axes: Axes, places: Mapping[Any, float]) -> None:
-        """Name the values on the x axis. The limits are the characters that fit across a panel."""
+        """Name the values on the x axis; the constants are numbers of characters that fit."""
         titles = [self.grid.value_title(self.x, setting) for setting in places]
         names = [_wrapped(title, width=36 // len(places)) for title in titles]
         axes.set_xticks(list(places.values()), names)
@@ -322,7 +344,7 @@ class Plot:
                 color = self._look(row)["color"]
             elif _is_stored(row):
                 color = GREYS[0]
-            if not sample.by_seed:
+            if not sample.by_seed:  # `missing` gives the reason, such as "diverged".
                 where = axes.get_yaxis_transform()
                 axes.text(
                     0.02, y, sample.missing, transform=where, va="center", size=_FONT_SIZE - 1
@@ -370,7 +392,7 @@ def _legend_columns(labels: Sequence[str], width: float) -> int:
 
 
 def _is_stored(line: Position) -> bool:
-    return any(isinstance(value, str) and value.endswith(STORED) for value in line)
+    return any(isinstance(setting, str) and setting.endswith(STORED) for setting in line)
 
 
 def _wrapped(title: str, width: int = 28) -> str:
@@ -385,13 +407,13 @@ def _length(label: str) -> int:
     return max(len(re.sub(r"\\[a-z]+|[${}^_]", "", line)) for line in label.split("\n"))
 
 
-def _style_panel(axes: Axes, title: str, grid: Literal["x", "both"]) -> None:
+def _style_panel(axes: Axes, title: str, gridlines: Literal["x", "both"]) -> None:
     axes.set_title(title, size=_FONT_SIZE)
     axes.tick_params(which="both", labelsize=_FONT_SIZE - 1, length=2, pad=2)
     for axis in (axes.xaxis, axes.yaxis):
         axis.label.set_fontsize(_FONT_SIZE)
         axis.get_offset_text().set_fontsize(_FONT_SIZE - 1)
-    axes.grid(axis=grid, color="#e5e5e5", linewidth=0.6)
+    axes.grid(axis=gridlines, color="#e5e5e5", linewidth=0.6)
     axes.set_axisbelow(True)
     axes.spines[["top", "right"]].set_visible(False)
 
