@@ -33,7 +33,7 @@ CLIENT = "client"
 VALIDATION = "-validation"
 """The suffix of the folder that holds a tuned sweep's trials."""
 LABELS = (*loading.REPETITION_KEYS, "data.eval_size", "sweep", "benchmark")
-"""Keys in which repetitions of one configuration may differ."""
+"""Keys in which repetitions of one configuration may differ; unrelated to a reference's `label`."""
 
 
 @dataclass(frozen=True)
@@ -80,17 +80,17 @@ class Sweeps:
     adaptive_comparisons: int = 0
     """The number of comparisons for which `--until` added seeds; 0 if all seeds were fixed."""
     by_client: Mapping[str, pd.DataFrame] = field(default_factory=dict)
-    """Under the key `client`: each one's values of some columns of `rounds`, by run and round."""
+    """If a table is arranged by client: each client's own metrics, indexed by run ID and round."""
 
     def rounds_of(self, client: str | None, column: str) -> pd.DataFrame:
         """Return `rounds`, in which `column` has the values of one client unless that is None."""
         if client is None:
             return self.rounds
-        own = self.by_client[client]
-        if column not in own:
-            names = ", ".join(str(name).removesuffix("_mean") for name in own)
+        client_rounds = self.by_client[client]
+        if column not in client_rounds:
+            names = ", ".join(str(name).removesuffix("_mean") for name in client_rounds)
             raise ConfigError(f"value {column}: it is not recorded per client; choose from {names}")
-        return self.rounds.drop(columns=column).join(own[column], on=["run_id", "round"])
+        return self.rounds.drop(columns=column).join(client_rounds[column], on=["run_id", "round"])
 
     def source(self, key: str, value: object) -> citations.Source:
         """Return a setting's printed name and paper. A user's own data has no paper."""
@@ -136,36 +136,27 @@ def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequenc
         StoreError: A sweep does not exist.
         ConfigError: `where` matches nothing, or no run has completed.
     """
-    names = [dispatch.find_sweeps(str(results), name)[0] for name in dict.fromkeys(names)]
-    if not names:
-        found = dispatch.find_sweeps(str(results))
-        trial_folders = {name + VALIDATION for name in found}
-        names = [name for name in found if name not in trial_folders]
+    names = _sweep_names(results, names)
     folders = [store.join(results, name) for name in names]
     # Each sweep has a pair of tables: its rounds and its runs.
     loaded = [tuning.load_for_report(results, name) for name in names]
     runs = [
         run
-        for name, folder, (_, table) in zip(names, folders, loaded, strict=True)
-        for run in _runs(name, table, folder)
+        for name, folder, (_, runs_table) in zip(names, folders, loaded, strict=True)
+        for run in _runs(name, runs_table, folder)
     ]
     for key, wanted in where.items():
         _check_key(key, runs)
         runs = _select(runs, key, wanted)
     if not any(run.is_completed for run in runs):
         raise ConfigError(f"{', '.join(names)}: no run has completed yet; finish the sweep first")
-    # A run that several sweeps share may be finished in only one of them.
-    sweep_of_run = {run.row["run_id"]: run.settings["sweep"] for run in runs if run.is_completed}
-    parts = [
-        rounds[rounds["run_id"].map(sweep_of_run) == name].dropna(axis=1, how="all")
-        for name, (rounds, _) in zip(names, loaded, strict=True)
-    ]
-    rounds = pd.concat([part for part in parts if len(part)], ignore_index=True)
+
+    rounds = _completed_rounds(runs, names, [rounds_table for rounds_table, _ in loaded])
     legend = legends._combined(folders, pd.DataFrame([run.settings for run in runs]))
     objectives = [*map(_objective.read, folders)]
     adaptive = sum(
-        _adaptive_comparisons(folder, *records)
-        for folder, records in zip(folders, loaded, strict=True)
+        _adaptive_comparisons(folder, rounds_table, runs_table)
+        for folder, (rounds_table, runs_table) in zip(folders, loaded, strict=True)
     )
     return Sweeps(
         results=results,
@@ -178,6 +169,30 @@ def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequenc
     )
 
 
+def _sweep_names(results: files.Place, requested: Sequence[str]) -> list[str]:
+    """Return the `requested` sweeps or, if there are none, all sweeps except tuning trials."""
+    # Given a name, `find_sweeps` checks that the sweep exists, and returns a list of one name.
+    names = [dispatch.find_sweeps(str(results), name)[0] for name in dict.fromkeys(requested)]
+    if names:
+        return names
+    found = dispatch.find_sweeps(str(results))
+    trial_folders = {name + VALIDATION for name in found}
+    return [name for name in found if name not in trial_folders]
+
+
+def _completed_rounds(
+    runs: Sequence[Run], names: Sequence[str], rounds_tables: Sequence[pd.DataFrame]
+) -> pd.DataFrame:
+    """Concatenate the completed runs' rows from the `rounds_tables` of the sweeps `names`."""
+    # A run that several sweeps share is taken from the last one in which it has completed.
+    sweep_of_run = {run.row["run_id"]: run.settings["sweep"] for run in runs if run.is_completed}
+    parts = [
+        rounds[rounds["run_id"].map(sweep_of_run) == name].dropna(axis=1, how="all")
+        for name, rounds in zip(names, rounds_tables, strict=True)
+    ]
+    return pd.concat([part for part in parts if len(part)], ignore_index=True)
+
+
 def _adaptive_comparisons(folder: files.Place, rounds: pd.DataFrame, runs: pd.DataFrame) -> int:
     """Return the number of comparisons in the table of a sweep with `--until`, and otherwise 0."""
     if sequential.load_precision(folder) is None:
@@ -188,7 +203,8 @@ def _adaptive_comparisons(folder: files.Place, rounds: pd.DataFrame, runs: pd.Da
 
 
 def _runs(sweep: str, table: pd.DataFrame, folder: files.Place) -> Iterator[Run]:
-    origins = tuning.origins(folder, table)
+    """Yield a `Run` for each row of a sweep's `runs` table."""
+    origins = tuning.origins(folder, table)  # Only tuned runs have an entry.
     for row, name in zip(table.to_dict("records"), tables.run_names(table), strict=True):
         # An absent optional component gets a value too, as in attack.name="none".
         settings = {selector_key(slot): "none" for slot in OPTIONAL_SLOTS}
@@ -206,8 +222,9 @@ def _runs(sweep: str, table: pd.DataFrame, folder: files.Place) -> Iterator[Run]
 def inheritance_note(runs: Sequence[Run]) -> Iterator[str]:
     """Yield a caption's sentence that names where inherited values were tuned, if any were."""
     sources = dict.fromkeys(run.inherited_from for run in runs if run.selection)
-    if named := " and ".join(filter(None, sources)):
-        subject = "Some tuned values" if "" in sources else "The tuned values"
+    is_partly_tuned_here = "" in sources  # The source "" is the run's own sweep.
+    if named := " and ".join(source for source in sources if source):
+        subject = "Some tuned values" if is_partly_tuned_here else "The tuned values"
         yield markup.plain(f"{subject} come from {named}.")
 
 
@@ -253,6 +270,8 @@ def differing_keys(runs: Sequence[Run], also: Sequence[str] = ()) -> list[str]:
     def rank(key: str) -> tuple[bool, ...]:
         """Put the method first, and prefer untuned keys, components and keys that all runs have."""
         is_component = key.endswith((".name", ".partition"))
-        return key != "method", key in tuned, not is_component, None in values[key]
+        is_missing_somewhere = None in values[key]
+        # False sorts before True.
+        return key != "method", key in tuned, not is_component, is_missing_somewhere
 
     return sorted((key for key, distinct in values.items() if len(distinct) > 1), key=rank)

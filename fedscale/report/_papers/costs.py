@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from fedscale.report import scores
@@ -32,7 +33,10 @@ _CONVERGED = 1e-6
 
 
 def _recorded(rounds: pd.DataFrame, column: str, needed: str) -> pd.DataFrame:
-    """Return the rounds with a value in `column`. Raise a ValueError if there are none."""
+    """Return the rounds with a value in `column`.
+
+    If there are none, raise a ValueError in which `needed` describes the missing kind of run.
+    """
     found = rounds[rounds[column].notna()]
     if found.empty:
         raise ValueError(
@@ -51,38 +55,52 @@ def cost_bars(rounds: pd.DataFrame, key: str = "method", **_: object) -> Figure:
         rounds: The per-round results, from `fedscale.load(folder)`.
         key: The setting whose values get one bar each.
     """
-    done = rounds[rounds["run_id"].isin(completed_rounds(rounds)["run_id"])]
-    clients = done["active_clients"].clip(lower=1)
-    costs = pd.DataFrame(
-        {
-            "train": done["train_seconds"] / clients,
-            "merge": done["merge_seconds"] / clients,
-            "bytes": done["bytes_sent"] / clients,
-        }
-    ).assign(run=done["run_id"].astype(str))
-    # A bar is named by `key` and by the other swept settings, except for the scenario (`case`).
-    other_keys = [name for name in varying_keys(done) if name not in (key, "case")]
-    costs["name"] = [
-        ", ".join(map(format_cell, values))
-        for values in done[[key, *other_keys]].itertuples(index=False)
-    ]
-    per_run = costs.groupby(["name", "run"], sort=False).mean().reset_index()
+    completed = rounds[rounds["run_id"].isin(completed_rounds(rounds)["run_id"])]
+    per_run = _costs_per_run(completed, key)
     names = list(dict.fromkeys(per_run["name"]))
     by_name = per_run.groupby("name")[["train", "merge", "bytes"]]
     mean = by_name.mean().loc[names]
     spread = by_name.std(ddof=1).fillna(0).loc[names]
-    figure, panels = canvas(describe(done))
+
+    figure, panels = canvas(describe(completed))
     x = np.arange(len(names))
-    panels[0].bar(
-        x, mean["train"], yerr=spread["train"], capsize=3, color=COLORS[0], label="training"
-    )
-    panels[0].bar(x, mean["merge"], bottom=mean["train"], color=COLORS[1], label="aggregation")
-    panels[0].set_ylabel("seconds per client and round")
+    _draw_times(panels[0], x, mean, spread)
+    panels[1].bar(x, mean["bytes"] / 1e3, color=COLORS[2])
+    panels[1].set_ylabel("kB sent per client and round")
+    for axes in panels:
+        axes.set_xticks(x, [*map(plot_text, names)], rotation=20, ha="right")
+    return finish(figure, panels[0], title="", note="")
+
+
+def _costs_per_run(rounds: pd.DataFrame, key: str) -> pd.DataFrame:
+    """Return each run's mean costs per client and round, with the `name` of its bar."""
+    clients = rounds["active_clients"].clip(lower=1)
+    costs = pd.DataFrame(
+        {
+            "train": rounds["train_seconds"] / clients,
+            "merge": rounds["merge_seconds"] / clients,  # the time of aggregation
+            "bytes": rounds["bytes_sent"] / clients,
+        }
+    ).assign(run=rounds["run_id"].astype(str))
+    # A bar is named by `key` and by the other swept settings, except for the scenario (`case`).
+    other_keys = [name for name in varying_keys(rounds) if name not in (key, "case")]
+    costs["name"] = [
+        ", ".join(map(format_cell, values))
+        for values in rounds[[key, *other_keys]].itertuples(index=False)
+    ]
+    return costs.groupby(["name", "run"], sort=False).mean().reset_index()
+
+
+def _draw_times(axes: Axes, x: np.ndarray, mean: pd.DataFrame, spread: pd.DataFrame) -> None:
+    """Stack aggregation time on training time, and write the aggregation's share above each bar."""
+    axes.bar(x, mean["train"], yerr=spread["train"], capsize=3, color=COLORS[0], label="training")
+    axes.bar(x, mean["merge"], bottom=mean["train"], color=COLORS[1], label="aggregation")
+    axes.set_ylabel("seconds per client and round")
     totals = mean["train"] + mean["merge"]
     for place, total, merge_seconds, error_bar in zip(
         x, totals, mean["merge"], spread["train"], strict=True
     ):
-        panels[0].annotate(
+        axes.annotate(
             f"aggregation\n{100 * merge_seconds / total:.2g} %",
             xy=(place, total + error_bar),
             xytext=(0, 3),
@@ -90,11 +108,6 @@ def cost_bars(rounds: pd.DataFrame, key: str = "method", **_: object) -> Figure:
             ha="center",
             fontsize="small",
         )
-    panels[1].bar(x, mean["bytes"] / 1e3, color=COLORS[2])
-    panels[1].set_ylabel("kB sent per client and round")
-    for axes in panels:
-        axes.set_xticks(x, [*map(plot_text, names)], rotation=20, ha="right")
-    return finish(figure, panels[0], title="", note="")
 
 
 def prompts_curve(
@@ -110,15 +123,15 @@ def prompts_curve(
         rounds: The per-round results, from `fedscale.load(folder)`.
         key: the setting whose values get a line each.
     """
-    done = _recorded(rounds, "prompts_mean", "a run that has reached its first evaluation")
-    figure, panels = canvas(describe(done))
-    score = scores.primary_metrics(done)[0]
+    evaluated = _recorded(rounds, "prompts_mean", "a run that has reached its first evaluation")
+    figure, panels = canvas(describe(evaluated))
+    score = scores.primary_metrics(evaluated)[0]
     quantities = (
         ("prompts_mean", 1.0, "prompts per client"),
         (score.mean, score.factor, score.label),
     )
     for axes, (column, factor, y_label) in zip(panels, quantities, strict=True):
-        for color, name, part in lines(done, key):
+        for color, name, part in lines(evaluated, key):
             count = part["run_id"].nunique()
             label = f"{name} ({count} run{'s' if count != 1 else ''})"
             mean_line(axes, (factor * part[column]).groupby(part["round"]), color, label)
@@ -157,23 +170,14 @@ def head_error_curve(
         rounds: The per-round results, from `fedscale.load(folder)`.
         key: the setting whose values get a line each.
     """
-    done = rounds[(rounds["status"] == "completed") & (rounds["label"] == "")]
+    completed = rounds[(rounds["status"] == "completed") & (rounds["label"] == "")]  # no references
     needed = "a completed run whose clients compute their classifier heads by gossip"
-    done = _recorded(done, "head_error", needed)
-    figure, panels = canvas(describe(done))
-    score = scores.primary_metrics(done)[0]
-    for color, name, part in lines(done, key):
-        grouped = part.groupby("round")
-        error = grouped["head_error"].mean()
-        means = score.factor * grouped[score.mean].mean()
-        rho = part.groupby("run_id", observed=True)["rho"].first().mean()
-        shown = error[error > 1e-12]  # A logarithmic axis cannot show an exact solution.
-        decays = rho > _CONVERGED  # Otherwise, a single exchange gives the exact average.
-        text = f"{name}: {decay_rate(error):.3f}/round, ρ {rho:.3f}" if decays else name
-        panels[0].plot(shown.index, shown, color=color, marker="o", markersize=3, label=text)
-        if len(shown) and decays:
-            predicted = shown.iloc[0] * rho ** (shown.index - shown.index[0])
-            panels[0].plot(shown.index, predicted, color=color, linestyle="--", linewidth=0.8)
+    gossiped = _recorded(completed, "head_error", needed)
+    figure, panels = canvas(describe(gossiped))
+    score = scores.primary_metrics(gossiped)[0]
+    for color, name, part in lines(gossiped, key):
+        means = score.factor * part.groupby("round")[score.mean].mean()
+        _draw_head_error(panels[0], part, color, name)
         panels[1].plot(means.index, means, color=color, marker="o", markersize=3)
     # The references appear as horizontal lines at their final scores.
     for label, part in final_rounds(rounds[rounds["label"] != ""]).groupby("label"):
@@ -188,7 +192,20 @@ def head_error_curve(
     return finish(figure, panels[0], title="", note="")
 
 
+def _draw_head_error(axes: Axes, rounds: pd.DataFrame, color: str, name: str) -> None:
+    """Draw one configuration's measured error and, dashed, the decay that its ρ predicts."""
+    error = rounds.groupby("round")["head_error"].mean()
+    rho = rounds.groupby("run_id", observed=True)["rho"].first().mean()
+    shown = error[error > 1e-12]  # A logarithmic axis cannot show an exact solution.
+    decays = rho > _CONVERGED  # Otherwise, a single exchange gives the exact average.
+    label = f"{name}: {decay_rate(error):.3f}/round, ρ {rho:.3f}" if decays else name
+    axes.plot(shown.index, shown, color=color, marker="o", markersize=3, label=label)
+    if len(shown) and decays:
+        predicted = shown.iloc[0] * rho ** (shown.index - shown.index[0])
+        axes.plot(shown.index, predicted, color=color, linestyle="--", linewidth=0.8)
+
+
 def one_shot_curve(rounds: pd.DataFrame, key: str, **options: Any) -> Figure:
     """Plot the final score and the bytes sent against a swept setting; see `sweep_curve`."""
-    options.setdefault("beside", "bytes_sent")
+    options.setdefault("beside", "bytes_sent")  # the column of the second panel
     return sweep_curve(rounds, key, **options)

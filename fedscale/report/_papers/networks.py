@@ -12,7 +12,7 @@ A case is a named scenario of the sweep. `canvas` creates a figure with two pane
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import networkx as nx
 import numpy as np
@@ -53,18 +53,10 @@ def topology_figure(place: store.Place, run_id: str = "") -> Figure:
     Raises:
         ValueError: No matching run has clusters.
     """
+    # Unlike `load`, `store.load` also returns runs that a rerun has replaced.
     table = store.load(place, "clusters") if run_id else load(place, "clusters")
-    chosen = table[table["chosen"]]
-    if not run_id:
-        done = chosen[chosen["status"] == "completed"]
-        # Only SSD-FL records conductances; the other methods have fixed clusters.
-        searched = done[done["conductances"].notna()]
-        if done.empty:
-            raise ValueError(
-                "no completed run has clusters, so there is nothing to draw; this figure needs a "
-                "method that clusters its clients, such as SSD-FL"
-            )
-        run_id = (searched if len(searched) else done)["run_id"].iloc[0]
+    chosen = table[table["chosen"]]  # one row per run
+    run_id = run_id or _default_run_id(chosen)
     if run_id not in set(chosen["run_id"]):
         raise ValueError(
             f"run_id={run_id!r}: this run has no clusters in {place}; choose a run of a method "
@@ -75,7 +67,7 @@ def topology_figure(place: store.Place, run_id: str = "") -> Figure:
     optimizers = list(run["optimizers"])
     graph = nx.empty_graph(len(optimizers))
     graph.add_edges_from(tuple(link) for link in run["links"])
-    rows = table[table["run_id"] == run_id].sort_values("S")
+    candidates = table[table["run_id"] == run_id].sort_values("S")
     figure, (left, right) = canvas(
         f"{run['method']} · {len(optimizers)} devices on {run['graph.name']} · "
         f"{len(members)} clusters · seed {run['seed']}",
@@ -83,8 +75,23 @@ def topology_figure(place: store.Place, run_id: str = "") -> Figure:
         widths=(3, 2),
     )
     _draw_graph(left, graph, members, optimizers)
-    _draw_conductances(right, rows)
+    _draw_conductances(right, candidates)
     return figure
+
+
+def _default_run_id(chosen: pd.DataFrame) -> str:
+    """Return the first completed SSD-FL run in `chosen`, or else the first completed run."""
+    completed = chosen[chosen["status"] == "completed"]
+    # Only SSD-FL records conductances; the other methods have fixed clusters.
+    ssdfl_runs = completed[completed["conductances"].notna()]
+    if completed.empty:
+        raise ValueError(
+            "no completed run has clusters, so there is nothing to draw; this figure needs a "
+            "method that clusters its clients, such as SSD-FL"
+        )
+    preferred = ssdfl_runs if len(ssdfl_runs) else completed
+    run_id: str = preferred["run_id"].iloc[0]
+    return run_id
 
 
 def _draw_graph(
@@ -101,6 +108,7 @@ def _draw_graph(
     across = [(u, v) for u, v in graph.edges if cluster_of[u] != cluster_of[v]]
     nx.draw_networkx_edges(graph, positions, inside, ax=axes, edge_color="#555555")
     nx.draw_networkx_edges(graph, positions, across, ax=axes, edge_color="#bbbbbb", style="dashed")
+
     count = len(members)
     shades = COLORS if count <= len(COLORS) else colormaps["turbo"](np.linspace(0.05, 0.95, count))
     markers = _MARKERS | {optimizer: "D" for optimizer in kinds if optimizer not in _MARKERS}
@@ -119,6 +127,13 @@ def _draw_graph(
     if len(graph) <= _MAX_NUMBERED:
         nx.draw_networkx_labels(graph, positions, ax=axes, font_size=8, font_color="white")
     axes.set_axis_off()
+    _draw_graph_legend(axes, markers, kinds, has_links_across=bool(across))
+
+
+def _draw_graph_legend(
+    axes: Axes, markers: Mapping[str, str], kinds: Sequence[str], has_links_across: bool
+) -> None:
+    """Explain the markers of the optimizers in `kinds`, and the two styles of links."""
     handles: list[Line2D] = [
         Line2D(
             [],
@@ -132,7 +147,7 @@ def _draw_graph(
         if optimizer in kinds
     ]
     handles.append(Line2D([], [], color="#555555", label="link inside a cluster"))
-    if across:
+    if has_links_across:
         handles.append(
             Line2D([], [], color="#bbbbbb", linestyle="--", label="link between clusters")
         )
@@ -203,8 +218,9 @@ def score_table(clusters: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
     rows = []
     for values, part in scored.groupby(list(keys), dropna=False):
         runs = [run for _, run in part.groupby("run_id", observed=True)]
-        scores = part[np.isfinite(part["score"])].sort_values("score", kind="stable")
-        lowest = scores.groupby("run_id", observed=True)["S"].first()
+        best_first = part[np.isfinite(part["score"])].sort_values("score", kind="stable")
+        # This has one S per run, and omits the runs without a finite score.
+        lowest = best_first.groupby("run_id", observed=True)["S"].first()
         rows.append(
             {
                 **dict(zip(keys, values, strict=True)),
@@ -241,13 +257,14 @@ def score_curve(clusters: pd.DataFrame, key: str = "regime.tau_a") -> Figure:
     case = "mild" if "mild" in set(scored["case"]) else scored["case"].iloc[0]
     scored = scored[scored["case"] == case]
     least = scored.groupby("run_id", observed=True)["score"].transform("min")
-    scored = scored.assign(share=scored["score"] / least)
+    scored = scored.assign(share=scored["score"] / least)  # 1 at each run's best S
     # These runs do not train, so the title omits the number of rounds.
-    title = " · ".join(part for part in describe(scored).split(" · ") if "rounds" not in part)
+    title = " · ".join(text for text in describe(scored).split(" · ") if "rounds" not in text)
     figure, panels = canvas(f"{title} · {case}" if case else title)
     # The keys are the values of `regime.clustering`, the rule that scores a clustering.
     titles = {"paper": "bound (28), mean over clusters", "cycle": "bound (33) of a cycle"}
     for axes, rule in zip(panels, titles, strict=True):
+        # `lines` groups the rows by configuration, but not by the setting `apart`.
         for color, name, part in lines(scored, key, apart="regime.clustering"):
             group = part[part["regime.clustering"] == rule]
             mean_line(axes, group.groupby("S")["share"], color, f"{key} = {name}")
