@@ -9,10 +9,11 @@ The code uses these terms:
 - The backbone is the component that defines the model, and a learner computes its forward pass. A
   `ClientWorker` builds the learner, as it does in training.
 - A `Payload` is a dict of trained tensors with one row per client.
-- `samples`, as a mapping, is the input format from `engine.problems.describe_dataset`. Its "kinds"
-  are the (dtype, shape) of a sample in each domain, or source dataset. "classes" has each domain's
-  number of classes, and "names" the class names. "targets" is the shape of a target that is not a
-  class label, and "unit" and "scale" hold the statistics that standardize targets and features.
+- The input format is a dict from `engine.problems.describe_dataset`. A `Run`, a file's metadata and
+  the constructor of `Model` have it under the name "samples". Its "kinds" are the (dtype, shape) of
+  a sample in each domain, or source dataset. "classes" has each domain's number of classes, and
+  "names" the class names. "targets" is the shape of a target that is not a class label, and "unit"
+  and "scale" hold the statistics that standardize targets and features.
 """
 
 from __future__ import annotations
@@ -88,16 +89,19 @@ class Model(nn.Module):
             self.image_format = {"image_size": spec.image_size, "mean": spec.mean, "std": spec.std}
         self.pictures = self.image_format  # its name in earlier releases
         self.learner = learner
-        self.names = list(payload)
-        self._source = (run, samples)
+        self.names = list(payload)  # the names of the trained tensors
+        self._source = (run, samples)  # what is needed to rebuild the learner on another device
+
         self.classes = tuple(samples.get("names", ()))
         dtype, shape = samples["kinds"][0]
         self.kind = np.dtype(dtype)
         self.shape = tuple(shape)
+        # These are the original pixel values of black and white.
         self.black_white = tuple(samples.get("black_white", (0.0, 1.0)))
         self.scale = Scale.read(samples["scale"]) if samples.get("scale") else None
         self.preprocessor = Preprocessor(samples)
         self.unit = samples.get("unit")
+
         # `one` builds an ordinary module with the client's weights, if the learner supports that.
         self.network: nn.Module | None = learner.one(payload)
         if self.network is None:
@@ -144,9 +148,11 @@ class Model(nn.Module):
     @with_float32_default
     def _moved_learner(self) -> Any:
         """Return the learner, rebuilding it if `to` has moved the model to another device."""
-        if torch.empty(0, device=self.learner.device).device != self._device:
-            run, samples = self._source
-            self.learner = _worker(run, samples, str(self._device), client_stats={}).learner
+        # A tensor's device includes the index: "cuda" becomes "cuda:0".
+        learner_device = torch.empty(0, device=self.learner.device).device
+        if learner_device != self._device:
+            config, input_format = self._source
+            self.learner = _worker(config, input_format, str(self._device), client_stats={}).learner
             self.trained = {name: value.to(self._device) for name, value in self.trained.items()}
         return self.learner
 
@@ -167,6 +173,7 @@ class Model(nn.Module):
             samples = named
         elif more:
             samples = (samples, *more)
+        # A model that reads texts supplies its tokenizer, `encoded`.
         array = self.preprocessor(samples, self.part.encoded if self.part.texts else None)
         if self.scale is not None:
             array = self.scale(array)
@@ -176,19 +183,21 @@ class Model(nn.Module):
         return outputs if self.unit is None else self.task.in_unit(outputs[:, 0], self.unit)
 
     def _logits(self, samples: np.ndarray) -> Tensor:
+        """Run one batch through the client's own module or, if it has none, through the learner."""
         if self.network is not None and isinstance(self.part, Language):
             flat: Tensor = self.network(torch.tensor(samples, device=self._device))
             return flat
         if self.network is not None:
             view = self.learner.view  # It preprocesses samples into the network's inputs.
             device = self._device
-            with self.learner.network.controlled_randomness(device, self.network.training):
+            wrapper = self.learner.network  # It adapts a module's inputs and outputs.
+            with wrapper.controlled_randomness(device, self.network.training):
                 x = view.ready(view.inputs(samples, device))
-                return self.learner.network.predict(self.network, x)
+                return wrapper.predict(self.network, x)
         entries = {name: self.get_buffer(f"held{number}") for number, name in enumerate(self.names)}
         learner = self._moved_learner()
         logits: Tensor = learner.logits(Payload(entries), learner.inputs(samples))
-        return logits[0]
+        return logits[0]  # The first axis runs over clients.
 
 
 @with_float32_default
@@ -219,17 +228,17 @@ def load_model(
     return Model(*_load_client(source, client, backbone, device)).eval()
 
 
-def _client_number(client: int | str, samples: Mapping[str, Any]) -> int:
+def _client_number(client: int | str, input_format: Mapping[str, Any]) -> int:
     """Return the ID of a client that is given by its ID or, as a string, by its name."""
     if not isinstance(client, str):
         return client
-    if "client_names" not in samples:
+    if "client_names" not in input_format:
         raise ConfigError(
             f"client={client!r}: this run saved no names, which needs a natural partition of at "
             f"most {MAX_SAVED_NAMES:,} clients; pass the client's ID as an integer"
         )
     try:
-        return NameIndex(samples["client_names"]).number(client)
+        return NameIndex(input_format["client_names"]).number(client)
     except ValueError as error:
         raise ConfigError(f"client={client!r}: {error}") from None
 
@@ -239,30 +248,28 @@ def _load_client(
 ) -> tuple[Any, Payload, dict[str, Any], RunConfig]:
     """Load one client's final model from a finished run or from a model file.
 
-    Return the object that runs the model's forward pass, the client's trained tensors, the dataset
-    metadata and the run configuration.
+    Return the learner, the client's trained tensors, the input format and the run configuration.
     """
     if isinstance(source, Run):
         client = _client_number(client, source.samples)
-        run = source.config
+        config = source.config
         tensors, metadata = pack_models(source, client)
     else:
         tensors, metadata = _read_model_file(Path(source).expanduser())
-        input_format = json.loads(metadata["samples"])
-        client = _client_number(client, input_format)
-        run = _inference_config(json.loads(metadata["config"]), backbone, input_format)
-    model_index = tensors.pop("clients")
-    samples = json.loads(metadata["samples"])
-    if not 0 <= client < len(model_index):
+        saved_format = json.loads(metadata["samples"])
+        client = _client_number(client, saved_format)
+        config = _inference_config(json.loads(metadata["config"]), backbone, saved_format)
+    row_of_client = tensors.pop("clients")
+    input_format = json.loads(metadata["samples"])
+    if not 0 <= client < len(row_of_client):
         raise ConfigError(
-            f"client={client}: no such client; use an ID from 0 to {len(model_index) - 1}"
+            f"client={client}: no such client; use an ID from 0 to {len(row_of_client) - 1}"
         )
-    # The file has all weights, except with prompts or with LoRA on a language model.
-    has_all_weights = isinstance(run.backbone, ModuleBackbone) and run.backbone.train != "prompts"
-    if isinstance(run.backbone, Language) and run.backbone.train == "lora":
-        has_all_weights = any(name.startswith("fixed.") for name in tensors)
-    worker = _worker(run, samples, device, client_stats={}, weights={} if has_all_weights else None)
-    row = model_index[client]
+
+    # With None, the worker loads the pretrained weights; with {}, it needs none.
+    pretrained: Weights | None = {} if _has_all_weights(config, tensors) else None
+    worker = _worker(config, input_format, device, client_stats={}, weights=pretrained)
+    row = row_of_client[client]
     payload = Payload()
     frozen = {}
     for name, value in tensors.items():
@@ -276,11 +283,20 @@ def _load_client(
     except (RuntimeError, LookupError, ValueError) as error:
         mismatch = str(error).partition("\n")[0]
         raise ConfigError(
-            f"backbone={run.backbone.display_name}: this architecture differs from the saved "
+            f"backbone={config.backbone.display_name}: this architecture differs from the saved "
             f"model: {mismatch}; set the backbone argument to the model definition that was used "
             "for training"
         ) from None
-    return worker.learner, payload, samples, run
+    return worker.learner, payload, input_format, config
+
+
+def _has_all_weights(config: RunConfig, tensors: Mapping[str, np.ndarray]) -> bool:
+    """Return whether the saved `tensors` make up the whole model, without pretrained weights."""
+    backbone = config.backbone
+    if isinstance(backbone, Language) and backbone.train == "lora":
+        # The language model below the adapters is frozen, and the file may leave it out.
+        return any(name.startswith("fixed.") for name in tensors)
+    return isinstance(backbone, ModuleBackbone) and backbone.train != "prompts"
 
 
 @with_float32_default
@@ -388,13 +404,14 @@ def pack_models(
     """
     algorithm = run.config.algorithm
     store = PopulationPayload.of(run.payload).store
-    # Such an algorithm builds each client's model in its `eval_model` hook.
+    # An algorithm that evaluates separately builds each client's model in its `eval_model` hook.
     if algorithm is not None and algorithm._evaluates_separately:
         worker, reader = _evaluated_modules(run, store)
     else:
         worker = _worker(run.config, run.samples, "cpu", run.client_stats)
         reader = ModelReader(worker.context, store)
-    # A custom `eval_parameters` hook may treat the clients differently, so it gets all of them.
+    # `individual` means that a hook may treat equal clients differently. `eval_model` (`model_of`)
+    # takes one client at a time, but a custom `eval_parameters` must see all of them.
     needs_all = reader.individual and not reader.model_of
     if client is None or needs_all or client not in reader.store.clients:
         models, model_index = reader.distinct_models()
@@ -417,13 +434,14 @@ def _evaluated_modules(run: Run, store: ClientStore) -> tuple[ClientWorker, Mode
     worker.probe(dense=False)  # This prepares the initial model.
     runner = worker.algorithm
     assert runner is not None
-    module_of = runner.evaluation(
+    # `evaluate` returns a client's module from `eval_model`, and a record of the hook's activity.
+    evaluate = runner.evaluation(
         int(run.summary["round"]), lambda client: store.read(np.array([client]))
     )
 
     def model_of(client: int) -> dict[str, np.ndarray]:
         try:
-            return runner.models.complete(module_of(client)[0], "its module")
+            return runner.models.complete(evaluate(client)[0], "its module")
         except UnsupportedValueError:
             raise ConfigError(
                 f"client={client}: the module from eval_model has another architecture than the "
@@ -435,8 +453,8 @@ def _evaluated_modules(run: Run, store: ClientStore) -> tuple[ClientWorker, Mode
 
 
 def _worker(
-    run: RunConfig,
-    samples: Any,
+    config: RunConfig,
+    input_format: Any,
     device: str,
     client_stats: ClientStats,
     weights: Weights | None = None,
@@ -446,34 +464,40 @@ def _worker(
     Two made-up samples per data domain stand in for the dataset. `weights` holds the backbone's
     pretrained weights, which are loaded here if it is None.
     """
-    images = [_stand_ins(kind, shape, samples) for kind, shape in samples["kinds"]]
-    count = 2 * len(images)
-    targets = None
-    if "targets" in samples and run.task._target_type != "multiclass":
-        targets = np.resize([0.0, 1.0], (count, *samples["targets"])).astype(np.float32)
-    domains = np.repeat(np.arange(len(images)), 2)
-    split = Split(tuple(images), np.zeros(count, np.int64), domains, targets=targets)
-    classes = tuple(samples["classes"])
-    words = samples.get("vocabulary", 0)
-    dataset = Dataset("samples", ("",) * len(classes), classes, split, split, vocabulary=words)
-    dataset = replace(dataset, preprocessing=samples.get("preprocessing", ""))
-    if "mean_image" in samples:
-        dataset = replace(dataset, _mean_image=np.array(samples["mean_image"], np.float32))
+    dataset = _stand_in_dataset(config, input_format)
     try:
         model_files = None
         if weights is None:
-            model_files = run.backbone.fetch_model_files(run)
-            weights = run.backbone.arrays()
+            model_files = config.backbone.fetch_model_files(config)
+            weights = config.backbone.arrays()
     except WeightsUnavailableError as error:
         raise ConfigError(str(error)) from None
     worker = ClientWorker(0, device)
-    problem = Problem(dataset, weights, samples["grey"], model_files)
-    no_samples = Partition([], np.zeros(run.data.clients + 1))
-    worker.setup(run, problem, range(run.data.clients), no_samples, client_stats)
+    problem = Problem(dataset, weights, input_format["grey"], model_files)
+    no_samples = Partition([], np.zeros(config.data.clients + 1))
+    worker.setup(config, problem, range(config.data.clients), no_samples, client_stats)
     return worker
 
 
-def _stand_ins(kind: str, shape: Sequence[int], samples: Any) -> np.ndarray:
+def _stand_in_dataset(config: RunConfig, input_format: Any) -> Dataset:
+    """Return a dataset in the run's input format, with two made-up samples per domain."""
+    inputs = [_stand_ins(dtype, shape, input_format) for dtype, shape in input_format["kinds"]]
+    count = 2 * len(inputs)
+    targets = None
+    if "targets" in input_format and config.task._target_type != "multiclass":
+        targets = np.resize([0.0, 1.0], (count, *input_format["targets"])).astype(np.float32)
+    domains = np.repeat(np.arange(len(inputs)), 2)
+    split = Split(tuple(inputs), np.zeros(count, np.int64), domains, targets=targets)
+    classes = tuple(input_format["classes"])
+    words = input_format.get("vocabulary", 0)
+    dataset = Dataset("samples", ("",) * len(classes), classes, split, split, vocabulary=words)
+    dataset = replace(dataset, preprocessing=input_format.get("preprocessing", ""))
+    if "mean_image" in input_format:
+        dataset = replace(dataset, _mean_image=np.array(input_format["mean_image"], np.float32))
+    return dataset
+
+
+def _stand_ins(kind: str, shape: Sequence[int], input_format: Any) -> np.ndarray:
     """Return two samples of a dataset's format that are valid for most models.
 
     Integers are 1 and 0 in turn: a length is positive, and a sequence is never all padding.
@@ -484,7 +508,8 @@ def _stand_ins(kind: str, shape: Sequence[int], samples: Any) -> np.ndarray:
             return np.random.default_rng(0).normal(size=(2, *shape)).astype(kind)
         return np.stack([np.resize([1, 0], shape)] * 2).astype(kind)
 
-    if layout := InputLayout.read(samples.get("preprocessing", "")):
+    # A layout packs the inputs of a model that has several into one array.
+    if layout := InputLayout.read(input_format.get("preprocessing", "")):
         return layout.pack({name: values(dtype, size) for name, dtype, size in layout.entries})
     return values(kind, shape)
 
@@ -507,7 +532,7 @@ def _read_model_file(path: Path) -> tuple[dict[str, np.ndarray], dict[str, str]]
     return tensors, metadata
 
 
-def _inference_config(settings: dict[str, Any], backbone: Any, samples: Any) -> RunConfig:
+def _inference_config(settings: dict[str, Any], backbone: Any, input_format: Any) -> RunConfig:
     """Build a minimal run configuration from the model and task settings of a saved file."""
     values = {"backbone": recorded.restore_component("backbone", settings["backbone"], backbone)}
     for slot in settings.keys() & {"prompts", "lora"}:
@@ -517,9 +542,9 @@ def _inference_config(settings: dict[str, Any], backbone: Any, samples: Any) -> 
     # Only a custom task has a "code" hash. Inference does not need its loss, so a built-in task
     # stands in: "classes" is classification, and "numbers" is regression.
     if task.get("code"):
-        if len(samples.get("targets", ())) == 2:  # each target is a mask (height, width)
+        if len(input_format.get("targets", ())) == 2:  # each target is a mask (height, width)
             task = {"name": "segmentation", "ignore_index": task.get("ignore_index", 255)}
-        elif samples.get("unit") is None:
+        elif input_format.get("unit") is None:  # Only regression standardizes its targets.
             task = {"name": "classes"}
         else:
             task = {"name": "numbers"}

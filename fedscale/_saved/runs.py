@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import warnings
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fedscale.config import ConfigError, RunConfig, from_json
 from fedscale.config.recorded import changed_components
@@ -18,6 +18,9 @@ from fedscale.engine.api import Run
 from fedscale.part import CORRECTION_PREFIX
 from fedscale.records import checkpoint, files, provenance, reading, schemas
 from fedscale.records.state import PopulationPayload
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 
 def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: Any) -> Run:
@@ -49,20 +52,17 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
             f"{files.display_path(folder)}: there is no checkpoint of the run {run_id!r}; "
             "use the ID of a run that has reached an evaluation"
         )
-    record = tables["runs"].to_dict("records")[0]
+    record = tables["runs"].to_dict("records")[0]  # the run's only row of the `runs` table
     config = from_json(record["config"], **own)
     # The run ID includes a hash of custom code, so it differs if that code has changed.
     if config.run_id != run_id and (slots := changed_components(config, record["config"])):
-        _report_changed_code(config, record, slots, changed)
-    frames = {}
-    for name, table in tables.items():
-        if name == "runs":
-            continue
-        # `reading.load` joins the run's own columns to every table; `Run` has them in `summary`.
-        frame = table[[column for column in table if column not in record or column == "run_id"]]
-        if "round" in frame:  # an interrupted run may have rows beyond its checkpoint
-            frame = frame[frame["round"] <= saved.round]
-        frames[name] = frame
+        _report_changed_code(config, record, slots, accept_changed_model=changed)
+
+    frames = {
+        name: _result_frame(table, record, last_round=saved.round)
+        for name, table in tables.items()
+        if name != "runs"
+    }
     result = saved.result()  # the best round's checkpoint under early stopping, else `saved`
     rounds = frames["rounds"]
     final_round = rounds[rounds["round"] == result.round].to_dict("records")[0]
@@ -79,32 +79,39 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
     )
 
 
+def _result_frame(table: pd.DataFrame, record: dict[Any, Any], last_round: int) -> pd.DataFrame:
+    """Return a table up to `last_round`, without the columns of the run's `record` but its ID."""
+    # `reading.load` joins the record's columns to every table; `Run` has them in `summary`.
+    frame = table[[column for column in table if column not in record or column == "run_id"]]
+    if "round" in frame:  # an interrupted run may have rows beyond its checkpoint
+        frame = frame[frame["round"] <= last_round]
+    return frame
+
+
 def _report_changed_code(
-    config: RunConfig, record: dict[Any, Any], slots: list[str], changed: bool
+    config: RunConfig, record: dict[Any, Any], slots: list[str], accept_changed_model: bool
 ) -> None:
-    """Warn that the current code differs from the code that produced a saved run.
+    """Warn that the code of the components `slots` differs from the code of a saved run.
 
     If a custom model's code differs although the software versions are the same, raise a
-    ConfigError instead, unless the caller passed `changed=True`.
+    ConfigError instead, unless `accept_changed_model` is set.
     """
-    # `own_parts` are the custom components. A code version with `CORRECTION_PREFIX` marks a bug fix
-    # in fedscale, not a change of the user's code.
-    changed_parts = {
+    # These are the custom components (`own_parts`) that the user has edited. A code version with
+    # `CORRECTION_PREFIX` marks a bug fix in fedscale instead.
+    edited = {
         part.slot: f"{part.slot}={part.display_name}"
         for part in config.own_parts
         if part.slot in slots
         and not str(config.flat()[f"{part.slot}.code"]).startswith(CORRECTION_PREFIX)
     }
-    names = " and ".join(changed_parts.values()) or "fedscale"
+    names = " and ".join(edited.values()) or "fedscale"
     what_changed = f"{record['run_id']}: {names} changed since the run, so predictions may differ"
-    # The same code has a different hash in another Python version.
-    if (
-        "backbone" in changed_parts
-        and not changed
-        and not provenance.changed_versions(record["versions"])
-    ):
-        raise ConfigError(
-            f"{what_changed}; pass the model code that the run was trained with, or call "
-            "load_run with changed=True if the edited model computes the same outputs"
-        )
+    if "backbone" in edited and not accept_changed_model:
+        # In another Python version, even unedited code has a different hash.
+        has_same_versions = not provenance.changed_versions(record["versions"])
+        if has_same_versions:
+            raise ConfigError(
+                f"{what_changed}; pass the model code that the run was trained with, or call "
+                "load_run with changed=True if the edited model computes the same outputs"
+            )
     warnings.warn(what_changed, stacklevel=3)

@@ -61,11 +61,11 @@ def identify(kind: type[Part]) -> Identity:
         return _cache[kind]
     walk = Walk()
     code = walk.hash(kind)[:LENGTH]
-    for variable, description in walk.strange.items():
-        named = kind.origin.name if kind.origin else kind.__name__
+    for variable, description in walk.strange.items():  # values that cannot be hashed
+        class_name = kind.origin.name if kind.origin else kind.__name__
         # The text starts with the setting that selects the class, such as
         # `merge.name=file.py:Rule`.
-        text = f"{kind.slot}.{kind.selector}={named}: in {variable}, {description}"
+        text = f"{kind.slot}.{kind.selector}={class_name}: in {variable}, {description}"
         if text not in _warned:
             _warned.add(text)
             log.warning(
@@ -119,18 +119,26 @@ def pin_fingerprints(parts: Iterable[Part]) -> Iterator[None]:
                 identify(kind)  # cache now: a search plans more runs after globals have changed
             yield
     finally:
-        # Later fingerprints hash the variables that the run changed as they were before it.
-        # `Walk.seen` has each variable's hash, and `hashes_before_runs` maps a hash after a run
-        # to the one before the first run.
         for kind, initial_walk in initial_walks.items():
-            for variable, final_hash in _walked(kind).seen.items():
-                initial_hash = initial_walk.seen.get(variable, final_hash)
-                if initial_hash != final_hash:
-                    earlier_hashes = hashes_before_runs.setdefault(variable, {})
-                    earlier_hashes[final_hash] = earlier_hashes.get(initial_hash, initial_hash)
+            _record_changed_variables(initial_walk, final_walk=_walked(kind))
+
+
+def _record_changed_variables(initial_walk: Walk, final_walk: Walk) -> None:
+    """Make later fingerprints hash the variables that a run has changed as they were before it.
+
+    `Walk.seen` has the hash of each variable. Every later walk replaces such a hash by its entry in
+    `hashes_before_runs`, if it has one.
+    """
+    for variable, final_hash in final_walk.seen.items():
+        initial_hash = initial_walk.seen.get(variable, final_hash)
+        if initial_hash != final_hash:
+            original_hashes = hashes_before_runs.setdefault(variable, {})
+            # If one run changes a value from A to B and the next from B to C, both map to A.
+            original_hashes[final_hash] = original_hashes.get(initial_hash, initial_hash)
 
 
 def _walked(kind: type[Part]) -> Walk:
+    """Return a finished walk of a class, whose attributes describe what it has found."""
     walk = Walk()
     walk.hash(kind)
     return walk
