@@ -56,7 +56,7 @@ def list_files(place: str) -> list[File]:
         status = os.stat(place)
         return [File("", place, status.st_size, status.st_ctime_ns)]
     files = []
-    pending = [("", place)]
+    pending = [("", place)]  # folders to visit, as (prefix of their files' names, path)
     while pending:
         prefix, folder = pending.pop()
         with os.scandir(folder) as entries:
@@ -90,7 +90,7 @@ def unread_note(files: Sequence[File], read: Container[str]) -> str:
     folders: dict[str, list[str]] = {}
     for file in files:
         if file.path not in read and not is_documentation(file):
-            top, slash, _ = file.name.partition("/")
+            top, slash, _ = file.name.partition("/")  # A file outside any folder is its own group.
             folders.setdefault(top + slash, []).append(file.name)
     names = [
         f"{len(inside):,} in {folder} (such as {inside[0]})" if len(inside) > 1 else inside[0]
@@ -125,23 +125,33 @@ def _stamp(path: str) -> tuple[int, int] | None:
 
 def split_files(files: Sequence[File]) -> tuple[list[File], list[File] | None]:
     """Return the training and test files, with `train/` and `test/` removed from their names."""
-    by_split: dict[str, list[File]] = {}
-    for file in files:
-        top, _, rest = file.name.partition("/")
-        if not rest and top.endswith(".json"):  # train.json
-            rest = top
-            top = top.removesuffix(".json")
-        by_split.setdefault(top.lower(), []).append(file._replace(name=rest))
-    # A folder that directly holds images is a class, even if it is named like a split.
-    split_folders = {
-        split: members
-        for split, members in by_split.items()
+    # A folder that directly holds images is a class, even if it is named like a split. A split
+    # therefore needs subfolders or JSON files.
+    possible_splits = {
+        name: members
+        for name, members in _group_by_top_level(files).items()
         if any("/" in file.name or file.name.endswith(".json") for file in members)
     }
-    train_name, test_name, _ = choose_splits(split_folders)
-    if not train_name:
+    train_name, test_name, _ = choose_splits(possible_splits)
+    if not train_name:  # The dataset has no splits, so all files are for training.
         return list(files), None
-    return split_folders[train_name], split_folders.get(test_name)
+    return possible_splits[train_name], possible_splits.get(test_name)
+
+
+def _group_by_top_level(files: Sequence[File]) -> dict[str, list[File]]:
+    """Group files by their top folder in lower case, and remove that folder from their names.
+
+    For example, Train/cat/1.png becomes cat/1.png in the group "train". A JSON file outside any
+    folder, such as train.json, keeps its name and joins the group "train" too.
+    """
+    groups: dict[str, list[File]] = {}
+    for file in files:
+        top, _, rest = file.name.partition("/")
+        if not rest and top.endswith(".json"):
+            rest = top
+            top = top.removesuffix(".json")
+        groups.setdefault(top.lower(), []).append(file._replace(name=rest))
+    return groups
 
 
 def strip_enclosing_folders(files: Sequence[File]) -> list[File]:
@@ -152,8 +162,13 @@ def strip_enclosing_folders(files: Sequence[File]) -> list[File]:
     files = list(files)
     while files:
         top, _, _ = files[0].name.partition("/")
-        nested = all(file.name.startswith(f"{top}/") and file.name.count("/") > 1 for file in files)
-        if not nested or whole_split(top) or top.lower() == "clients":
+        # The folder must hold all files, and all of them in subfolders, which may be the classes.
+        encloses_all = all(
+            file.name.startswith(f"{top}/") and file.name.count("/") > 1 for file in files
+        )
+        if not encloses_all:
+            break
+        if whole_split(top) or top.lower() == "clients":  # These folders are part of the layout.
             break
         files = [file._replace(name=file.name.partition("/")[2]) for file in files]
     return files

@@ -90,7 +90,16 @@ def detect_decimal_mark(
             f"{certain['.']}); use one decimal mark throughout the file"
         )
     if certain:
-        return next(iter(certain)), ""
+        (mark,) = certain
+        return mark, ""
+    return _guess_mark(ambiguous, semicolons)
+
+
+def _guess_mark(ambiguous: Mapping[str, str], semicolons: bool) -> tuple[str, str]:
+    """Return the decimal mark and any warning for a file in which no number proves the mark.
+
+    `ambiguous` maps a mark to an example such as "column price: 1,234", which ends with the number.
+    """
     if "," in ambiguous and "." in ambiguous:
         raise BadDataError(
             f"the decimal mark is ambiguous ({ambiguous[',']}; {ambiguous['.']}); remove the "
@@ -123,37 +132,43 @@ def _find_marks(
 
     certain: dict[str, str] = {}
     ambiguous: dict[str, str] = {}
-    for mark in ",.":
-        if mark == "." and not (semicolons or certain or ambiguous):
-            break  # no number contains a comma, so the decimal mark is a point
+    for mark in (",", "."):
+        may_use_commas = semicolons or certain or ambiguous
+        if mark == "." and not may_use_commas:
+            break  # The point is the default, so it needs no evidence.
         for name, column in columns.items():
             if mark in certain and mark in ambiguous:
-                break
+                break  # One example of each kind is enough.
             if not pc.any(pc.match_substring(column, mark)).as_py():
                 continue
-            for found, pattern in ((certain, _UNAMBIGUOUS), (ambiguous, _AMBIGUOUS)):
-                if mark in found:
+            for examples, pattern in ((certain, _UNAMBIGUOUS), (ambiguous, _AMBIGUOUS)):
+                if mark in examples:
                     continue
                 if value := _first_match(column, _pattern_for(pattern, mark)):
-                    found[mark] = f"column {name}: {value}"
+                    examples[mark] = f"column {name}: {value}"
     return certain, ambiguous
 
 
 def _decimal_comma_in_formatted(columns: Mapping[str, pa.ChunkedArray]) -> bool:
-    """Return whether only numbers with units or typographic spaces show a decimal comma."""
+    """Return whether only numbers with units or typographic spaces show a decimal comma.
+
+    `_find_marks` does not recognize such numbers, for example "1,5 €".
+    """
     import pyarrow.compute as pc
 
     def shows(mark: str, column: pa.ChunkedArray) -> bool:
+        """Return whether `column` has a number in which `mark` can only be the decimal mark."""
         return bool(_first_match(column, _pattern_for(_UNAMBIGUOUS, mark)))
 
     with_commas = [
         column for column in columns.values() if pc.any(pc.match_substring(column, ",")).as_py()
     ]
     if any(shows(",", column) for column in with_commas):
-        return False
-    if not any(shows(",", _plain_digits(column)) for column in with_commas):
-        return False
-    return not any(shows(".", _plain_digits(column)) for column in columns.values())
+        return False  # A plain number shows the comma too.
+    if any(shows(",", _plain_digits(column)) for column in with_commas):
+        has_decimal_point = any(shows(".", _plain_digits(column)) for column in columns.values())
+        return not has_decimal_point
+    return False
 
 
 def _plain_digits(column: pa.ChunkedArray) -> pa.ChunkedArray:
@@ -172,6 +187,7 @@ def _pattern_for(pattern: str, mark: str) -> str:
 
 
 def _first_match(column: pa.ChunkedArray, pattern: str) -> str:
+    """Return the first value that matches `pattern`, or "" if none does."""
     import pyarrow.compute as pc
 
     row = pc.index(pc.match_substring_regex(column, pattern), True).as_py()
@@ -244,11 +260,11 @@ def colliding_labels(column: pa.ChunkedArray) -> list[str]:
     distinct = column.unique()
     if len(distinct) > _MAX_CODES:
         return []
-    seen: dict[str, str] = {}
+    first_spelling: dict[str, str] = {}  # by the label without its trailing zeros
     for label in distinct.to_pylist():
         if "." not in label:
             continue
-        other = seen.setdefault(label.rstrip("0"), label)
+        other = first_spelling.setdefault(label.rstrip("0"), label)
         if other != label:
             return [
                 f"the labels {other} and {label} are read as the same number; if they are class "
@@ -266,10 +282,10 @@ def parse_clients(column: pa.ChunkedArray) -> tuple[pa.ChunkedArray, int]:
     import pyarrow as pa
 
     parsed = parse_labels(column)
-    # Parsing may respell a decimal ID or merge distinct IDs. The flag marks both cases.
+    # The flag is 1 if parsing respells a decimal ID (1.10 as 1.1) or merges distinct IDs.
     if pa.types.is_floating(parsed.type):
-        unchanged = list(map(str, parsed.unique().to_pylist())) == column.unique().to_pylist()
-        return column, int(not unchanged)
+        is_respelled = list(map(str, parsed.unique().to_pylist())) != column.unique().to_pylist()
+        return column, int(is_respelled)
     if len(parsed.unique()) == len(column.unique()):
         return parsed, 0
     return column, 1
@@ -292,6 +308,7 @@ def parse_labels(column: pa.ChunkedArray) -> pa.ChunkedArray:
 
 
 def _cast(column: pa.ChunkedArray, kind: pa.DataType) -> pa.ChunkedArray | None:
+    """Convert a column to the type `kind`, or return None if any value cannot be converted."""
     import pyarrow as pa
 
     try:
@@ -361,7 +378,7 @@ def date_format(column: pa.ChunkedArray, default: str = "") -> str:
         fields = pc.extract_regex(text, r"^(?P<first>\d+)/(?P<second>\d+)")
         first_is_day = pc.max(pc.struct_field(fields, "first").cast("int64")).as_py() > 12
         second_is_day = pc.max(pc.struct_field(fields, "second").cast("int64")).as_py() > 12
-        if first_is_day == second_is_day:
+        if first_is_day == second_is_day:  # Neither field exceeds 12, or both do.
             return default
         return "%d/%m/%Y" if first_is_day else "%m/%d/%Y"
     return ""
