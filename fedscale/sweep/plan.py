@@ -8,6 +8,9 @@ numbers of finished trials to their scores.
 A task's score is its primary metric, such as accuracy. The local score is that metric on each
 client's own test data. A configuration's `parts` are its components, `own_parts` the custom ones,
 and `total_steps` its number of communication rounds.
+
+The members of `Plan` come in four groups: building and validating the plan, choosing the metric
+that ranks the runs, reusing or deleting saved results, and resuming a search.
 """
 
 from __future__ import annotations
@@ -50,7 +53,7 @@ ABORTED = "the sweep ended early"
 
 
 class _Objective(NamedTuple):
-    """The two parts of COLUMN:MODE."""
+    """The two parts of `--objective COLUMN:MODE`, as in "loss:min"."""
 
     column: str
     mode: str
@@ -71,6 +74,7 @@ class Plan:
     grid: list[tuple[RunConfig, str]]
     """The grid and reference runs that are still to be executed, as (configuration, label)."""
     run_ids: set[str] = field(default_factory=set)
+    """IDs of the runs planned so far, including reused ones and those of a search's trials."""
     labels: dict[str, str] = field(default_factory=dict)
     """Labels of reference runs, by run ID."""
     started: set[str] = field(default_factory=set)
@@ -101,16 +105,12 @@ class Plan:
         Raises:
             ConfigError: A configuration is invalid or does not fit on this machine.
         """
-        # A file:// URI implies --shared-path.
-        is_shared = request.shared_path or request.results.startswith("file://")
-        try:
-            results = files.absolute_path(request.results)
-            request = replace(request, results=results, shared_path=is_shared)
-        except files.StoreError as error:
-            raise ConfigError(f"results={files.display_path(request.results)}: {error}") from None
+        request = _with_absolute_results(request)
         sweep = sweep._at_scale(request.scale)
         sweep.check(request)
-        if bool(request.tune) != bool(sweep.tune):  # Tuned and untuned runs never share a folder.
+        # Tuned and untuned runs never share a folder, so a request that switches tuning on or off
+        # renames the sweep.
+        if bool(request.tune) != bool(sweep.tune):
             sweep = copy.copy(sweep)
             sweep.name += "-tuned" if request.tune else "-untuned"
 
@@ -123,8 +123,10 @@ class Plan:
             plan = Plan(sweep, request, base=base, space=space, address=address, grid=grid)
             plan._check_metric()
             plan.notes = (*notes, *plan._metric_notes())
-            is_preview = request.dry_run and request.address == "auto"  # It may be for a cluster.
-            if request.train and not (is_preview or request.download):
+            # The runs need not fit on this machine if they are not trained now (`download` only
+            # fetches data), or if a dry run may be planning for a cluster.
+            may_be_for_cluster = request.dry_run and request.address == "auto"
+            if request.train and not (may_be_for_cluster or request.download):
                 plan._preflight()
             for parts in dict.fromkeys(config.parts for config in plan.every):
                 # Custom components must reach the workers, which may be `far`: on other machines.
@@ -145,6 +147,7 @@ class Plan:
 
     def _preflight(self) -> None:
         """Raise ConfigError if a run needs more CPUs or GPUs than this machine has."""
+        # One run is checked for each distinct layout of clients, workers and resources.
         layouts: dict[tuple[Any, ...], RunConfig] = {}
         for run in self.every:
             layout = (
@@ -160,19 +163,14 @@ class Plan:
 
     def _check_metric(self) -> None:
         """Raise ConfigError unless every run records the metric by which the sweep ranks runs."""
-        if not self.metric and (self.space or self.request.tune):
+        if not self.metric and (self.space or self.request.tune):  # The tasks' scores differ.
             task_settings = " and ".join(dict.fromkeys(run.task.as_setting for run in self.every))
             raise ConfigError(
                 f"{task_settings}: a search cannot compare different tasks, because their metrics "
                 "differ; run a separate sweep for each task"
             )
         runs = self.every
-        # Some columns exist only with local test sets, or with the dataset's own clients.
-        optional_columns = []
-        if any(run.data.client_splits.local_test for run in runs):
-            optional_columns = ["accuracy_worst_tenth", "accuracy_unseen"]
-        elif any(run.data._keeps_natural_clients for run in runs):
-            optional_columns = ["accuracy_own_weighted"]
+        optional_columns = _optional_columns(runs)
 
         # Most runs record the same columns, so each distinct kind of run is checked only once.
         for table, custom_columns, measure_names in dict.fromkeys(map(_column_sources, runs)):
@@ -186,6 +184,13 @@ class Plan:
                     f"{self._metric_setting}: the runs do not record this metric; choose from "
                     f"{', '.join(allowed)}, or list a value that you log in your class's `columns`"
                 )
+
+    # The column that ranks the runs, `metric`, is the first of these that applies:
+    #   1. the request's `--objective`;
+    #   2. the sweep's own `metric`, which only tuning and searches use;
+    #   3. the local score, if a method is personalized;
+    #   4. the task's score.
+    # Tables rank by `objective`, which is the same column in cases 1 and 3, and otherwise "".
 
     @cached_property
     def _requested_objective(self) -> _Objective:
@@ -208,11 +213,11 @@ class Plan:
         already local.
         """
         if self.request.objective or self.sweep.metric:
-            return self._requested_objective.column
+            return self._requested_objective.column  # "" if only the sweep has a metric
         scores = {run.task.main_measure.name for run in self.every}
-        is_local = any(run.data.client_splits.local_test for run in self.every)
-        is_personalized = len(scores) == 1 and any(run.personalized for run in self.every)
-        if is_personalized and not is_local:
+        has_local_test = any(run.data.client_splits.local_test for run in self.every)
+        prefers_local_score = len(scores) == 1 and any(run.personalized for run in self.every)
+        if prefers_local_score and not has_local_test:
             return f"{scores.pop()}_own_mean"
         return ""
 
@@ -224,6 +229,7 @@ class Plan:
         """
         if chosen := self.objective or self.sweep.metric:
             return chosen
+        # `mean` names the column of the score's mean over clients, such as "accuracy_mean".
         columns = {run.task.main_measure.mean for run in self.every}
         return columns.pop() if len(columns) == 1 else ""
 
@@ -236,7 +242,7 @@ class Plan:
         if not (self.objective or self.sweep.metric):
             return "max"  # true of every task's primary score
         if self.metric == "score" and not any(run.total_steps for run in self.every):
-            return "min"  # SSD-FL's clustering objective
+            return "min"  # Without training, the column "score" is SSD-FL's clustering objective.
         components = dict.fromkeys(run.parts for run in self.every)
         directions = {measures.direction(self.metric, parts) for parts in components}
         return directions.pop() if len(directions) == 1 else None
@@ -269,12 +275,14 @@ class Plan:
                 f"objective {self.metric}:min or :max, or set greater_is_better on the metric"
             )
         score = self.base.task.main_measure.mean
-        if self.objective and not self.request.objective:
+        uses_local_score = self.objective and not self.request.objective
+        if uses_local_score:
             yield (
                 f"a method is personalized, so runs are tuned and ranked by their local score, "
                 f"{self.objective}; for the global one, add --objective {score} (in Python: "
                 f"objective={score!r})"
             )
+        # The table ranks by the objective or the score, never by another metric of the sweep.
         if self.request.until is not None and self.metric not in ("", self.objective, score):
             yield f"--until adds seeds according to the table's score, {score}, not {self.metric}"
 
@@ -343,13 +351,15 @@ class Plan:
     @property
     def split_notes(self) -> list[str]:
         """Warnings to print if the search selects hyperparameters on the test set."""
-        if not self.space or self.base.data.validation or "data.validation" in self.sweep.axes:
+        if not self.space:  # A grid selects nothing.
+            return []
+        if self.base.data.validation or "data.validation" in self.sweep.axes:
             return []
         note = (
             "this search selects on the test set, so its best score is optimistic; use --tune N "
             "(in Python: tune=N) to select on validation data"
         )
-        return [note] if self.base.total_steps else []
+        return [note] if self.base.total_steps else []  # Without rounds, nothing is tested.
 
     def recorded(self) -> pd.DataFrame:
         """Return a table with one row per saved run of this sweep; it is empty if reading fails."""
@@ -393,9 +403,9 @@ class Plan:
         if not self.request.fresh:
             self.done = self.ledger._completed()
             self._copy_from_other_sweeps(console)
-        pending = self.every
+        planned_runs = self.every  # These still include the completed runs.
         recorded = self.recorded()
-        self._prefer_planned_versions(pending, recorded)
+        self._prefer_planned_versions(planned_runs, recorded)
         self._report_reused_runs(recorded, console)
 
         complete = [(config, label) for config, label in self.grid if config.run_id in self.done]
@@ -410,13 +420,14 @@ class Plan:
             console.print(line)
         # A tuned table shows only the current winners.
         if self._reports_other_runs and not self.request.tune:
-            for line in reuse.describe_other_settings(pending, self.sweep.axes, recorded):
+            for line in reuse.describe_other_settings(planned_runs, self.sweep.axes, recorded):
                 console.print(line)
 
     def _prefer_planned_versions(self, runs: list[RunConfig], recorded: pd.DataFrame) -> None:
         """Make tables show `runs` instead of saved reruns with other code or evaluation."""
         evaluation_settings = recorded.filter(["eval_every", "data.eval_size"])
         has_mixed_evaluation = (evaluation_settings.nunique() > 1).any()
+        # Only these runs can have several saved versions. `counted` shows the loop's progress.
         versioned = [run for run in runs if has_mixed_evaluation or run.own_parts]
         configs = (run.json_text() for run in counted(versioned, "recording versions"))
         loading.prefer_code(self.folder, configs)
@@ -425,6 +436,7 @@ class Plan:
         reused = self.done & self.run_ids
         if not reused:
             return
+        # `typed` means that the sweep was started from the command line.
         fresh_option = "--fresh" if self.request.typed else "run(fresh=True)"
         console.print(
             f"{len(reused)} of {len(self.run_ids)} runs are complete in "
@@ -436,11 +448,14 @@ class Plan:
     def _copy_from_other_sweeps(self, console: Console) -> None:
         """Copy the results and checkpoints that other sweeps have of the planned runs."""
         place = files.display_path(self.request.results)
-        train = self.request.train
+        train = self.request.train  # With `--no-train`, the sweep only reports saved results.
         missing = [config for config, _ in self.grid if config.run_id not in self.done]
+        # Without training, a started run cannot resume, so a completed copy replaces it.
         if copied := self.ledger.copy(missing, self.labels, replace=not train):
             console.print(f"{len(copied)} runs were copied from other sweeps in {place}")
         self.done |= copied
+
+        # Training can resume other sweeps' incomplete runs. A report needs only the diverged ones.
         missing = [config for config in missing if config.run_id not in copied]
         if not train:
             self.ledger._copy_incomplete(missing, self.labels, ended=["diverged"])
@@ -455,8 +470,10 @@ class Plan:
         """
         runs = [config for config, _ in self.grid]
         if self.request.fresh and self.space is not None:
+            # `replaced` has the points of the saved search, which starts anew.
             runs += [run for point in self.study.replaced for run in self.runs(point)]
             self.study.forget()
+        # `ready` does the deleting, and counts the runs that can extend a run with fewer rounds.
         if num_extended := self.ledger.ready(runs, self.done):
             console.print(f"{num_extended} runs resume from the checkpoints of shorter runs")
         for reason, count in self.ledger.restarts.items():
@@ -530,6 +547,7 @@ class Plan:
             "seeds": list(self.request.seeds),
             **self.base.content(),
         }
+        # Each method has a base configuration, and the first one is `self.base`.
         for method, base in list(space.bases.items())[1:]:
             about |= {f"{method}: {key}": value for key, value in base.content().items()}
         # The space holds only the names of components and datasets, so add their content hashes.
@@ -539,8 +557,8 @@ class Plan:
             for key, value in run.flat().items()
             if key.endswith((".code", ".sha256")) and value
         }
-        if chosen := sorted(digests - {str(value) for value in about.values()}):
-            about["chosen"] = chosen
+        if other_digests := sorted(digests - {str(value) for value in about.values()}):
+            about["chosen"] = other_digests
         return about
 
     def failed_points(self) -> set[int]:
@@ -580,12 +598,32 @@ class Plan:
             self.run_ids |= set(trial_ids) & recorded  # another search may have removed some
 
 
+def _with_absolute_results(request: Request) -> Request:
+    """Return the request with its results folder as an absolute path or a URI."""
+    # A file:// URI implies --shared-path.
+    is_shared = request.shared_path or request.results.startswith("file://")
+    try:
+        results = files.absolute_path(request.results)
+        return replace(request, results=results, shared_path=is_shared)
+    except files.StoreError as error:
+        raise ConfigError(f"results={files.display_path(request.results)}: {error}") from None
+
+
+def _optional_columns(runs: list[RunConfig]) -> list[str]:
+    """Return the columns that exist only with local test sets or with the dataset's own clients."""
+    if any(run.data.client_splits.local_test for run in runs):
+        return ["accuracy_worst_tenth", "accuracy_unseen"]
+    if any(run.data._keeps_natural_clients for run in runs):
+        return ["accuracy_own_weighted"]
+    return []
+
+
 def _column_sources(run: RunConfig) -> tuple[str, tuple[str, ...], str]:
     """Return what determines a run's result columns: its table, custom columns and measures."""
     # A run without rounds only clusters its clients.
     table = "rounds" if run.total_steps else "clusters"
     custom_columns = tuple(name for part in run.parts for name in part.columns)
-    return table, custom_columns, run.task.measures
+    return table, custom_columns, run.task.measures  # The measures' names are joined by spaces.
 
 
 def _numeric_columns(table: str) -> list[str]:

@@ -3,7 +3,10 @@
 `plan` holds the searches on validation data, and `final` the test runs. A `Stage` is a group of Ray
 Tune trials. The generators here (`Stages`) yield each stage to `_run_all`, and continue when its
 trials have ended. A search's `study.points` lists the hyperparameters of its trials, and
-`search.space.base` is its untuned configuration, which has `total_steps` rounds.
+`search.space.base` is its untuned configuration, which has `total_steps` rounds. A trial has one
+run per seed.
+
+`tune` is the entry point. It calls `_validate` for the trials, and then `_plan_tests`.
 """
 
 from __future__ import annotations
@@ -40,6 +43,7 @@ class ValidationRunner(TuneRunner):
         super().__init__(plan, console, stop)
         self.stack = stack
         self.remaining_samples = sum(search.remaining for search in plan.searches)
+        """The number of unfinished trials, which Ray Tune calls samples."""
 
     def _session(self) -> AbstractContextManager[None]:
         """Connect to Ray for as long as `stack` is open, which includes the test runs."""
@@ -54,34 +58,42 @@ class ValidationRunner(TuneRunner):
         return seeds * self.remaining_samples, seeds * rounds
 
     def _search_stage(self) -> Stage:
+        """Return one stage with the remaining trials of all searches."""
         from fedscale.sweep._recovery import Recovery
         from fedscale.sweep.pruning import Pruning
         from fedscale.sweep.tuning_searcher import TuningSearcher
 
         def prepare(search: Search, number: int) -> list[RunConfig]:
+            """Return the runs of a trial that is about to start; an invalid trial has none."""
             point = search.study.points[number]
             base = search.space.base
             if error := search.space.error(point):
                 self.console.print(f"{search.title}: trial {number + 1} counts as failed: {error}")
+                # Remove the trial's rounds and runs from the totals of the progress display.
                 seeds = len(search.seeds)
                 self.progress.expect(-seeds * base.total_steps, runs=-seeds)
+            # The display has assumed the rounds of `base`, and is corrected if the runs differ.
             return self._prepare_runs(search.runs(point), assumed=base)
 
         def on_pruned(trial: tuple[Search, int], result: dict[str, Any]) -> None:
+            """Record that the scheduler has stopped a trial early, after Ray Tune's `result`."""
             search, number = trial
             runs = search.runs(search.study.points[number])
             self._record_pruned(runs, search.study.pruning_reason(number), result)
 
         plan = self.plan
         searcher = TuningSearcher(plan.searches, plan.mode, prepare)
-        # `Recovery` is the scheduler that only handles crashes.
+        # `Recovery` is the scheduler that only handles crashes; `Pruning` also stops poor trials.
         scheduler = Pruning(searcher, on_pruned) if plan.request.prune else Recovery()
-        if plan.address == "local":  # On a cluster, idle workers would block others or cost money.
+        # Idle workers are kept for reuse, except on a cluster, where they would block others or
+        # cost money.
+        if plan.address == "local":
             scheduler.kept_workers = self.parallel_runs()
+        # With `num_samples=-1`, Ray Tune starts trials until the searcher has no more.
         stage = self._stage(
             searcher, scheduler=scheduler, num_samples=-1, metric="score", mode=plan.mode
         )
-        # The test runs may then join the same Tune experiment, and reuse its workers.
+        # `is_followed` lets the test runs join the same Tune experiment, and reuse its workers.
         return replace(stage, is_followed=True)
 
 
@@ -126,23 +138,28 @@ def _validate(
     plan: TuningPlan, final: Plan, console: Console, stop: StopHandler, stack: ExitStack
 ) -> Generator[Stage, None, ValidationRunner]:
     """Yield the stage of the remaining trials, if there are any, and return their runner."""
+    # `every` has run configurations that represent a plan in checks and estimates.
     for line in (*plan.describe(), *downloads.pending(plan.every)):
         console.print(line, highlight=False)
     import_tune()
-    with plan.only_writer():
+    with plan.only_writer():  # This locks the results folder.
+        # The ledger manages the saved results; `pack` combines their many small files.
         plan.ledger.pack(console)
+
+        # Find the runs that earlier invocations have finished, unless `--fresh` discards them.
         if not plan.request.fresh:
             plan.done = plan.ledger._completed()
             copy_searches(plan, console)
         recorded = plan.recorded()
         for search in plan.searches:
             plan.restore_search_runs(search.study, search.runs, recorded)
+
         runner = ValidationRunner(plan, console, stop, stack)
-        # An unusable test set must not surface after hours of trials.
+        # Loading the test runs' data now reveals an unusable test set before hours of trials.
         if runner.remaining_samples and plan.request.train:
             load_problems(final.every, stop)
-        if finished := plan.samples - runner.remaining_samples:
-            console.print(f"{finished} of {plan.samples} trials are complete and are reused")
+        if reused_trials := plan.samples - runner.remaining_samples:
+            console.print(f"{reused_trials} of {plan.samples} trials are complete and are reused")
         try:
             yield from runner._stages()
         finally:
@@ -154,8 +171,9 @@ def _is_finished(plan: TuningPlan, console: Console, stop: StopHandler) -> bool:
     """Print the failures of the searches, and return whether all of their trials have ended."""
     for name, reason in plan.reasons.items():
         console.print(f"{name}: {reason}")
-    is_stopped = stop.requested or ABORTED in plan.reasons
-    return not is_stopped and not any(search.remaining for search in plan.searches)
+    if stop.requested or ABORTED in plan.reasons:
+        return False
+    return not any(search.remaining for search in plan.searches)
 
 
 def _plan_tests(plan: TuningPlan, final: Plan, console: Console, stop: StopHandler) -> bool:
@@ -165,7 +183,7 @@ def _plan_tests(plan: TuningPlan, final: Plan, console: Console, stop: StopHandl
     adopt_winners(plan, final)
     # These warnings name settings whose values made no difference to the trials.
     final.findings += _no_effect.warnings(plan.folder, plan.run_ids)
-    if final.grid:
+    if final.grid:  # It now holds the test runs.
         seeds = ", ".join(map(str, final.request.seeds))
         console.print(f"testing the best values with seeds {seeds}")
     return bool(final.grid)
@@ -177,7 +195,7 @@ def adopt_winners(plan: TuningPlan, final: Plan) -> None:
     The test runs, one per seed, replace the untuned runs in the sweep plan `final`.
     """
     selections = []
-    grid = {}
+    test_runs = {}  # (configuration, label of a baseline or ""), by run ID
     for search in plan.searches:
         selected = search.select()
         if selected is None:
@@ -186,11 +204,11 @@ def adopt_winners(plan: TuningPlan, final: Plan) -> None:
                 f"no {plan.metric}; change the ranges, settings or objective"
             )
             continue
-        winner, selection = selected
+        winner, selection = selected  # the best configuration, and the record of its choice
         selections.append(selection)
         for seed in final.request.seeds:
             run = winner.replace({"seed": seed})
-            grid[run.run_id] = (run, search.point.label)
+            test_runs[run.run_id] = (run, search.point.label)
         for key in selection.at_edge:
             search_range = search.space.axes[key].text(search=True)
             final.findings.append(
@@ -199,4 +217,4 @@ def adopt_winners(plan: TuningPlan, final: Plan) -> None:
             )
     if selections:
         tuning.write(final.folder, selections)
-    final.set_grid(list(grid.values()))
+    final.set_grid(list(test_runs.values()))
