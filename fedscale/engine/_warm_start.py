@@ -49,8 +49,8 @@ class StartingWeights:
         paired = (saved for saved in candidates if saved.seed == run.seed)
         self.saved: SavedWeights = next(paired, candidates[run.seed % len(candidates)])
         # `count` is the number of saved clients, or 1 if they all have the same model.
-        has_same_clients = 1 < self.saved.count == run.data.clients
-        self.is_per_client = has_same_clients and not run.regime._shares_one_model()
+        has_model_per_client = self.saved.count > 1 and self.saved.count == run.data.clients
+        self.is_per_client = has_model_per_client and not run.regime._shares_one_model()
 
     def of(self, ids: np.ndarray) -> Block:
         """Return the weights of clients `ids`; a tensor that they share has a single row."""
@@ -78,7 +78,11 @@ class StartingWeights:
 
     def check(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
         """Raise a ConfigError unless the weights suit the run, whose model has these `shapes`."""
-        conflicts = [*self._model_conflicts(shapes), *self._data_conflicts()]
+        conflicts = [
+            *self._setting_conflicts(),
+            *self._shape_conflicts(shapes),
+            *self._data_conflicts(),
+        ]
         if conflicts:
             raise self._refusal(conflicts[0])
 
@@ -92,27 +96,34 @@ class StartingWeights:
         before = run.backbone.learner(saved_run, self.problem, "float32", "cpu").fixed()
         now = run.backbone.learner(run, self.problem, "float32", "cpu").fixed()
         is_equal = all(value.equal(before[name]) for name, value in now.items())
+        # With `freeze_a`, LoRA's random matrix A is frozen too, and always depends on the seed.
         if not is_equal or (run.lora and run.lora.freeze_a):
             raise self._refusal(
                 f"the model's frozen weights depend on the seed, and no saved run has seed "
                 f"{run.seed}; save a run with that seed, or use seed {self.saved.seed}"
             )
 
-    def _model_conflicts(self, shapes: Mapping[str, tuple[int, ...]]) -> Iterator[str]:
+    def _setting_conflicts(self) -> Iterator[str]:
+        """Yield a message for each model setting in which the two runs differ."""
         before = self.saved.settings
         now = self.run.flat()
-        # A custom model may have been renamed or moved, and so may a file of weights.
+        # A custom model or a file of weights may have been renamed or moved, so only built-in ones
+        # are compared by name.
         keys = []
         if not self.run.backbone.origin:  # The model is built in.
             keys.append("backbone.name")
-        if not now.get("backbone.sha256"):
+        if not now.get("backbone.sha256"):  # The weights do not come from a file.
             keys.append("backbone.weights")
         for key in (*keys, *_MODEL_KEYS):
+            # A missing setting equals an empty, zero or false one.
             if (before.get(key) or None) != (now.get(key) or None):
                 yield (
                     f"the saved run has {key}={before.get(key, 'none')}, but this run has "
                     f"{now.get(key, 'none')}; use the saved run's model settings"
                 )
+
+    def _shape_conflicts(self, shapes: Mapping[str, tuple[int, ...]]) -> Iterator[str]:
+        """Yield a message for each way in which the saved tensors do not have the `shapes`."""
         saved = {name: rows.shape[1:] for name, rows in self.saved.models.items()}
         if any(name.startswith(ROWS) for name in saved):  # These entries describe padded tensors.
             yield "the saved models vary in size; choose a run of another method"
@@ -125,6 +136,7 @@ class StartingWeights:
                 )
 
     def _data_conflicts(self) -> Iterator[str]:
+        """Yield a message if the saved run's training breaks this run's privacy or its test."""
         if not self._shares_samples():
             return
         if self.run.privacy:
@@ -134,7 +146,7 @@ class StartingWeights:
             )
         if self.run.data.validation:  # The run is not scored on test samples.
             return
-        if self.run.data.client_splits.local_test:
+        if self.run.data.client_splits.local_test:  # Each client holds out its own test samples.
             changed = self._changed(self._split_keys())
         else:
             changed = self._changed(self._test_set_keys())
@@ -149,6 +161,7 @@ class StartingWeights:
 
     def _test_set_keys(self) -> list[str]:
         """Return the settings that turn training samples into this run's global test set."""
+        # `data.test_client` names clients whose samples become the test set.
         return ["data.test_client"] if self.run.flat().get("data.test_client") else []
 
     def _split_keys(self) -> list[str]:
@@ -158,7 +171,7 @@ class StartingWeights:
         return [*split_keys, "seed"]
 
     def _changed(self, keys: list[str]) -> str:
-        """Return the first of the saved run's settings `keys` that this run changes, or ""."""
+        """Return "KEY=SAVED VALUE" for the first of `keys` that this run changes, or else ""."""
         before = self.saved.settings
         now = self.run.flat()
         for key in keys:
@@ -167,13 +180,20 @@ class StartingWeights:
         return ""
 
     def _has_seen_validation_samples(self) -> bool:
-        data = self.run.data
-        keys = ["data.validation"] if data.validation or self.run.early_stopping else []
-        if keys and (data.client_splits.local_test or self.run.early_stopping):
-            keys += self._split_keys()
-        if self.run.early_stopping:
-            keys.append("early_stopping.fraction")
+        """Return whether the saved run used the same data without holding out the same samples."""
+        keys = self._validation_keys()
         return self._shares_samples() and bool(self._changed(keys))
+
+    def _validation_keys(self) -> list[str]:
+        """Return the settings that determine this run's validation samples, if it has any."""
+        data = self.run.data
+        if self.run.early_stopping:
+            return ["data.validation", *self._split_keys(), "early_stopping.fraction"]
+        if not data.validation:
+            return []
+        if data.client_splits.local_test:
+            return ["data.validation", *self._split_keys()]
+        return ["data.validation"]
 
     def warnings(self) -> list[str]:
         """Return what a reader of the run's results must know about its start."""
@@ -195,6 +215,7 @@ class StartingWeights:
                 "the saved method's own state, such as personal models, is left out, whereas a "
                 "file from --save-model has the models that were evaluated"
             )
+        # `names_used` has the names that appear in the code of a class.
         if run.algorithm and "new_model" in names_used(type(run.algorithm)):
             texts.append(
                 "the models that this algorithm creates with new_model() do not get the saved "
@@ -218,7 +239,11 @@ class StartingWeights:
 
 
 def _datasets(settings: Mapping[str, Any]) -> set[str]:
-    """Return names and hashes of which two runs share one if they draw on the same samples."""
+    """Return the identifiers of a run's data; two runs with the same samples have one in common.
+
+    A built-in dataset is identified by its source datasets (domains), and any other by its name and
+    its content hash.
+    """
     name = settings["data.name"]
     sources = (domain.name for domain in CATALOGUE.get(name, ()))
     built_in = {_SUBSET_OF.get(source, source) for source in sources}

@@ -54,6 +54,7 @@ class ModelReader:
         self.model_of = model_of
         # These components replace the evaluated parameters, as Ditto does with its personal model.
         self.hooks = [part for part in context.run.parts if overrides_hook(part, "eval_parameters")]
+        # Such a hook may read any stored array. `store.shared` has the names of all of them.
         self.names = list(store.shared if self.hooks else model_entries(store.shared))
         self.individual = bool(model_of) or any(
             has_custom_hook(part, "eval_parameters") for part in self.hooks
@@ -62,7 +63,9 @@ class ModelReader:
     @property
     def all_equal(self) -> bool:
         """Whether all of this worker's clients use the same model for inference."""
-        return not self.individual and self.store.private.keys().isdisjoint(self.names)
+        if self.individual:
+            return False
+        return self.store.private.keys().isdisjoint(self.names)
 
     def eval_parameters(self, ids: np.ndarray, block: Block) -> Block:
         """Return the parameters with which clients `ids` are evaluated, where these need replacing.
@@ -73,6 +76,7 @@ class ModelReader:
         """
         entries = Payload()
         if self.hooks:
+            # The hooks receive the clients as one object, with their arrays in `payload`.
             clients = self.context.view(ids, blocks.tensors(block, "cpu", len(ids)))
             for part in self.hooks:
                 entries |= call_hook(part, "eval_parameters", clients)
@@ -86,15 +90,18 @@ class ModelReader:
             rows = [as_rows(self.model_of(int(client)), client[None]) for client in ids]
             return assemble({}, ids, rows)
         block = self.store.read(ids, self.names)
-        return broadcast(model_entries(block | self.eval_parameters(ids, block)), len(ids))
+        evaluated = model_entries(block | self.eval_parameters(ids, block))
+        return broadcast(evaluated, len(ids))  # This repeats the rows that all clients share.
 
     def moments(self) -> Moments:
         """Return the mean and variance of the model tensors over non-Byzantine clients."""
         store = self.store
         stateful = store.stateful_clients(self.names)
         stateful = stateful[~is_faulty(self.context.run, stateful)]
+        # The stateful clients are read lazily, in chunks that fit in memory.
         chunks = self.context.chunks(stateful, store.row_bytes)
         chunk_moments = (Moments.of(store.read(ids, self.names), len(ids)) for ids in chunks)
+        # All other honest clients have the shared model, which counts once for each of them.
         stateless_count = count_honest(self.context.run, store.clients) - len(stateful)
         if stateless_count:
             shared = Moments.of({name: store.shared[name] for name in self.names}, stateless_count)
@@ -109,21 +116,23 @@ class ModelReader:
         """
         store = self.store
         everyone = np.arange(len(store.clients))
-        ids = everyone if self.individual else store.stateful_clients(self.names)
-        stateless = np.delete(everyone, ids)
+        may_differ = everyone if self.individual else store.stateful_clients(self.names)
+        # The other clients all have the shared model, so only the first of them is read.
+        sharing = np.delete(everyone, may_differ)
+        representative = sharing[:1]
+
         index = np.zeros(len(everyone), np.int64)
         index_by_digest: dict[bytes, int] = {}
-        models: list[Rows] = []
-        # The first client without a state of its own represents all of them.
-        for chunk in self.context.chunks(np.union1d(ids, stateless[:1]), store.row_bytes):
+        distinct: list[Rows] = []  # Each model has its index in place of a client ID.
+        for chunk in self.context.chunks(np.union1d(may_differ, representative), store.row_bytes):
             block = self.models(chunk)
             for row, client in enumerate(chunk):
                 model = {name: value[row : row + 1].copy() for name, value in block.items()}
                 content = b"".join(value.tobytes() for value in model.values())
                 digest = hashlib.sha256(content).digest()
                 if digest not in index_by_digest:
-                    index_by_digest[digest] = len(models)
-                    models.append(as_rows(model, np.array([len(models)])))
+                    index_by_digest[digest] = len(distinct)
+                    distinct.append(as_rows(model, np.array([len(distinct)])))
                 index[client] = index_by_digest[digest]
-        index[stateless] = index[stateless[:1]]
-        return assemble({}, np.arange(len(models)), models), index
+        index[sharing] = index[representative]
+        return assemble({}, np.arange(len(distinct)), distinct), index

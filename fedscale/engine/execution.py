@@ -6,6 +6,9 @@ A `Step` is the plan of a round. A round has one or more exchanges, each of whic
 the stages. An asynchronous round instead has waves, which are batches of client updates. Live nodes
 are an algorithm's gossip clients that stay on the device between exchanges. `Workers` provides
 `run`, `pool` and `call_all`, which starts a method on every worker.
+
+`StepExecutor.submit` starts a round: `_exchanges` divides it, `_stages` chooses the protocol's
+implementation, and `_run_round` calls it. `collect` later turns the reports into a row of results.
 """
 
 from __future__ import annotations
@@ -72,8 +75,9 @@ class StepExecutor(Workers):
     """Submits each round to the workers, and collects the results.
 
     Attributes:
-        observer: computes the protocol's diagnostics, or None.
-        effort: that of the rounds that have been collected.
+        observer: computes the protocol's diagnostics, or None. Its `watch` compares the clients'
+            parameters before and after a round, and `columns` converts that to result columns.
+        effort: the total training work of the rounds that have been collected.
     """
 
     observer: Any = None
@@ -84,7 +88,7 @@ class StepExecutor(Workers):
         """Submit one round's training and aggregation to the workers, without waiting for them."""
         pending = PendingStep(step)
         self._enter_round(step.round)
-        before = []
+        before = []  # each worker's snapshot of its clients' parameters
         if self.observer is not None:
             before = self.call_all("snapshot")
             # A survey measures per-client statistics for the diagnostics.
@@ -94,7 +98,7 @@ class StepExecutor(Workers):
             self._submit_exchanges(pending)
         except BaseException:
             if self.has_live_nodes:  # An in-process worker must restore what its hooks changed.
-                self.has_live_nodes = None
+                self.has_live_nodes = None  # None makes the next round prepare new nodes.
                 self.call_all("discard_nodes")
             raise
         if self.observer is not None:
@@ -111,6 +115,7 @@ class StepExecutor(Workers):
         self._active_transforms = active
 
     def _submit_exchanges(self, pending: PendingStep) -> None:
+        """Submit each exchange of a round, and record it and its reports in `pending`."""
         for exchange in self._exchanges(pending.step):
             first_report = len(pending.reports)
             starts_run = pending.step.round == 1 and not pending.exchanges
@@ -118,21 +123,27 @@ class StepExecutor(Workers):
                 pending.reports.append(self.pool.call(0, _initial_effort))
             for stages in self._stages(exchange, pending.reports):
                 _run_round(stages)
-            # An algorithm's `select` may have changed the step of a synchronous exchange.
+            # A synchronous exchange has one pass through the loop above, in which an algorithm's
+            # `select` may have changed `stages.step`.
             executed = pending.step if pending.step.waves else stages.step
             pending.exchanges.append((executed, slice(first_report, len(pending.reports))))
 
     @cached_property
     def _batches(self) -> int:
-        """The mini-batches of a round in which clients mix after each of them; otherwise 0."""
+        """The number of mini-batches per round if clients mix after each one; otherwise 0."""
         return self.run.regime._batches_per_round(self.run, int(self.samples.max(initial=0)))
 
     def _exchanges(self, step: Step) -> Iterator[Step]:
-        """Yield a round's exchanges: those of an algorithm, for each mini-batch or only once."""
+        """Yield the step of each exchange of a round.
+
+        An algorithm may need several exchanges per update, and these are repeated for every
+        mini-batch if clients mix after each one. Two exchanges and three mini-batches give six.
+        """
         # A step with `remember` keeps the optimizer state (the moments) for the next step.
         exchanges_per_update = exchanges(self.run.algorithm)
         mixes_every_batch = self._batches > 0
-        if not step.train or (exchanges_per_update == 1 and not mixes_every_batch):
+        is_divided = step.train and (exchanges_per_update != 1 or mixes_every_batch)
+        if not is_divided:
             yield step.replace(remember=True) if mixes_every_batch else step
             return
         total = exchanges_per_update * max(1, self._batches)
@@ -145,6 +156,7 @@ class StepExecutor(Workers):
                 is_last=is_last,
             )
             keeps_moments = step.remember or mixes_every_batch or not is_last
+            # The field `wave` numbers the parts of any divided round, not only asynchronous ones.
             yield step.replace(wave=index, remember=keeps_moments, _position=position)
 
     def _stages(self, step: Step, reports: list[Future]) -> Iterator[Stages[Any]]:
@@ -192,7 +204,8 @@ class StepExecutor(Workers):
         )
         for report in reports:
             self.effort.add(report.effort)
-        if not self.run.trains or self.run.merge.key == "ntk":  # It takes no local steps.
+        # These columns are None without local steps, as under the neural tangent kernel (NTK) rule.
+        if not self.run.trains or self.run.merge.key == "ntk":
             row |= dict.fromkeys(("gradient_steps", "gradient_samples", "trained_weights"))
         if self.observer is not None:
             # The column "rho" is the mixing factor ρ of the round's weights.
@@ -216,12 +229,14 @@ class StepExecutor(Workers):
             self.pool.call(index, "_validate", round, owned)
             for index, owned in enumerate(self.by_owner(ids))
         ]
+        # Each worker returns a row of values and a row of weights.
         values, weights = np.concatenate([self.pool.get(answer) for answer in answers], axis=1)
         mean = rows.weighted_mean(values, weights)
         return np.nan if mean is None else mean
 
     def evaluate(self, round: int, ids: np.ndarray) -> tuple[list[dict[str, Any]], dict[str, Any]]:
         """Evaluate clients `ids`; return each worker's per-client metrics and the overall ones."""
+        # Each call has two results, so that the summaries can go directly to worker 0.
         results = [
             self.pool.call(index, "evaluate", round, owned, returns=2)
             for index, owned in enumerate(self.by_owner(ids))

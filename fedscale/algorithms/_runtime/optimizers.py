@@ -37,15 +37,19 @@ def parameter_groups(
         rates_of: returns the run's learning rates, given the last parts of parameter names.
         keep_frozen: whether to include frozen parameters, which the caller may unfreeze later.
     """
-    given = _listed(parameters)
-    if not given or not isinstance(given[0], Mapping):  # Bare parameters form one group.
-        given = [{"params": given}]
+    given_groups = _listed(parameters)
+    if not given_groups or not isinstance(given_groups[0], Mapping):
+        given_groups = [{"params": given_groups}]  # Bare parameters form one group.
     groups = []
     names: dict[int, str] = {}
     has_trainable = False
-    for group in given:
+    for group in given_groups:
         if not isinstance(group, Mapping) or "params" not in group:
             raise TypeError('a parameter group must be a dict, as in {"params": ..., "lr": 0.1}')
+
+        # First, check and name the group's tensors. A member is (suffix, tensor), where the suffix
+        # is the last part of the name. It selects the learning rate, so that prompts get their own
+        # rate also inside a module that wraps the model.
         members: list[tuple[str, Tensor]] = []
         in_earlier_groups = set(names)
         for item in _listed(group["params"]):
@@ -57,14 +61,14 @@ def parameter_groups(
             if id(tensor) in in_earlier_groups:
                 raise ValueError("a parameter is in two parameter groups; remove it from one")
             is_kept = tensor.requires_grad or (keep_frozen and type(tensor) is nn.Parameter)
-            if is_kept and id(tensor) not in names:
-                names[id(tensor)] = known.get(id(tensor), str(len(names)))
+            if is_kept and id(tensor) not in names:  # A repetition within the group is dropped.
+                name = known.get(id(tensor), str(len(names)))  # Other tensors are numbered.
+                names[id(tensor)] = name
                 has_trainable |= tensor.requires_grad
-                # Prompts have their own learning rate, also inside a module that wraps the model.
-                suffix = names[id(tensor)].rpartition(".")[2]
-                members.append((suffix, tensor))
+                members.append((name.rpartition(".")[2], tensor))
 
-        # A group without a learning rate is divided by the rates that the run gives its members.
+        # Then, create one group per learning rate: the group's own, or else each of the rates that
+        # the run gives its members.
         suffixes = list(dict.fromkeys(suffix for suffix, _ in members))
         rates = dict.fromkeys(suffixes, group["lr"]) if "lr" in group else rates_of(suffixes)
         for lr in dict.fromkeys(rates.values()):
@@ -95,23 +99,25 @@ def torch_optimizer(
     `clients` returns the argument of a custom optimizer's `init`.
     """
     # These are the options, such as "weight_decay", that the user has set for single groups.
-    own_options = sorted({key for group in groups for key in group} - {"params", "lr", "name"})
+    group_options = sorted({key for group in groups for key in group} - {"params", "lr", "name"})
     options: dict[str, Any] = {"lr": groups[0]["lr"], "weight_decay": settings.weight_decay}
     optimizer: torch.optim.Optimizer
-    if internal and type(settings) is SGD and not own_options:
+    if internal and type(settings) is SGD and not group_options:
         return cast(torch.optim.Optimizer, _InternalSGD(groups, settings))
     if type(settings) is SGD:
         optimizer = torch.optim.SGD(groups, momentum=settings.momentum, **options)
     elif type(settings) is Adam or type(settings) is AdamW:
         adam_class = torch.optim.Adam if type(settings) is Adam else torch.optim.AdamW
         optimizer = adam_class(groups, betas=(settings.beta1, settings.beta2), **options)
-    elif own_options:
+    elif group_options:
         raise ValueError(
-            f"{settings.as_setting} has no {own_options[0]} per parameter group; give a group only "
-            '"params" and "lr", or use optimizer.name=sgd, adam or adamw'
+            f"{settings.as_setting} has no {group_options[0]} per parameter group; give a group "
+            'only "params" and "lr", or use optimizer.name=sgd, adam or adamw'
         )
     else:
         optimizer = _ComponentOptimizer(groups, names, clients())
+
+    # `_ComponentOptimizer` clips the gradients in its own `step`.
     if settings.max_grad_norm and not isinstance(optimizer, _ComponentOptimizer):
         optimizer.register_step_pre_hook(lambda stepping, *_: _clip(stepping, settings))
     if not internal:
@@ -122,23 +128,26 @@ def torch_optimizer(
 def _keep_scheduled_rates(optimizer: torch.optim.Optimizer) -> None:
     """Keep `load_state_dict` from restoring the learning rates of an earlier round.
 
-    A factor by which the user's code had changed a rate is restored.
+    A factor by which the user's code had changed a rate is restored. If the user halved the earlier
+    round's rate of 0.1, and this round's rate is 0.08, loading the state gives 0.04.
     """
-    rates = [group["lr"] for group in optimizer.param_groups]
+    current_rates = [group["lr"] for group in optimizer.param_groups]
     for group in optimizer.param_groups:
         group[_SCHEDULED_RATE] = group["lr"]
 
     def reschedule(loaded: torch.optim.Optimizer) -> None:
-        for group, rate in zip(loaded.param_groups, rates, strict=False):
-            saved_rate = group.get(_SCHEDULED_RATE, group["lr"])
-            if saved_rate != rate:
-                group["lr"] = rate * (group["lr"] / saved_rate) if saved_rate else rate
-            group[_SCHEDULED_RATE] = rate
+        # Loading has replaced each group's options by the saved ones.
+        for group, current in zip(loaded.param_groups, current_rates, strict=False):
+            earlier = group.get(_SCHEDULED_RATE, group["lr"])
+            if earlier != current:
+                group["lr"] = current * (group["lr"] / earlier) if earlier else current
+            group[_SCHEDULED_RATE] = current
 
     optimizer.register_load_state_dict_post_hook(reschedule)
 
 
 def _clip(optimizer: Any, settings: Optimizer) -> None:
+    """Clip the joint norm of all gradients, if the run sets a limit."""
     if settings.max_grad_norm:
         parameters = [tensor for group in optimizer.param_groups for tensor in group["params"]]
         torch.nn.utils.clip_grad_norm_(parameters, settings.max_grad_norm)
@@ -228,6 +237,7 @@ class _ComponentOptimizer(torch.optim.Optimizer):
         # An `fs.Optimizer` works on tensors with one row per client. These are views with one row.
         params = Payload({name: value.detach()[None] for name, value in named.items()})
 
+        # SAM takes the gradient at `perturbed` parameters; other optimizers return None here.
         perturbed = settings.perturb(params, _gradients(named))
         if perturbed is not None:
             if closure is None:

@@ -17,6 +17,10 @@ A round has one or more exchanges of messages. `step` is the plan of the current
 `step._position` its place in the round. Transforms are the privacy, compression and attack
 components that act on an update before it is sent. `client._activity` records what a hook has done
 besides returning a value, such as its losses and optimizer steps.
+
+`ClientUpdates.results` is the entry point. Each client goes through either `_train` or `_rest`,
+which fill in its `LocalResult`. The `AlgorithmRunner` creates the hooks' arguments, and its flags
+`has_custom_broadcast` and `has_custom_aggregate` say which hooks the algorithm overrides.
 """
 
 from __future__ import annotations
@@ -69,7 +73,7 @@ class _ClientCall:
         place: the client's position in the chunk.
         block: its stored state, with one row.
         result: what the engine gets back; `result.changed` has the entries with new values.
-        written: its rows in the chunk's new model tensors.
+        written: the model tensors in its update, as its rows of `ClientUpdates.new_models`.
     """
 
     id: int
@@ -111,18 +115,20 @@ class ClientUpdates:
         """Start from the state in `block`; `inbox` has the messages of a central server."""
         self.runner = runner
         self.run = runner.run
-        self.models = runner.models
-        self.hooks = runner.hooks
+        self.models = runner.models  # It converts between state dicts and a block's entries.
+        self.hooks = runner.hooks  # It calls the hooks, and encodes their values as rows of bytes.
         self.inbox = inbox
         self.step = step
         self.report = report
         self.ids = ids
         self.block = block
         self.new_models: dict[str, Tensor] = {}
+        """The model tensors of the updates, with one row for each client of the chunk."""
 
     def results(self) -> list[tuple[slice, LocalResult]]:
         """Return the results of consecutive parts of the chunk, which may not reach its end."""
         is_active = self.step.cohort.at(self.ids).tolist()
+        # The model tensors are left out, because only a client that trains needs them.
         state = {name: rows for name, rows in self.block.items() if name not in self._stored_models}
         calls = []
         encoded_bytes = 0
@@ -156,6 +162,7 @@ class ClientUpdates:
 
     @cached_property
     def _stored_models(self) -> Block:
+        """The model tensors among the chunk's stored entries."""
         return model_entries(self.block)
 
     @cached_property
@@ -177,6 +184,8 @@ class ClientUpdates:
             self._rest(call, is_active, has_data)
             return
         self._train(call)
+
+        # A client sends the tensors that are in its update, and withholds the others.
         result = call.result
         names = self.models.names
         # Under privacy, all tensors are sent, because the choice could reveal the client's data.
@@ -194,28 +203,31 @@ class ClientUpdates:
         step = self.step
         result = call.result
         is_protected = runner.protects_whole_message  # True under differential privacy
-        is_sent = call.block[MASK][0] > 0
+        is_sent = call.block[MASK][0] > 0  # one flag per model tensor, from its last update
         if is_protected:
             is_sent[:] = True
 
-        # In a step without training, the active clients only exchange their models.
+        # In a step without training, the active clients only exchange their models. A custom
+        # `aggregate` must receive those as updates, if the step has any messages.
         only_mixes = not step.train and is_active and (is_protected or has_data)
         if runner.has_custom_aggregate and only_mixes and step.message_counts.values.any():
             self._resend_model(is_sent, result)
         else:
             if runner.has_custom_broadcast:
                 result.download = np.zeros(1)  # The client receives no bytes.
-            if runner.has_custom_aggregate and not is_protected:
-                is_sent[:] = False  # `aggregate` gets no update from this client.
-            elif runner.has_custom_aggregate and step.train and is_active:
-                # A missing update would reveal that the client has no data.
-                result.changed[UPDATE] = runner.model_only_update
-                result.changed[MASK] = np.ones_like(call.block[MASK])
+            if runner.has_custom_aggregate:
+                if not is_protected:
+                    is_sent[:] = False  # `aggregate` gets no update from this client.
+                elif step.train and is_active:
+                    # The client has no data. A missing update would reveal that, so it sends its
+                    # unchanged model.
+                    result.changed[UPDATE] = runner.model_only_update
+                    result.changed[MASK] = np.ones_like(call.block[MASK])
         flags = zip(self.models.names, is_sent, strict=True)
         result.withheld = {name for name, flag in flags if not flag}
 
     def _resend_model(self, is_sent: np.ndarray, result: LocalResult) -> None:
-        """Make the current values of the tensors that a client sent last its update."""
+        """Create an update without training, from the model tensors that `is_sent` marks."""
         other_uploads = set(self.runner.algorithm.uploads or ()) - {"model"}
         if other_uploads or not is_sent.any():
             raise self.hooks.error(
@@ -223,19 +235,21 @@ class ClientUpdates:
                 f"{self.run.regime.as_setting} has a round without training, in which clients can "
                 'send only "model"; train in every round, or upload only "model"',
             )
-        # The encoded "model" only names the frozen weights; the other tensors travel as entries.
+        # The trained tensors travel as entries. The encoded "model" only names the frozen weights,
+        # which are part of a complete model. `encode` returns a row of bytes and its size.
         frozen = dict.fromkeys(self.models.frozen) if is_sent.all() else {}
         result.changed[UPDATE] = self.hooks.encode("client_update", {"model": frozen}, "")[0]
         result.changed[MASK] = is_sent.astype(np.float32)[None]
 
     def _train(self, call: _ClientCall) -> None:
-        """Store a client's update, state and costs in `call`."""
+        """Call `client_update`, and store the client's update, state and costs in `call`."""
         runner = self.runner
         result = call.result
         result.start = _client_row(self._start_models, call.place)
         call.block |= result.start
         weights = self._shared_weights or self.models.state_dict(result.start)
 
+        # 1. Create the client and its message. The default message is the model `weights`.
         encoded = None
         if runner.has_custom_broadcast:
             if self.inbox:
@@ -243,32 +257,35 @@ class ClientUpdates:
             else:
                 encoded, size = self._call_broadcast(call)
             result.download = np.array([float(size)])
+        # `received` is the state dict with which the client's model starts.
         client, message, received = runner.client(
             self.step, call.id, "client_update", block=call.block, weights=weights, encoded=encoded
         )
-        if runner.has_private_layers:
+        if runner.has_private_layers:  # Layers such as FedPer's head do not count as downloaded.
             private_keys = runner.algorithm._not_downloaded(client)
             private = {key: received[key] for key in private_keys if key in received}
             result.not_downloaded = set(self.models.factory.to_entries(private))
 
-        # The expensive checks for mistakes apply to one client per round.
+        # 2. Call the hook. The expensive checks for mistakes watch only one client per round.
         client._activity.is_watched = runner.outcomes.watches(self.step.round)
-        _ = client._data  # Preprocessing does not count as the client's computation.
+        _ = client._data  # Loading it now keeps preprocessing out of the counted operations.
         with runner.counting_operations(client):
             update = self.hooks.call("client_update", client, call.id, message)
 
-        # `received` and `sent` are the state dicts with which the client has started and ended.
+        # 3. Store the results. `sent` is the state dict in the update.
         sent = self._store_update(call, client, update, like=weights)
         if runner.has_custom_broadcast and runner.has_custom_aggregate:
             self._use_own_start(call, received)
         is_later_exchange = self.step._position.exchange > 1
+        # A client without a received model or a stored `state` has started from the initial model.
         if sent and not received and is_later_exchange and is_empty(client._stored):
             runner.context.warnings.add(advice.MISSED_MODEL)
         runner.context.warnings.update(untrained_module_warnings(client, encoded))
         self._store_state(call, client, received)
         self._store_measurements(result, client)
 
-        # Training can also take effect through the update's other items, or the client's state.
+        # 4. Check that the training is not lost. Besides the sent model, it can take effect through
+        # the update's other items or the client's state. `vars` shows if the hook has used `state`.
         other_items = [value for key, value in update.items() if key != "model"]
         has_new_state = CLIENT in result.changed and "state" in vars(client)
         other_values = [other_items, client.state if has_new_state else None]
@@ -279,7 +296,7 @@ class ClientUpdates:
         )
 
     def _check_change(self, call: _ClientCall, client: Client, keeps_values: bool) -> None:
-        """Warn about an update, and prepare to check that the run's transforms can act on it.
+        """Warn about a suspect update, such as an unchanged model, and watch its transforms.
 
         `keeps_values` is whether the client has stored or sent tensors besides its model.
         """
@@ -299,15 +316,21 @@ class ClientUpdates:
         warnings = advice.update_warnings(client, bool(call.written), is_unchanged)
         runner.context.warnings.update(warnings)
         if runner.has_custom_aggregate and runner.has_transforms and parameters:
+            # This callback raises an error if deferred steps leave the transforms nothing to alter.
             record = partial(runner.unreached.record, self.step, call.id, is_deferred)
             call.result.on_transformed = record
 
     def _call_broadcast(self, call: _ClientCall) -> tuple[np.ndarray, int]:
-        """Call `broadcast` on the client's own server, or on the outdated one that it knows."""
+        """Call `broadcast` for a client without an inbox; return the encoded message and its size.
+
+        In gossip, the server is the client's own node. With an asynchronous server, it is the
+        possibly outdated version from which the client trains.
+        """
         runner = self.runner
         server = runner.server(self.step, call.block, "broadcast", call.id)
         with runner.counting_operations(server):
             message = self.hooks.message(server, call.id)
+        # `finish` returns the state entries that the hook has changed.
         changed = runner.finish("broadcast", server, call.id, self.report)
         # Only an asynchronous server has models in flight, from which clients are still training.
         if SERVER in changed and self.run.regime._models_in_flight(self.run):
@@ -343,7 +366,10 @@ class ClientUpdates:
         return checked.model
 
     def _use_own_start(self, call: _ClientCall, received: Mapping[str, Tensor]) -> None:
-        """Make transforms act on the client's own change, whatever it has received."""
+        """Make the `received` weights the start from which transforms measure the client's change.
+
+        A custom `broadcast` may have sent other weights than the stored model.
+        """
         weights = self.models.state_dict(self.models.initial) | dict(received)
         start = self.models.rows(weights, call.block)
         call.result.start = start
@@ -363,6 +389,7 @@ class ClientUpdates:
         changed = call.result.changed
         position = self.step._position
         changed |= self.hooks.stored_state("client_update", client, CLIENT)
+        # A later exchange of the round may send no model, so the client keeps its current one.
         if self.runner.has_custom_broadcast and position.exchange < position.exchanges:
             model = vars(client).get("model")  # It exists only if the hook has used it.
             state = model.state_dict() if isinstance(model, torch.nn.Module) else received
@@ -379,7 +406,7 @@ class ClientUpdates:
         moments = {key: optimizer.state_dict()["state"] for key, optimizer in optimizers.items()}
         if not self.step._position.is_split:  # The round has a single exchange.
             return list(moments.values())
-        # Each exchange may use other optimizers, so those of earlier exchanges are kept.
+        # Each exchange may use other optimizers, so the stored states (`_moments`) are kept too.
         moments = {key: state for key, state in {**client._moments, **moments}.items() if state}
         return moments if moments or client._moments else None
 
@@ -389,7 +416,7 @@ class ClientUpdates:
         loss, logs = activity.loss_and_logs()
         result.has_loss = loss is not None
         result.loss[0] = np.nan if loss is None else loss
-        result.notes |= as_notes(logs)
+        result.notes |= as_notes(logs)  # Notes become columns of the results.
         if logs:
             latest = {name: value for name, value in activity.latest().items() if name in logs}
             if self.step._position.exchanges > 1:  # Each exchange may log other columns.
@@ -398,12 +425,13 @@ class ClientUpdates:
 
         result.steps = activity.gradient_steps
         self.report.effort.add(activity.effort)
-        if activity.sent or activity.received:
+        if activity.sent or activity.received:  # bytes that the hook has counted itself
             result.counted = (activity.sent, activity.received)
         if self.run.devices is not None:  # The run simulates the time that devices take.
             result.fits = self._training_loops(client)
 
     def _stored_logs(self, client_id: int) -> dict[str, float]:
+        """Return the values that a client logged when it last trained."""
         rows = self.block.get(LOGS, EMPTY)
         if rows[1:].size:  # Otherwise, all clients share one row.
             rows = rows[self.ids == client_id]

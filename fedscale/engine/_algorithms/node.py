@@ -30,28 +30,30 @@ class FlatLayout:
 
     Attributes:
         names: the engine's names of the tensors.
-        keys: the name and the dtype behind each key of the module's state dict.
+        keys: for each key of the module's state dict, in its order: (engine's name, dtype).
     """
 
     def __init__(self, models: Models) -> None:
         self.models = models
         self.names = tuple(models.names)
+        # `initial` is the block of the initial model, in which every array has one row.
         self.shapes = [models.initial[name].shape[1:] for name in self.names]
         self.sizes = [models.initial[name][0].size for name in self.names]
-        # Empty tensors are enough to find each entry's keys, and to put them in the module's order.
-        keys = {}  # `to_state` converts entries to a state dict.
+
+        # `to_state` converts entries to a state dict. An empty tensor reveals an entry's keys.
+        entry_of_key = {}
         for name in self.names:
             for key, value in models.factory.to_state({name: torch.empty(0)}).items():
-                keys[key] = name, value.dtype
-        placeholders = dict.fromkeys(keys, torch.empty(0))
-        # With `()`, `with_frozen` adds no frozen weights and only orders the keys.
-        self.keys = {key: keys[key] for key in models.with_frozen(placeholders, ())}
+                entry_of_key[key] = name, value.dtype
+        # `with_frozen` returns a state dict in the module's order; with `()`, it adds no weights.
+        ordered_keys = models.with_frozen(dict.fromkeys(entry_of_key, torch.empty(0)), ())
+        self.keys = {key: entry_of_key[key] for key in ordered_keys}
 
     def matrix(self, block: Block, count: int) -> Tensor:
         """Return the stored models of `count` nodes as the rows of a new matrix on the device."""
         matrix = np.empty((count, sum(self.sizes)), np.float32)
         for name, columns in self.block(matrix).items():
-            columns[:] = block[name]
+            columns[:] = block[name]  # Writing to these views fills `matrix`.
         return torch.from_numpy(matrix).to(self.models.device, non_blocking=True)
 
     def block(self, matrix: np.ndarray) -> Block:
@@ -84,8 +86,10 @@ class FlatModel:
         """Become a copy of `source`, and return its tensors `names` as a state dict for a hook."""
         self.vector.copy_(source.vector)
         entries = self.entries
-        is_whole = names is self.layout.names  # This saves a search in `names` for each tensor.
-        # Unlike `detach`, `data` gives each tensor its own version counter for autograd.
+        # Callers pass this very tuple for a whole model, which saves a search for each tensor.
+        is_whole = names is self.layout.names
+        # A float32 tensor is a view of the vector, and any other is a converted copy. Unlike
+        # `detach`, `data` gives each view its own version counter for autograd.
         return {
             key: entries[name].data if dtype is torch.float32 else entries[name].to(dtype)
             for key, (name, dtype) in self.layout.keys.items()
@@ -124,7 +128,7 @@ class Message:
     Attributes:
         model: its model, in which the tensors that it does not send are unchanged.
         names: the names of the tensors that it sends.
-        items: the other items of its update; see `CheckedUpdate`.
+        items: the items of its update other than "model", or None.
         is_update: whether the node has trained. Otherwise, a custom `aggregate` gets nothing.
     """
 
@@ -140,9 +144,12 @@ class Node:
 
     Attributes:
         weights: the weights of `server.model`, from which each `client_update` starts.
-        kept: the state of the client, the server and the optimizers, by entry name.
+        message: what it sends in the current exchange.
+        module: the `nn.Module` that its client reuses in every exchange.
+        kept: the state of the client, the server and the optimizers, by their names in a `Block`.
         logs: the values that the client logged when it last trained, if that was in this round.
-        structure: describes the latest message, which was checked and costs `traffic`.
+        structure: the tensor names, extra bytes and receivers of its latest message.
+        traffic: the bytes of that message, which are counted again only if `structure` changes.
     """
 
     id: int

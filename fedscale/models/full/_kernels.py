@@ -4,6 +4,10 @@ The gradient of a linear layer's weight is the product of two thin matrices: the
 output and its input. With a small batch, writing that product to memory takes longer than computing
 it. The operators here therefore keep the two factors, and the caller multiplies them directly into
 their destination.
+
+Within a `with Kernels(...)` block, the operators in `_REPLACEMENTS` go to methods of `Kernels`. A
+method returns None if it does not apply, and PyTorch's own operator then runs. oneDNN is the
+library behind PyTorch's convolutions on a CPU.
 """
 
 from __future__ import annotations
@@ -55,6 +59,7 @@ class Kernels(TorchFunctionMode):
         super().__init__()
         self.channels_last = channels_last
         self.names = {id(value): name for name, value in weights.items()}
+        """The names of the trainable weights, by their `id`."""
         self.factors: list[Factors] = []
 
     def __torch_function__(
@@ -69,10 +74,13 @@ class Kernels(TorchFunctionMode):
         return func(*args, **kwargs)
 
     def _product(self, x: Tensor, weight: Tensor, bias: Tensor | None, clients: int) -> Tensor:
-        """Return x · weightᵀ + bias for each client, and record the factors."""
-        matrix = weight.detach().view(clients, -1, x.shape[-1]).mT
+        """Return x · weightᵀ + bias as (clients, rows, outputs), and record the factors."""
+        # Detaching the weight keeps autograd from computing the gradient that the factors replace.
+        matrix = weight.detach().view(clients, -1, x.shape[-1]).mT  # (clients, inputs, outputs)
         x = x.reshape(clients, -1, x.shape[-1])
-        if bias is None or not bias.requires_grad:  # The result must be part of autograd's graph.
+        # The result's gradient is one of the factors, so the result must be in autograd's graph.
+        # Without a trainable bias, a zero that requires a gradient ensures this.
+        if bias is None or not bias.requires_grad:
             zero = x.new_zeros(clients, matrix.shape[-1], requires_grad=True)
             bias = zero if bias is None else zero + bias
         result = torch.baddbmm(bias.view(clients, 1, -1), x, matrix)
@@ -82,6 +90,7 @@ class Kernels(TorchFunctionMode):
         return result
 
     def _linear(self, input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor | None:
+        """Apply a trainable linear layer, whose weight may have a leading client axis."""
         if id(weight) not in self.names or weight.ndim < 2 or not input.numel():
             return None
         if input.shape[-1] != weight.shape[-1]:
@@ -100,17 +109,20 @@ class Kernels(TorchFunctionMode):
         dilation: Any = 1,
         groups: int = 1,
     ) -> Tensor | None:
-        """Convolve images, or small feature maps, for which oneDNN mostly reorders weights."""
-        # Avoid a faulty oneDNN kernel for narrow, strided 1 × 1 convolutions.
+        """Convolve with the first of four methods that suits the layer, or return None."""
+        # 1. The channels-first layout avoids a faulty oneDNN kernel for narrow, strided 1 × 1
+        # convolutions.
         if self.channels_last and _onednn.needs_channels_first(weight, stride):
             images = _onednn.to_channels_first(input)
             return F.conv2d(images, weight, bias, stride, padding, dilation, groups)
-        # A layer with few input channels, usually the first, switches to channels-last.
+
+        # 2. A layer with few input channels, usually the first, switches to channels-last.
         if self.channels_last and input.ndim == 4 and input.shape[1] <= FEW_CHANNELS:
             if len(weight) < VECTOR_CHANNELS and not torch.is_grad_enabled():
-                return None
+                return None  # With so few output channels, only a backward pass would gain.
             images = to_channels_last(input)
             return F.conv2d(images, weight, bias, stride, padding, dilation, groups)
+
         # The remaining methods need an ungrouped convolution and, in training, a trainable weight.
         if torch.is_grad_enabled() and id(weight) not in self.names:
             return None
@@ -118,13 +130,16 @@ class Kernels(TorchFunctionMode):
             return None
         options = stride, padding, dilation
         if not all(isinstance(option, tuple) and len(option) == 2 for option in options):
-            return None
+            return None  # They also need each option as (height, width), as `nn.Conv2d` passes it.
+
+        # 3. A large kernel may be faster in the Fourier domain.
         if stride == dilation == (1, 1):
             result = self._large_kernel(input, weight, bias, padding)
             if result is not None:
                 return result
 
-        # A convolution is a linear layer that is applied to every patch of the images.
+        # 4. On small feature maps, oneDNN spends most of its time reordering the weights. The
+        # convolution then runs as a linear layer that is applied to every patch of the images.
         kernel_size = weight.shape[2:]
         height, width = map(_output_size, input.shape[2:], kernel_size, stride, padding, dilation)
         positions = len(input) * height * width
@@ -138,13 +153,16 @@ class Kernels(TorchFunctionMode):
     def _large_kernel(
         self, x: Tensor, weight: Tensor, bias: Tensor | None, padding: tuple[int, int]
     ) -> Tensor | None:
-        """Convolve in the Fourier domain; return None for a layer that never gains from it."""
+        """Convolve a layer that gains from the Fourier domain; return None for any other layer.
+
+        A batch that is too small to gain uses PyTorch's convolution.
+        """
         if {x.dtype, weight.dtype} != {torch.float32} or torch.is_autocast_enabled("cpu"):
             return None
         min_batch = _fourier.min_batch(x.shape[1:], weight.shape, padding)
-        if min_batch == math.inf:
+        if min_batch == math.inf:  # No batch is large enough.
             return None
-        # oneDNN (`mkldnn`) is off while FLOPs are counted.
+        # oneDNN (`mkldnn`) is off while FLOPs are counted, which needs the ordinary convolution.
         if len(x) >= min_batch and torch.backends.mkldnn.enabled:
             result = _fourier.conv2d(x, weight, bias, padding)
         else:

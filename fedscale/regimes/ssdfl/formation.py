@@ -43,11 +43,11 @@ def survey(clients: Clients) -> Payload:
         FloatingPointError: an estimate is not finite.
     """
     # Sample at random, because the rows may be sorted by label. "slopes" names the random stream.
-    rows = [
+    sampled_rows = [
         seeds.stream(clients.run.seed, "slopes", 0, client).permutation(part)[:GRADIENT_SAMPLES]
         for client, part in zip(clients.ids, clients.data.rows, strict=True)
     ]
-    nonempty = [c for c, part in enumerate(rows) if len(part)]
+    with_data = [place for place, part in enumerate(sampled_rows) if len(part)]
     count = len(clients.ids)
     parameter_count = sum(value[0].numel() for value in clients.trained.values())
     stats = {
@@ -55,24 +55,28 @@ def survey(clients: Clients) -> Payload:
         "gradient": torch.zeros(count, parameter_count),
         "smoothness": torch.zeros(count, dtype=torch.float64),
     }
-    if not nonempty:
+    if not with_data:
         return Payload(stats) | _pixels(clients)
-    index = torch.from_numpy(np.concatenate([rows[c] for c in nonempty]))
+
+    # The clients' samples form one batch, in which they have `batch_sizes` samples in turn.
+    index = torch.from_numpy(np.concatenate([sampled_rows[place] for place in with_data]))
     # `stored` holds the samples in the form in which the learner (`clients.model`) reads them.
     inputs = clients.data.stored.inputs[index].to(clients.model.device)
     labels = clients.data.labels[index].to(clients.model.device)
-    counts = [len(rows[c]) for c in nonempty]
-    params = clients.trained.at(nonempty)
-    grads, losses = clients.model.gradients(params, inputs, labels, counts)
+    batch_sizes = [len(sampled_rows[place]) for place in with_data]
+
+    # The smoothness is ‖g′ − g‖ / ‖η g‖, with the gradients g before and g′ after one SGD step.
+    params = clients.trained.at(with_data)
+    grads, losses = clients.model.gradients(params, inputs, labels, batch_sizes)
     eta = clients.run.local.lr
     moved = Payload({name: value - eta * grads[name] for name, value in params.items()})
-    moved_grads, _ = clients.model.gradients(moved, inputs, labels, counts)
-    flat, flat_moved = (
-        torch.cat([v.flatten(1) for v in g.values()], 1) for g in (grads, moved_grads)
-    )
-    smoothness = (flat_moved - flat).norm(dim=1) / (eta * flat.norm(dim=1)).clamp(min=1e-30)
-    for name, value in zip(list(stats), (losses, flat, smoothness), strict=True):
-        stats[name][nonempty] = value.cpu().to(stats[name].dtype)
+    moved_grads, _ = clients.model.gradients(moved, inputs, labels, batch_sizes)
+    before = torch.cat([grad.flatten(1) for grad in grads.values()], 1)  # (clients, parameters)
+    after = torch.cat([grad.flatten(1) for grad in moved_grads.values()], 1)
+    smoothness = (after - before).norm(dim=1) / (eta * before.norm(dim=1)).clamp(min=1e-30)
+
+    for name, value in (("loss", losses), ("gradient", before), ("smoothness", smoothness)):
+        stats[name][with_data] = value.cpu().to(stats[name].dtype)
     not_finite = ~stats["smoothness"].isfinite()
     if not_finite.any():
         client = clients.ids[int(not_finite.nonzero()[0])]
@@ -87,9 +91,9 @@ def _pixels(clients: Clients) -> Payload:
     """Sample a fixed number of images per client and flatten each to a row of pixels."""
     from fedscale.regimes.ssdfl._heterogeneity import IMAGES_PER_DEVICE
 
-    train = clients.dataset.train
+    train = clients.dataset.train  # Its `images` has one array per source dataset.
     same_size = len({images.shape[1:] for images in train.images}) == 1 and train.has_images
-    if not (same_size and clients.client_stats["samples"].all()):
+    if not (same_size and clients.client_stats["samples"].all()):  # "samples" has their counts.
         return Payload(pixels=torch.zeros(len(clients.ids), 0, 0, dtype=torch.uint8))
     channels = 1 if train.grey else 3  # Grayscale images have one feature per pixel.
     drawn = []
@@ -120,10 +124,10 @@ def bound_constants(run: RunSettings, client_stats: ClientStats) -> dict[str, An
         "samples": [row / 255 for row in pixels] if pixels.size else None,
         "optimizers": describe_optimizers(run),
         "eta": run.local.lr,
-        "tau_a": regime.tau_a,
-        "tau_r": regime.tau_r,
-        "B": bound or 1.0,
-        "gamma": gamma.tolist(),
+        "tau_a": regime.tau_a,  # the training steps within clusters per cycle
+        "tau_r": regime.tau_r,  # the global gossip steps per cycle
+        "B": bound or 1.0,  # the bound on the gradient norm
+        "gamma": gamma.tolist(),  # each client's smoothness constant
         "tolerance": getattr(regime, "tolerance", 10.0),
         "loss": client_stats["loss"].tolist(),
         "gradients": client_stats["gradient"],
@@ -135,9 +139,8 @@ def describe_optimizers(run: RunSettings) -> list[tuple[str, float, float]]:
     if run.optimizer.key == "mixed":  # Each client has a randomly assigned optimizer.
         return assign_optimizers(run.seed, range(run.data.clients))
     momentum = getattr(run.optimizer, "momentum", 0.0)
-    return [
-        (run.optimizer.display_name, getattr(run.local, "mu", 0.0), momentum)
-    ] * run.data.clients
+    shared = (run.optimizer.display_name, getattr(run.local, "mu", 0.0), momentum)
+    return [shared] * run.data.clients
 
 
 def form_groups(run: RunSettings, client_stats: ClientStats) -> Groups:
@@ -148,7 +151,8 @@ def form_groups(run: RunSettings, client_stats: ClientStats) -> Groups:
     """
     from fedscale.regimes.ssdfl._clusters import form_clusters
 
-    regime: Any = run.regime  # The module of `SSDFL` imports this one.
+    regime: Any = run.regime  # Importing its class, `SSDFL`, would create a cycle.
+    # The value "by_rule" leaves an option to the rule that `regime.clustering` selects.
     options = {"split": regime.split, "order": regime.order}
     overrides = {name: value for name, value in options.items() if value != "by_rule"}
     formed = form_clusters(
@@ -159,7 +163,8 @@ def form_groups(run: RunSettings, client_stats: ClientStats) -> Groups:
         threshold_size=regime.threshold_size,
         **{**CLUSTERING[regime.clustering], **overrides},
     )
-    rows = [{str(k): v for k, v in row.items()} for row in formed.candidates.to_dict("records")]
+    candidates = formed.candidates.to_dict("records")  # one per number of clusters
+    rows = [{str(column): value for column, value in row.items()} for row in candidates]
     return build_groups(run, formed.members, rows, formed.warnings)
 
 
@@ -190,10 +195,7 @@ def build_groups(
     default_row = {**dict.fromkeys(COLUMNS), "S": len(members), "clusters": members, "chosen": True}
     links = edges.pairs.tolist()
     optimizers = [name for name, _, _ in describe_optimizers(run)]
-    # The additional columns, by whether a row is the chosen clustering.
-    plot_data: dict[bool, dict[str, Any]] = {
-        True: {"links": links, "optimizers": optimizers},
-        False: {"links": None, "optimizers": None},
-    }
-    table = [row | plot_data[bool(row["chosen"])] for row in (rows or [default_row])]
+    plot_data: dict[str, Any] = {"links": links, "optimizers": optimizers}
+    no_plot_data: dict[str, Any] = dict.fromkeys(plot_data)
+    table = [row | (plot_data if row["chosen"] else no_plot_data) for row in rows or [default_row]]
     return Groups([list(cluster) for cluster in members], table, warnings)
