@@ -3,9 +3,12 @@
 Methods such as Ditto train and evaluate a personal model in addition to the shared one. The shared
 model's running statistics would not match the personal model's activations.
 
-A `Payload` is a dict of tensors with a row per client. The personal buffers are stored under the
-name prefix `PERSONAL`: `under` adds a prefix, `inside` selects by it and removes it, and `only`
-selects without removing it. A `Fit` is the result of one local training loop.
+After training, `personal_buffers` stores the personal model's buffers under the name prefix
+`PERSONAL`, and `current_buffers` reads them back. A `Payload` is a dict of tensors with a row per
+client. The example shows the names of one buffer; the prefix `kept.` marks state that is not sent.
+
+    shared model:    sent.buffers.bn.running_mean
+    personal model:  kept.<personal>.sent.buffers.bn.running_mean
 """
 
 from __future__ import annotations
@@ -30,9 +33,9 @@ def is_personal(params: Mapping[str, Tensor], entries: Mapping[str, Tensor]) -> 
     classifier head, appear there only with the prefix `kept.`, which marks state that is not sent.
     """
     # Tensors are matched by identity, because `params` has them without their name prefix.
-    body = {id(value) for name, value in params.items() if not name.startswith("head.")}
-    names = [name for name, value in entries.items() if id(value) in body]
-    return bool(names) and all(name.startswith(KEPT) for name in names)
+    body_ids = {id(value) for name, value in params.items() if not name.startswith("head.")}
+    stored_names = [name for name, value in entries.items() if id(value) in body_ids]
+    return bool(stored_names) and all(name.startswith(KEPT) for name in stored_names)
 
 
 def current_buffers(payload: Payload) -> Payload:
@@ -43,7 +46,9 @@ def current_buffers(payload: Payload) -> Payload:
     buffers = Payload()
     if TRAINED not in payload:
         return buffers
+    # `inside` removes the prefix `PERSONAL`, so `name` is the name of the shared model's buffer.
     for name, personal in payload.inside(PERSONAL).only(BUFFERS).items():
+        # `per_client` reshapes (C,) to (C, 1, …, 1), which broadcasts against the buffer.
         has_trained = torch.as_tensor(per_client(payload[TRAINED], personal)) > 0
         buffers[name] = torch.where(has_trained, personal, payload[name])
     return buffers
@@ -64,12 +69,17 @@ def personal_buffers(
         personalizes: whether the local update evaluates a personal model.
     """
     buffers = Payload()
-    for fit in fits:
+    for fit in fits:  # Each is the result of one training loop; later ones overwrite earlier ones.
         if not fit.buffers:
             continue
-        if personalizes and (is_personal(fit.start, payload) or is_personal(fit.params, returned)):
+        # A loop has trained the personal model if its initial parameters (`start`) were stored as
+        # that model, or if the hook has returned its final parameters (`params`) as that model.
+        trained_personal_model = personalizes and (
+            is_personal(fit.start, payload) or is_personal(fit.params, returned)
+        )
+        if trained_personal_model:
             device = next(iter(fit.buffers.values())).device
-            buffers |= fit.buffers.under(PERSONAL)
+            buffers |= fit.buffers.under(PERSONAL)  # `under` adds the prefix to every name.
             buffers[TRAINED] = (fit.steps > 0).to(device).float()
         else:
             buffers |= fit.buffers

@@ -98,28 +98,15 @@ class OT(Merge):
         Log the share of the mass that changes its index. With `diagnostics=True`, also log the
         solver's convergence bound (Theorem 1 of the D-FROST paper).
         """
-        server = neighbourhood.run.regime.server
-        if server and not neighbourhood.step.train:
+        if neighbourhood.run.regime.server and not neighbourhood.step.train:
             return Payload(prompts=neighbourhood.before["prompts"])  # They are already aggregated.
         support = neighbourhood.weights != 0
         updated = neighbourhood.received["prompts"]
-        senders = neighbourhood.senders.numpy()
-        # Each receiver's own row of `updated`.
-        own = np.searchsorted(senders, neighbourhood.ids).clip(max=len(senders) - 1)
-        # A client with no weight on itself starts from its first sender.
-        has_self_weight = support[torch.arange(len(own)), torch.as_tensor(own)].cpu().numpy()
-        own = np.where(has_self_weight, own, support.int().argmax(1).cpu().numpy())
-        # The row from which each solver starts. With a server, all receivers use the same one.
-        first = np.full_like(own, int(support[0].nonzero()[0])) if server else own
-        if self.start == "previous":
-            start = neighbourhood.before["prompts"]
-        elif self.start == "updated":
-            start = updated[torch.as_tensor(first)]
-        else:
-            seed = neighbourhood.run.seed
-            round = neighbourhood.step.round
-            start = sample_starts(support, updated, first, seed=seed, round=round, senders=senders)
-        # One value for each of the three `columns`, as `theorem_1` returns them.
+        own = _own_rows(neighbourhood, support)
+        start = _initial_prompts(self.start, neighbourhood, support, updated, own)
+
+        # `watch` fills both tensors after each batch of receivers. A row of `bounds` has the values
+        # of the three `columns`, as `theorem_1` returns them.
         bounds = torch.full((len(own), 3), torch.nan, dtype=torch.float64)
         transported = updated.new_full((len(own),), torch.nan)  # NaN without neighbours
 
@@ -130,6 +117,7 @@ class OT(Merge):
                     merged, self.epsilon, self.lam, self.sigma2, self.schedule, self.tolerance
                 ).cpu()
 
+        # All settings of this class except `head` and `start` are options of the solver.
         phi, _ = merge_neighbourhoods(
             support,
             updated,
@@ -139,13 +127,48 @@ class OT(Merge):
             objective=neighbourhood.run.diagnostics,
             **self.model_dump(exclude={"head", "start"}),
         )
-        # `log` would fail in a custom rule that calls this method but declares its own `columns`.
+        # `log` stores its values in `notes`. They are written directly here, because `log` would
+        # fail in a custom rule that calls this method but declares its own `columns`.
         notes = cast("Clients", neighbourhood).notes
         notes["merge_transported"] = transported.double().cpu().numpy()
         if neighbourhood.run.diagnostics:
             for column, values in zip(self.columns, bounds.T, strict=True):
                 neighbourhood.log(column, values)
         return Payload(prompts=phi)
+
+
+def _own_rows(neighbourhood: Near, support: torch.Tensor) -> np.ndarray:
+    """Return the row of each receiver's own prompts among those of the senders.
+
+    A receiver without weight on itself, such as one that did not send, gets its first sender's row.
+    """
+    senders = neighbourhood.senders.numpy()
+    # `clip` keeps the row in range for a receiver whose ID is above those of all senders.
+    rows = np.searchsorted(senders, neighbourhood.ids).clip(max=len(senders) - 1)
+    has_self_weight = support[torch.arange(len(rows)), torch.as_tensor(rows)].cpu().numpy()
+    first_sender_rows = support.int().argmax(1).cpu().numpy()
+    return np.where(has_self_weight, rows, first_sender_rows)
+
+
+def _initial_prompts(
+    start: str, neighbourhood: Near, support: torch.Tensor, updated: torch.Tensor, own: np.ndarray
+) -> torch.Tensor:
+    """Return each receiver's initial prompts Φ(0), (C, n, d), for the setting `merge.start`."""
+    start_rows = own
+    if neighbourhood.run.regime.server:  # All receivers start from the first sender's row.
+        start_rows = np.full_like(own, int(support[0].nonzero()[0]))
+    if start == "previous":
+        return neighbourhood.before["prompts"]
+    if start == "updated":
+        return updated[torch.as_tensor(start_rows)]
+    return sample_starts(
+        support,
+        updated,
+        start_rows,
+        seed=neighbourhood.run.seed,
+        round=neighbourhood.step.round,
+        senders=neighbourhood.senders.numpy(),
+    )
 
 
 def _transported_share(plan: torch.Tensor) -> torch.Tensor:
@@ -191,9 +214,10 @@ def merge_neighbourhoods(
     """
     support = torch.as_tensor(support, dtype=torch.bool, device=updated.device)
     own = torch.as_tensor(own, dtype=torch.long, device=updated.device)
-    sizes = support.sum(1)
-    merging = sizes > 1
-    not_finite = support[merging].any(0) & ~updated.isfinite().flatten(1).all(1)
+    sizes = support.sum(1)  # The number of senders of each client
+    has_neighbours = sizes > 1
+    is_aggregated = support[has_neighbours].any(0)  # One value per sender
+    not_finite = is_aggregated & ~updated.isfinite().flatten(1).all(1)
     if not_finite.any():
         client = int(not_finite.nonzero()[0])
         raise ValueError(
@@ -205,18 +229,19 @@ def merge_neighbourhoods(
     n = updated.shape[1]
     phi = updated[own].clone()
     mass = torch.full_like(phi[..., 0], 1 / n)
-    # `order` has the clients with neighbours, by increasing neighbourhood size. Batches are taken
+    # `pending` has the clients with neighbours, by increasing neighbourhood size. Batches are taken
     # from its end, so neighbourhoods of similar size share one, which minimizes padding.
-    order = sizes.argsort(stable=True)[len(sizes) - int(merging.sum()) :]
+    num_isolated = len(sizes) - int(has_neighbours.sum())
+    pending = sizes.argsort(stable=True)[num_isolated:]
     # Row c begins with the indices of the senders of client c; the rest serves as padding.
     neighbours = (~support).to(torch.uint8).argsort(dim=1, stable=True)
-    while len(order):
-        width = int(sizes[order[-1]])
-        batch_size = max(1, CHUNK_ELEMENTS // (width * updated[0].numel()))
-        rows = order[-batch_size:]
-        order = order[:-batch_size]
-        omega = updated[neighbours[rows, :width]].flatten(1, 2)
-        is_sender = torch.arange(width, device=updated.device) < sizes[rows].unsqueeze(1)
+    while len(pending):
+        max_senders = int(sizes[pending[-1]])
+        batch_size = max(1, CHUNK_ELEMENTS // (max_senders * updated[0].numel()))
+        rows = pending[-batch_size:]
+        pending = pending[:-batch_size]
+        omega = updated[neighbours[rows, :max_senders]].flatten(1, 2)  # (batch, max_senders × n, d)
+        is_sender = torch.arange(max_senders, device=updated.device) < sizes[rows].unsqueeze(1)
         mask = is_sender.repeat_interleave(n, dim=1)
         merged = ot_merge(omega, start[rows], mask=mask, **options)
         phi[rows] = merged.phi
@@ -247,6 +272,7 @@ def theorem_1(
         bound is infinite if `lam` is 0, and NaN with annealing, which may raise the objective.
     """
     assert merged.objective is not None, "call ot_merge with objective=True"
+    # The last axis of both the objective J and the change Δ runs over the solver's iterations.
     J = merged.objective
     delta = merged.delta
     mu = min(epsilon, lam / sigma2)
@@ -261,7 +287,8 @@ def theorem_1(
     )
     if schedule != "fixed":
         bound = torch.full_like(decrease, torch.nan)
-    return torch.stack([J[..., -1], torch.where(smallest.isinf(), 0.0, smallest), bound], -1)
+    smallest = torch.where(smallest.isinf(), 0.0, smallest)  # It is infinite if no Δ was positive.
+    return torch.stack([J[..., -1], smallest, bound], -1)
 
 
 def sample_starts(

@@ -20,9 +20,9 @@ trained in this round, in every client's version, and discards the others. The r
 round's pool. Unlike the authors' code, the server also discards the least trained prompts if the
 pool could otherwise exceed `merge.limit`.
 
-In the code, `scale` and `use` are the networks of s and b, and `columns` holds the candidate of
-each of a client's prompts. `run.prompts.selects[0]` is the number of prompts that are selected from
-a pool, or 0 without a pool, and `run.prompts.held` is the number that a client starts with.
+`PFPT.merge` calls `merge_neighbourhoods`, which calls the function `merge` for each receiver. That
+function alternates between `scores`, an Adam step and `assign`. In the code, `scale` and `use` are
+the networks of s and b.
 
 The `neighbourhood` argument describes C receiving clients (`ids`) and the clients that send to them
 (`senders`). `before` has the receivers' tensors from before training, `received` has the senders'
@@ -88,6 +88,7 @@ class PFPT(Merge):
         `limit` of at least the initial number of prompts.
         """
         require_prompts(self, run, server=True)
+        # `selects[0]` is the number of prompts that are selected from a pool, or 0 without a pool.
         pooled = bool(run.prompts.selects[0])
         if run.prompts.key != "all" and not pooled:
             raise ValueError(
@@ -114,6 +115,7 @@ class PFPT(Merge):
             )
 
     def _warnings(self, run: RunSettings, dataset: Any) -> list[str]:
+        """Warn if prompts that are not selected from a pool have a negligible learning rate."""
         if not run.trains or run.prompts.selects[0]:
             return []
         rate = run.local.rate("prompts", 1)  # in round 1
@@ -136,25 +138,27 @@ class PFPT(Merge):
         server = neighbourhood.run.regime.server
         support = neighbourhood.weights != 0
         # Each receiver's own row among the senders.
-        clients = torch.searchsorted(
+        own_rows = torch.searchsorted(
             neighbourhood.senders, torch.tensor(neighbourhood.ids)
         ).tolist()
         if server and not neighbourhood.step.train:  # The prompts are already aggregated.
             return Payload(
                 {name: neighbourhood.before[name] for name in ("prompts", PROMPT_COUNTS)}
             )
-        # If all receivers have the same senders, aggregate once and give everyone the result.
-        once = server and bool((support == support[0]).all())
+        has_common_result = server and bool((support == support[0]).all())
         prompts = neighbourhood.received["prompts"]
         counts = neighbourhood.received[PROMPT_COUNTS]
-        if once:
-            support, clients = support[:1], support[0].nonzero()[0].tolist()
-            if selected := neighbourhood.run.prompts.selects[0]:
+        if has_common_result:
+            # All receivers have the same senders, so the first sender aggregates for all of them.
+            own_rows = support[0].nonzero()[0].tolist()
+            support = support[:1]
+            if num_selected := neighbourhood.run.prompts.selects[0]:
+                # Of a pool, only the prompts that were trained in this round are aggregated.
                 pool_size = int(neighbourhood.before[PROMPT_COUNTS][0])
                 pool = neighbourhood.before["prompts"][0, :pool_size]
-                rows = _trained_rows(pool, prompts[support[0]], selected, self.limit)
-                prompts = prompts[:, rows]
-                counts = torch.full_like(counts, len(rows))
+                trained = _trained_rows(pool, prompts[support[0]], num_selected, self.limit)
+                prompts = prompts[:, trained]
+                counts = torch.full_like(counts, len(trained))
         prompts, counts = merge_neighbourhoods(
             support,
             prompts,
@@ -163,11 +167,13 @@ class PFPT(Merge):
             limit=self.limit,
             seed=neighbourhood.run.seed,
             round=neighbourhood.step.round,
-            clients=clients,
+            clients=own_rows,
             senders=neighbourhood.senders.tolist(),
         )
         aggregated = Payload({"prompts": prompts, PROMPT_COUNTS: counts})
-        return aggregated.at([0] * len(neighbourhood.ids)) if once else aggregated
+        if has_common_result:  # Repeat its only row for every receiver.
+            return aggregated.at([0] * len(neighbourhood.ids))
+        return aggregated
 
 
 def _trained_rows(
@@ -180,10 +186,14 @@ def _trained_rows(
     prompts that moved farthest in total remain, but at least the `selected` prompts of one batch.
     If fewer than these changed, as when no client has data, the whole pool counts as trained.
     """
-    moved = (received[:, : len(pool)].double() - pool).norm(dim=2).sum(0)
-    trained = int(moved.count_nonzero())
-    count = min(trained if trained >= selected else len(pool), limit // len(received))
-    return moved.argsort(descending=True, stable=True)[: max(count, selected)].sort().values
+    # The distance that each prompt has moved, summed over the clients.
+    distances = (received[:, : len(pool)].double() - pool).norm(dim=2).sum(0)
+    num_changed = int(distances.count_nonzero())
+    num_trained = num_changed if num_changed >= selected else len(pool)
+    num_within_limit = limit // len(received)
+    num_kept = max(min(num_trained, num_within_limit), selected)
+    farthest_first = distances.argsort(descending=True, stable=True)
+    return farthest_first[:num_kept].sort().values
 
 
 class TooManyPromptsError(ValueError):
@@ -229,14 +239,14 @@ def merge_neighbourhoods(
     _check(support, prompts, counts, clients, loops, limit)
     sizes = counts.tolist()
     aggregated = []
-    ids = senders or range(len(prompts))
-    for row, position in zip(support.cpu(), clients, strict=True):
-        client = ids[position]
-        members = row.nonzero()[:, 0].tolist()
-        if len(members) == 1:
-            merged = prompts[position, : sizes[position]]
+    client_ids = senders or range(len(prompts))
+    for is_sender, own_row in zip(support.cpu(), clients, strict=True):
+        client = client_ids[own_row]
+        sender_rows = is_sender.nonzero()[:, 0].tolist()
+        if len(sender_rows) == 1:  # The client has no neighbours.
+            merged = prompts[own_row, : sizes[own_row]]
         else:
-            sets = {ids[v]: prompts[v, : sizes[v]] for v in members}
+            sets = {client_ids[row]: prompts[row, : sizes[row]] for row in sender_rows}
             _check_finite(sets, round)
             merged = merge(list(sets.values()), loops=loops, seed=seed, round=round, client=client)
         if len(merged) > limit:
@@ -285,29 +295,32 @@ def merge(
     Raises:
         ValueError: prompts so large that scores overflow.
     """
-    parts = [part.detach().cpu().double() for part in sets]
-    candidates = torch.cat(parts).requires_grad_()
+    client_sets = [prompts.detach().cpu().double() for prompts in sets]
+    candidates = torch.cat(client_sets).requires_grad_()
     scale, use = initial_networks(candidates.shape[1], seed=seed, round=round, client=client)
     optimizer = torch.optim.Adam([candidates, *scale, *use], lr=LEARNING_RATE, fused=True)
     try:
+        # `matches[k]` has the index of the candidate that is assigned to each prompt of set k.
         with torch.no_grad():
-            columns = [assign(scores(part, candidates, None, scale, use)) for part in parts]
+            matches = [
+                assign(scores(prompts, candidates, None, scale, use)) for prompts in client_sets
+            ]
         for _ in range(loops):
-            for place, part in enumerate(parts):
+            for k, prompts in enumerate(client_sets):
                 with torch.no_grad():
-                    fit = scores(part, candidates, columns[place], scale, use)
+                    scores_before_step = scores(prompts, candidates, matches[k], scale, use)
                 optimizer.zero_grad()
                 with torch.enable_grad():
-                    _assigned_loss(part, candidates[columns[place]], scale, use).backward()
+                    _assigned_loss(prompts, candidates[matches[k]], scale, use).backward()
                 optimizer.step()
-                columns[place] = assign(fit)
+                matches[k] = assign(scores_before_step)
     except FloatingPointError as error:
-        magnitude = max(float(part.abs().max()) for part in parts)
+        magnitude = max(float(prompts.abs().max()) for prompts in client_sets)
         raise ValueError(
             f"client {client} received prompts with values up to {magnitude:g} in round {round}, "
             "which overflow PFPT's matching scores; lower local.prompt_lr"
         ) from error
-    return candidates.detach()[torch.cat(columns).unique()].to(sets[0])
+    return candidates.detach()[torch.cat(matches).unique()].to(sets[0])
 
 
 def _assigned_loss(
@@ -363,6 +376,7 @@ def scores(
     if columns is not None:
         taken[columns] = True
     density = log_densities(prompts, candidates, log_s)
+    # This adds log b for the taken candidates, and log(1 − b) = log sigmoid(−logit) for the others.
     return density + F.logsigmoid(torch.where(taken, logit, -logit))
 
 
@@ -374,7 +388,8 @@ def log_densities(
 
     `log_s` holds the log standard deviations. The result has shape (prompts, candidates).
     """
-    # Centring reduces cancellation in the expanded square.
+    # Expanding (w − φ)² into w² − 2wφ + φ² gives all pairs by two matrix products. Centring reduces
+    # the cancellation between these terms.
     centre = candidates.detach().mean(0)
     w = prompts - centre
     phi = candidates - centre
@@ -432,6 +447,7 @@ def _check(
     loops: int,
     limit: int,
 ) -> None:
+    """Raise a ValueError if the arguments of `merge_neighbourhoods` are inconsistent."""
     shapes_fit = (
         prompts.ndim == 3
         and prompts.shape[2] > 0

@@ -13,6 +13,13 @@ The payload contains:
 
 All other tensors stay in the module and are shared by all clients. In this package, a tensor's
 `name` is usually its key in the payload, and its `path` its place in the module, such as `fc.bias`.
+
+A `Network` is used in three phases:
+
+1. Its constructor runs trial passes to find the head and the tensors that each client needs.
+   `configure_lora` then selects the adapted layers, and `deepen` may enable feature caching.
+2. `held` returns a client's initial payload, and `call` runs the module with a client's tensors.
+3. `state` converts a payload back to an ordinary state dict.
 """
 
 from __future__ import annotations
@@ -120,7 +127,8 @@ def _tensor_at(module: nn.Module, path: str) -> Tensor:
 def _parameter_slots(module: nn.Module, shared: Mapping[str, str]) -> dict[str, str]:
     """Map the path of every parameter attribute in a module to the parameter's canonical name.
 
-    Tied weights have several paths, which all map to the same name.
+    Tied weights have several paths, which `shared` maps to the same name. Unlike `shared`, the
+    result has only one path for the parameters of a layer that is registered several times.
     """
     slots = {}
     for prefix, layer in module.named_modules():
@@ -207,20 +215,21 @@ class Network:
         self.foreground_only = False
         self.mode: tuple[bool, bool] | None = None
         self.half = False
-        self.deep = False
+        self.deep = False  # `deepen` sets it once the inputs are cached features.
 
         # The trial passes below may change these tensors; `_mutable_buffers` restores them.
         untrained = dict(module.named_buffers()) if stateless else _untrained_tensors(module)
         initial = {path: value.detach().clone() for path, value in untrained.items()}
 
-        # If a pass in eval mode draws random numbers, another without dropout shows what for.
+        # The first pass, in eval mode, finds the head. If it advances the random number generator,
+        # a second pass without dropout shows whether dropout or other code has drawn the numbers.
         with preserve_rng_state(x.device):
             before = rng_state(x.device)
             self.head, self.values = self._trace_layers(x)
             after = rng_state(x.device)
         without_dropout = before if after == before else self._rng_state_without_dropout(x)
-        self.dropout_in_eval = without_dropout != after
-        self.random_in_eval = without_dropout != before
+        self.dropout_in_eval = without_dropout != after  # Disabling dropout changed the draws.
+        self.random_in_eval = without_dropout != before  # Some draws remain without dropout.
 
         if self.head is None and train != "all":
             raise UnsupportedModelError(
@@ -244,6 +253,7 @@ class Network:
 
     @property
     def _is_training(self) -> bool:
+        # `mode` is the pair (training, update_stats), or None before the first `set_mode`.
         return self.mode is not None and self.mode[0]
 
     def _assign_parameters(self) -> None:
@@ -258,7 +268,7 @@ class Network:
         head_prefix = f"{self.head}." if self.head else ""
         head = {}
         body = {}
-        self.low: dict[str, str] = {}
+        self.low: dict[str, str] = {}  # The weights with low-rank adapters: path → `lora.PATH`
         for path, parameter in module.named_parameters():
             if not parameter.requires_grad:
                 continue
@@ -269,7 +279,8 @@ class Network:
             elif self.train == "lora" and parameter.ndim > 1 and path.endswith("weight"):
                 self.low[path] = f"lora.{path}"
         self.entries = body | head
-        # A residual is stored under one of two names; see the module docstring.
+        # A residual is a full-size update that aggregation has added to a frozen weight. `added`
+        # maps both of its possible payload names to the prefix of that weight's LoRA factors.
         self.added = {
             f"{section}.{prefix}": prefix
             for section in (BUFFERS, f"{BUFFERS}.alike")
@@ -301,14 +312,19 @@ class Network:
         except ValueError as error:
             raise UnsupportedModelError(str(error)) from None
         self.low = {weight: self.low[weight] for weight in weights}
-        # `Stacked.initial` draws the clients' factors from the same stream.
+
+        # The layers are tested with the factors that the clients will start from, which
+        # `Stacked.initial` draws from the same random stream.
         initial = self.held(self.module, seeds.stream(seed, "weights", round=1, client=0))
         params = {name: torch.as_tensor(value, device=x.device) for name, value in initial.items()}
         self._find_factored_layers(params, x)
-        if not options.dropout:  # Only factored adapters can apply dropout.
+        # In a convolution with narrow groups, such as a depthwise one, merging the factors into the
+        # weight is cheaper. With dropout it must stay factored, as merged adapters cannot apply it.
+        if not options.dropout:
             for weight in self.low:
                 if has_narrow_groups(self._layer_of(weight), self.rank):
                     self.factored.discard(weight)
+
         self.lora = options
         if options.freeze_a:
             names = [f"{prefix}.a" for prefix in self.low.values()]
@@ -343,7 +359,8 @@ class Network:
             b = params[f"{prefix}.b"]
             params[f"{prefix}.b"] = 0.05 * torch.arange(b.numel()).to(b).cos().view_as(b)
 
-        # A hook applies the factors, so the model must call the layer, not only read its weight.
+        # A forward hook applies the factors, so the model must call the layer and not only read its
+        # weight. The temporary hooks below record which of the suitable layers are called.
         called: set[str] = set()
         hooks = []
         canonical_paths = list(self.shared.values())
@@ -360,10 +377,10 @@ class Network:
             }
             return self.call(params, buffers, x).logits
 
-        expected = logits()
+        expected = logits()  # `self.factored` is still empty, so all adapters are merged.
         for hook in hooks:
             hook.remove()
-        self.factored = called
+        self.factored = called  # The next pass applies the factors of these layers in turn.
         agrees = (logits() - expected).norm() <= _FACTORED_TOLERANCE * expected.norm()
         if not agrees:
             self.factored = set()
@@ -374,6 +391,7 @@ class Network:
     def _adapter(
         self, prefix: str, params: Mapping[str, Tensor], residual: Tensor | None
     ) -> Adapter:
+        """Return the adapter whose factors have the payload prefix `prefix`, `lora.NAME`."""
         a_factors = self.frozen_factors or params
         return Adapter(
             a=a_factors[f"{prefix}.a"],
@@ -390,7 +408,8 @@ class Network:
     def _trace_layers(self, x: Tensor) -> tuple[str | None, int]:
         """Run the model on the samples `x` to find its output layer and estimate memory use.
 
-        Return the output layer's name and the number of activation values per sample.
+        Return the output layer's name and the number of activation values per sample. Also set
+        `spoils`, `widest` and `num_features`.
         """
         outputs: list[tuple[str, Any]] = []
         input_sizes: dict[str | None, int] = {}
@@ -413,7 +432,7 @@ class Network:
         finally:
             for hook in hooks:
                 hook.remove()
-        self.spoils = not torch.equal(copied, x)
+        self.spoils = not torch.equal(copied, x)  # The model has modified its input in place.
         prediction = self._first_prediction(returned, len(x))
         _check_logits(prediction, (len(x), *self.shape))
         if not prediction.isfinite().all():
@@ -437,6 +456,7 @@ class Network:
             prediction = select_prediction(returned, self.shape)
         except UnsupportedModelError:
             prediction = select_prediction(returned, one_channel)
+        # A single channel holds the logit of the foreground; `logits` adds that of the background.
         if isinstance(prediction, Tensor) and prediction.shape == (count, *one_channel):
             self.shape = one_channel
             self.foreground_only = True
@@ -453,7 +473,7 @@ class Network:
         if self.foreground_only and logits.shape[1:] == (2, *self.shape[1:]):
             return logits.float()  # They already have both channels.
         if logits.shape[1:] != self.shape:  # The model may squeeze a batch of one.
-            if count < 0:
+            if count < 0:  # The caller has not given the number of samples.
                 logits = logits.reshape(-1, *self.shape)
             else:
                 logits = logits.reshape(count, -1, *self.shape[1:])
@@ -482,6 +502,7 @@ class Network:
     @contextmanager
     def controlled_randomness(self, device: torch.device, training: bool = False) -> Iterator[None]:
         """Make evaluation repeatable: disable dropout and seed any other random numbers."""
+        # If only the head is trained, the module stays in eval mode even during training.
         in_eval_mode = not training or self.train == "head"
         dropout = NoDropout() if self.dropout_in_eval and in_eval_mode else nullcontext()
         needs_seed = self.random_in_eval and not training
@@ -494,7 +515,8 @@ class Network:
         """Return the buffers and frozen parameters that training may modify, and reset them.
 
         These are the ones that differ from `initial` after a trial step, the statistics of
-        normalization layers in training mode, and those that the model's code writes to.
+        normalization layers in training mode, and those that the model's code writes to. The result
+        maps their payload names to their paths.
         """
         module = self.module
         written = set() if stateless else set(written_tensors(module))
@@ -510,6 +532,7 @@ class Network:
         for path, layer in module.named_modules():
             if layer in self.batch_norms and layer.training and layer.track_running_stats:
                 written |= {name for name, _ in layer.named_buffers(path, recurse=False)}
+
         changed = {}
         for path, before in initial.items():
             value = _tensor_at(module, path)
@@ -548,19 +571,19 @@ class Network:
         Values come from `module`, which has the same architecture; `rng` initializes LoRA factors.
         """
         parameters = dict(module.named_parameters())
-        entries = {}
-        for weight, prefix in self.low.items():
-            outputs, *input_shape = parameters[weight].shape
+        arrays = {}
+        for weight_path, prefix in self.low.items():
+            outputs, *input_shape = parameters[weight_path].shape
             fan_in = float(np.prod(input_shape))
             bound = fan_in**-0.5  # As in `nn.Linear`
             a = rng.uniform(-bound, bound, (self.rank, *input_shape))
-            entries[f"{prefix}.a"] = a.astype(np.float32)
-            entries[f"{prefix}.b"] = np.zeros((outputs, self.rank), np.float32)
+            arrays[f"{prefix}.a"] = a.astype(np.float32)
+            arrays[f"{prefix}.b"] = np.zeros((outputs, self.rank), np.float32)
         for name, path in self.entries.items():
-            entries[name] = parameters[path].detach().cpu().numpy()
+            arrays[name] = parameters[path].detach().cpu().numpy()
         for name, path in self.buffers.items():
-            entries[name] = _tensor_at(module, path).detach().cpu().numpy().astype(np.float32)
-        return {name: value for name, value in entries.items() if name not in self.frozen_factors}
+            arrays[name] = _tensor_at(module, path).detach().cpu().numpy().astype(np.float32)
+        return {name: value for name, value in arrays.items() if name not in self.frozen_factors}
 
     def call(
         self,
@@ -580,17 +603,19 @@ class Network:
             wrapper: a module that calls the model as its `model`. With either of these two, the
                 features are not recorded.
         """
-        if self.deep:
+        if self.deep:  # `x` holds cached features.
             with kernels or nullcontext():
                 return self._call_head(own, x)
+
+        # A LoRA adapter is either attached to its layer as a hook or merged into the weight.
         tensors = {path: own[name] for name, path in self.entries.items()}
         adapters = {}
-        for weight, prefix in self.low.items():
+        for weight_path, prefix in self.low.items():
             adapter = self._adapter(prefix, own, residual=buffers.get(prefix))
-            if weight in self.factored:
-                adapters[self._layer_of(weight)] = adapter
+            if weight_path in self.factored:
+                adapters[self._layer_of(weight_path)] = adapter
             else:
-                tensors[weight] = adapter.merge_into(self.module.get_parameter(weight))
+                tensors[weight_path] = adapter.merge_into(self.module.get_parameter(weight_path))
 
         # A tied weight goes to each of its places, so `functional_call` need not search for them.
         state = {
@@ -598,8 +623,10 @@ class Network:
             for path, canonical in self.places.items()
             if canonical in tensors
         }
-        residuals = self.low.values()  # `buffers` has each residual under its LoRA prefix.
-        state |= {path: value for path, value in buffers.items() if path not in residuals}
+        # `buffers` has the module's buffers by path, and the residuals by their LoRA prefix. The
+        # adapters above already include the residuals.
+        lora_prefixes = self.low.values()
+        state |= {path: value for path, value in buffers.items() if path not in lora_prefixes}
         module = self.module
         if wrapper is not None:
             module = wrapper
@@ -673,7 +700,9 @@ class Network:
         places = [path for path, canonical in self.places.items() if canonical in trained]
         if not all(path.startswith(f"{self.head}.") for path in places):
             return None  # The head's weight is tied to another layer, which changes with it.
-        # Large weights reveal any operation that follows the head.
+
+        # The head alone must give the model's logits. Large weights reveal any operation that
+        # follows the head.
         params = {}
         for name, path in self.entries.items():
             weight = self.module.get_parameter(path).detach()
@@ -692,8 +721,8 @@ class Network:
         can_cache = (
             head_logits.shape == model_logits.shape
             and close(head_logits, model_logits)
-            and torch.equal(features, repeated)
-            and close(first_alone, features[:1])
+            and torch.equal(features, repeated)  # The features are deterministic.
+            and close(first_alone, features[:1])  # They do not depend on the rest of the batch.
             and features[0].numel() <= MAX_CACHED_FEATURES
         )
         if not can_cache:
@@ -768,17 +797,16 @@ class Network:
 
     def state(self, payload: Payload) -> Tensors:
         """Return one client's full state dict: shared frozen tensors plus the client's weights."""
-        entries = {name: value[0] for name, value in payload.items()}
+        own = {name: value[0] for name, value in payload.items()}  # Drop the client axis.
         state = dict(self.module.state_dict())
-        state |= {path: entries[name] for name, path in self.entries.items()}
-        residuals = {
-            prefix: entries[name] for name, prefix in self.added.items() if name in entries
-        }
-        for weight, prefix in self.low.items():
-            adapter = self._adapter(prefix, entries, residuals.get(prefix))
-            state[weight] = adapter.merge_into(state[weight])
+        state |= {path: own[name] for name, path in self.entries.items()}
+        # LoRA adapters and their residuals are merged into the frozen weights.
+        residuals = {prefix: own[name] for name, prefix in self.added.items() if name in own}
+        for weight_path, prefix in self.low.items():
+            adapter = self._adapter(prefix, own, residuals.get(prefix))
+            state[weight_path] = adapter.merge_into(state[weight_path])
         for name, path in self.buffers.items():
-            if name in entries and path in state:
-                state[path] = entries[name].to(state[path].dtype)
+            if name in own and path in state:
+                state[path] = own[name].to(state[path].dtype)
         tied = {path: state[canonical] for path, canonical in self.shared.items()}
         return state | tied
