@@ -5,6 +5,8 @@ wrong, it gets a warning or is refused, with the patterns that would fit.
 
 An `Entry` is one file with its split, client and class (`label`), and an `Assignment` holds the
 entries of all files. A pattern, such as {client}/{split}/{label}/*, is a value of `data.layout`.
+`CLIENT`, `SPLIT` and `LABEL` are its three placeholders, and `as_settings` formats patterns for a
+message, as "data.layout=A or data.layout=B".
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 
@@ -34,6 +37,15 @@ from fedscale.data.custom.table import TRAINS, BadDataError, RawSplit, join_firs
 
 Reader = Callable[[Sequence[Entry]], tuple[RawSplit, Sequence[int]]]
 """Reads the files of one split. Also returns the index of each sample's file."""
+
+
+class _SplitLikeNames(NamedTuple):
+    """Messages about training clients or classes whose names look like splits; "" if none do."""
+
+    suspects: str
+    """Lists names that contain a split's word, such as bullet_train."""
+    twins: str
+    """Lists two names that differ only in that word, such as a_train and a_test."""
 
 
 def assign_roles(
@@ -68,7 +80,10 @@ def read_samples(assignment: Assignment, reader: Reader) -> Tables:
         return replace(split, clients=clients[file_of_sample])
 
     train, test = assignment.splits()
-    return assignment.describe(read_split(train)), read_split(test) if test else None
+    # `describe` attaches the assignment's pattern and its note for the user to the training set.
+    train_split = assignment.describe(read_split(train))
+    test_split = read_split(test) if test else None
+    return train_split, test_split
 
 
 def _stated(files: Sequence[File], kind: Kind, layout: Layout) -> Assignment:
@@ -85,11 +100,13 @@ def _stated(files: Sequence[File], kind: Kind, layout: Layout) -> Assignment:
             "data.layout matches no training file; say which names mean training, as in "
             "{split:train=NAME}"
         )
+    # Either all files have a class or none does. The same holds for the clients of each split.
     check_complete([*train, *test], LABEL)
     check_complete(train, CLIENT)
     check_complete(test, CLIENT)
-    # A pattern confirms a single name such as bullet_train, but not test files that it overlooks.
-    _, twins = _names_like_splits(train)
+    # The user's pattern settles a single name such as bullet_train. A pair such as a_train and
+    # a_test still gets a warning, because the pattern may have overlooked test files.
+    twins = _names_like_splits(train).twins
     note = f"{twins}; add {SPLIT} to data.layout if they are splits" if twins else ""
     return replace(assignment, note=note)
 
@@ -105,34 +122,38 @@ def _reviewed(guess: Assignment, files: Sequence[File], kind: Kind) -> Assignmen
             f"{twins}; if they are splits, {remedy}; otherwise set {as_settings([guess.pattern])}"
         )
     overlooked = ""
-    in_names = False
+    splits_in_file_names = False
     if not suspects and SPLIT not in guess.pattern and len(files) > 1:
-        overlooked, in_names = _overlooked_splits(train)
+        overlooked, splits_in_file_names = _overlooked_splits(train)
+    # Each doubt is a message that says why the guess may be wrong.
     doubts = [doubt for doubt in (guess.doubt, suspects, overlooked) if doubt]
     if CLIENT in guess.pattern and not doubts:
         return guess
 
-    # Other patterns serve the warning below, and a later error if the run needs clients.
-    others = [other for other in fitting_layouts(files, kind, in_names) if other != guess.pattern]
+    patterns = fitting_layouts(files, kind, splits_in_file_names)
+    others = [pattern for pattern in patterns if pattern != guess.pattern]
+    # If the run later needs clients that the guess lacks, the error suggests `client_layouts`.
     guess = replace(guess, client_layouts=tuple(other for other in others if CLIENT in other))
-    if not doubts:
-        return guess
+    return _with_warning(guess, doubts, others) if doubts else guess
+
+
+def _with_warning(guess: Assignment, doubts: Sequence[str], others: Sequence[str]) -> Assignment:
+    """Add a note that states the `doubts` about a guess and offers the patterns `others`."""
     note = f"{', and '.join(doubts)}; {as_settings([guess.pattern])} confirms this"
     if others:
         note += f", and the files also fit {as_settings(others)}"
-    # Unlike the note, `unclear` is an error, which is raised unless the run asks for natural
-    # clients.
+    # `guess.unclear` is set if the guessed clients might be classes instead. It is the text of an
+    # error that is raised later, unless the run asks for the dataset's own (natural) clients.
     unclear = ""
     if guess.unclear:
         unclear = f"{guess.unclear}, or set {as_settings([guess.pattern, *others])}"
     return replace(guess, note=note, unclear=unclear)
 
 
-def _names_like_splits(train: Sequence[Entry]) -> tuple[str, str]:
+def _names_like_splits(train: Sequence[Entry]) -> _SplitLikeNames:
     """Describe the training clients and classes whose names look like splits.
 
-    Return two texts, which may be "". The second is about names that differ only in their split,
-    as a_train and a_test do.
+    If both have such names, the message is about the clients.
     """
     suspects = ""
     twins = ""
@@ -140,21 +161,25 @@ def _names_like_splits(train: Sequence[Entry]) -> tuple[str, str]:
         ("classes", {entry.label for entry in train}),
         ("clients", {entry.client for entry in train}),
     ):
-        found = sorted(name for name in names if split_words(name)) if len(names) > 1 else []
+        # `split_words` finds words such as "train", "test" and "val" in a name.
+        split_like = sorted(name for name in names if split_words(name)) if len(names) > 1 else []
         text = f"these names look like splits, but are read as {noun} and trained on: "
-        if found:
-            suspects = text + join_first(found, 4)
-        # The classes tube and test_tube are plausible, unlike the clients north and north_test.
-        candidates = names if noun == "clients" else found
+        if split_like:
+            suspects = text + join_first(split_like, 4)
+        # The clients north and north_test are twins. Two classes must both have a split's word,
+        # because tube and test_tube are plausible classes.
+        candidates = names if noun == "clients" else split_like
+        # `twins_within_words` also finds names without separators: northtrain and northtest.
         pair = _twins(candidates) or twins_within_words(names)
         if pair:
             twins = text + join_first(pair)
-    return suspects, twins
+    return _SplitLikeNames(suspects, twins)
 
 
 def _twins(names: Collection[str]) -> list[str]:
-    """Return a test-like name and another one that differs only in its split's word, or []."""
-    # The names by what is left of them without the split's word and without separators
+    """Return a training name and a test name that differ only in their split's word, or []."""
+    # Each name's key is what remains without its last split word and without separators. For
+    # example, north, north_train and North-test all have the key "north".
     training: dict[str, str] = {}
     testing: dict[str, str] = {}
     for name in sorted(names):
@@ -172,7 +197,10 @@ def _twins(names: Collection[str]) -> list[str]:
 
 
 def _overlooked_splits(train: Sequence[Entry]) -> tuple[str, bool]:
-    """Describe splits in names without a role. Also return whether they are in the file names."""
+    """Warn of folder or file names that look like splits, although the guess has only one split.
+
+    Return the warning, or "", and whether it concerns the files' names instead of the folders'.
+    """
     paths = [entry.file.name.rpartition("/") for entry in train]
     all_folders = {folder for folder, _, _ in paths}
     folders = sorted(folder for folder in all_folders if split_words(folder))

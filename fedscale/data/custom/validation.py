@@ -42,26 +42,37 @@ def find_problems(
         return
     if items.dtype == np.uint8:
         yield from warn_if_black(items)
-    if items.dtype != np.float32 or len(items.shape) != 2:
-        return
+    is_table = items.dtype == np.float32 and len(items.shape) == 2
+    if is_table:
+        yield from _table_problems(items, labels, testing, names)
 
-    # The other checks apply to a sample of a table's rows.
+
+def _table_problems(
+    items: np.ndarray, labels: np.ndarray, testing: np.ndarray, names: Sequence[str]
+) -> Iterator[str]:
+    """Check a sample of a table's rows for label leakage, a scale mismatch and outliers."""
     feature_names = list(names) or [f"feature {index + 1}" for index in range(items.shape[1])]
-    limit = max(1000, _MAX_VALUES // items.shape[1])
-    rows = subsample(~testing, limit)
-    train = items[rows].astype(np.float64)
-    test = items[subsample(testing, limit)]
-    noun = "label" if labels.dtype.kind == "f" else "class"
-    leaking = np.flatnonzero(_leaks_label(train, labels[rows])).tolist()
+    max_rows = max(1000, _MAX_VALUES // items.shape[1])
+    train_rows = subsample(~testing, max_rows)
+    train = items[train_rows].astype(np.float64)
+    test = items[subsample(testing, max_rows)]
+
+    is_regression = labels.dtype.kind == "f"
+    noun = "label" if is_regression else "class"
+    leaking = np.flatnonzero(_leaks_label(train, labels[train_rows])).tolist()
     if leaks := [feature_names[index] for index in leaking]:
         yield f"{join_first(leaks)} alone determines the {noun}; remove it if it copies the label"
+
     mean = train.mean(0)
     std = train.std(0)
     # Sampling does not move the means of most features by five standard deviations.
-    shifted = np.abs(test.mean(0) - mean) > 5 * std
-    if (std > 0).any() and shifted[std > 0].mean() > 0.5:
+    is_shifted = np.abs(test.mean(0) - mean) > 5 * std
+    varies = std > 0
+    if varies.any() and is_shifted[varies].mean() > 0.5:
         yield "the test and training samples are on different scales; preprocess them identically"
-    for index in np.flatnonzero(_has_outlier(train, mean, std))[:3].tolist():
+
+    features_with_outlier = np.flatnonzero(_has_outlier(train, mean, std))
+    for index in features_with_outlier[:3].tolist():
         value = train[np.abs(train[:, index] - mean[index]).argmax(), index]
         yield f"{feature_names[index]} has an extreme outlier ({value:.4g}); check it for an error"
 
@@ -88,10 +99,11 @@ def find_duplicates(items: np.ndarray | Texts, testing: np.ndarray) -> Iterator[
     items = stored_channels(items)
     if items.nbytes > MAX_SEARCHED_BYTES:
         return
-    keys = np.fromiter(map(hash, _contents(items)), np.int64, len(items))
-    train = np.sort(keys[~testing])
-    test = np.sort(keys[testing])
-    # Without its last key, the search never returns a position beyond the end.
+    hashes = np.fromiter(map(hash, _contents(items)), np.int64, len(items))
+    train = np.sort(hashes[~testing])
+    test = np.sort(hashes[testing])
+    # A binary search looks up each test hash among the training hashes. Leaving out the last of
+    # these keeps every position a valid index of `train`.
     positions = np.searchsorted(train[:-1], test)
     count = int((train[positions] == test).sum())
     if count > TOLERATED_DUPLICATES * len(test):
@@ -119,13 +131,14 @@ def _leaks_label(train: np.ndarray, labels: np.ndarray) -> np.ndarray:
     Such a feature is determined by the class, or is a linear function of the regression target.
     """
     if labels.dtype.kind == "f":
-        # The correlation is ±1, up to rounding.
+        # In regression, a leaking feature's correlation, `products / norms`, is 1 up to rounding.
         centred_features = train - train.mean(0)
         centred_labels = labels - labels.mean()
         norms = np.linalg.norm(centred_features, axis=0) * np.linalg.norm(centred_labels)
         products = np.abs(centred_labels @ centred_features)
         return np.asarray(products > 0.99999 * np.maximum(norms, 1e-30))
 
+    # Sorted by label, each class is a block of rows that begins where the label changes.
     order = np.argsort(labels, kind="stable")
     class_starts = np.flatnonzero(np.diff(labels[order], prepend=-1))
     if len(labels) < 5 * len(class_starts):  # In tiny classes, features are constant by chance.
@@ -142,10 +155,12 @@ def _has_outlier(train: np.ndarray, mean: np.ndarray, std: np.ndarray) -> np.nda
     """Return a mask of the features whose variance comes almost entirely from a single outlier."""
     count = len(train)
     deviation = np.abs(train - mean).max(0)
-    remaining = std**2 - deviation**2 / max(1, count - 1)  # the variance without that value
-    suspects = (remaining < 0.01 * std**2) & (std > 0)  # Rounding can make it zero or negative.
-    for place in np.flatnonzero(suspects):  # a rare value is normal in a sparse column
-        head = train[:1000, place]
-        _, value_counts = np.unique(head, return_counts=True)
-        suspects[place] = value_counts.max() < len(head) / 2
+    # The variance without each feature's most extreme value. Rounding can make it zero or negative.
+    remaining = std**2 - deviation**2 / max(1, count - 1)
+    suspects = (remaining < 0.01 * std**2) & (std > 0)
+    # A rare value is normal in a sparse feature, where at least half of the values are equal.
+    for feature in np.flatnonzero(suspects):
+        first_values = train[:1000, feature]
+        _, value_counts = np.unique(first_values, return_counts=True)
+        suspects[feature] = value_counts.max() < len(first_values) / 2
     return suspects

@@ -128,32 +128,48 @@ def read_array(samples: Any, tokens: bool = False) -> Samples:
     if array.dtype.kind == "f":
         _check_finite(array)
     if as_images := to_images(array):
-        images, (black, white) = as_images
-        integers = array.dtype.kind != "f"
-        # Images are usually integers from 0 to 255, or floats from 0 to 1 with a channel axis.
-        if integers:
-            has_usual_range = (black, white) == UINT8_RANGE
-        else:
-            has_usual_range = (black, white) == (0, 1) and array.ndim == 4
-        note = Info(f"the samples are read as images: {black:g} is black, {white:g} is white")
-        # Any other range, except that of binary images (integers 0 and 1), is reported to the
-        # user. These are also the images that the earliest releases read differently.
-        corrected = not has_usual_range and not (integers and white == 1)
-        notes = (note,) if corrected else ()
-        return Samples(images, notes, corrected=corrected, black_white=(black, white))
+        images, black_white = as_images
+        return _image_samples(array, images, black_white)
     if array.dtype.kind in "ui":
-        low = int(array.min())
-        high = int(array.max())
-        # Non-negative integers are token IDs, unless they have the shape of images with channels
-        # or look like flattened 8-bit images. All other integers are features.
-        like_flat_images = array.shape[1] in FLAT_IMAGE_SHAPES and array.ndim == 2 and high <= 255
-        if tokens or (low >= 0 and array.ndim < 4 and not like_flat_images):
-            note = Info(
-                f"the samples are read as token IDs from {low} to {high:,}; convert them to float "
-                "if they are features"
-            )
-            return Samples(array.astype(np.int64, copy=False), () if tokens else (note,))
-        return Samples(array.astype(np.float32), _flat_image_hint(array), corrected=True)
+        return _integer_samples(array, tokens)
+    return _feature_samples(array)
+
+
+def _image_samples(original: np.ndarray, images: np.ndarray, black_white: PixelRange) -> Samples:
+    """Wrap the `images` converted from `original`, with a note if its pixel range is unusual."""
+    black, white = black_white
+    if original.dtype.kind == "f":
+        has_channel_axis = original.ndim == 4
+        has_usual_range = black_white == (0, 1) and has_channel_axis
+    else:
+        is_binary = white == 1
+        has_usual_range = black_white == UINT8_RANGE or is_binary
+    if has_usual_range:
+        return Samples(images, black_white=black_white)
+    # These are also the images that the earliest releases read differently.
+    note = Info(f"the samples are read as images: {black:g} is black, {white:g} is white")
+    return Samples(images, (note,), corrected=True, black_white=black_white)
+
+
+def _integer_samples(array: np.ndarray, tokens: bool) -> Samples:
+    """Interpret integers that are not images as token IDs or, failing that, as features."""
+    low = int(array.min())
+    high = int(array.max())
+    # Non-negative integers are token IDs, unless they have the shape of images with channels or
+    # look like flattened 8-bit images.
+    like_flat_images = array.shape[1] in FLAT_IMAGE_SHAPES and array.ndim == 2 and high <= 255
+    like_tokens = low >= 0 and array.ndim < 4 and not like_flat_images
+    if tokens or like_tokens:
+        note = Info(
+            f"the samples are read as token IDs from {low} to {high:,}; convert them to float "
+            "if they are features"
+        )
+        return Samples(array.astype(np.int64, copy=False), () if tokens else (note,))
+    return Samples(array.astype(np.float32), _flat_image_hint(array), corrected=True)
+
+
+def _feature_samples(array: np.ndarray) -> Samples:
+    """Convert floats or booleans to float32 features."""
     with np.errstate(over="ignore"):
         numbers = array.astype(np.float32, copy=False)
     if array.itemsize > 4 and not np.isfinite(numbers).all():
@@ -206,7 +222,8 @@ def to_images(
         if array.shape[1] not in CHANNELS:
             return None
         array = array.transpose(0, 2, 3, 1)  # The channels move from axis 1 to the end.
-    if array.shape[3:] == (4,) and array[..., 3].min() != array[..., 3].max():
+    has_four_channels = array.shape[3:] == (4,)
+    if has_four_channels and array[..., 3].min() != array[..., 3].max():
         return None  # A fourth channel that varies is data, not alpha.
 
     low = float(array.min())
@@ -217,18 +234,21 @@ def to_images(
     if black_white is None:
         return None
     black, white = black_white
-    # New images may be somewhat brighter than those from which the range was detected.
+    # If the caller gives the range of the training images, new images may be brighter. Values up to
+    # twice `white` are then clipped, except that a range that ends at 1 is strict.
     limit = white if white == 1 else 2 * white
     if low < black or high > limit:
         return None
 
     if high > white:
         array = np.minimum(array, array.dtype.type(white))
-    if black_white != UINT8_RANGE or array.dtype.kind == "f":
+    needs_rescaling = black_white != UINT8_RANGE or array.dtype.kind == "f"
+    if needs_rescaling:
         if black:
             array = array - np.float32(black)
         array = np.rint(array * np.float32(255 / (white - black)))
     images = array.astype(np.uint8, copy=False)
+    # Greyscale images get three equal channels, and an alpha channel is dropped.
     if images.ndim == 3:
         images = images[..., None]
     if images.shape[3] == 1:
@@ -244,7 +264,8 @@ def _integer_range(array: np.ndarray, low: float, high: float) -> PixelRange | N
     may_have_16_bits = array.dtype == np.uint16 or array.ndim == 4
     if low < 0 or high >= (2**16 if may_have_16_bits else 2**8):
         return None
-    if high > 255:  # scanners often use only 10 or 12 of the 16 bits
+    # Scanners often use only 10 or 12 of the 16 bits, so white is the next 2ᵏ − 1 from `high`.
+    if high > 255:
         return 0.0, float(2 ** int(high).bit_length() - 1)
     return (0.0, max(high, 1.0)) if high < DARK else UINT8_RANGE
 
@@ -258,8 +279,10 @@ def _float_range(array: np.ndarray, low: float, high: float) -> PixelRange | Non
     if not lacks_channels and low >= 0 and high <= 1:
         return 0.0, 1.0
     height, width = array.shape[1:3]
-    if min(height, width) < 8 or max(height, width) > 2 * min(height, width) or high <= low:
-        return None  # probably a time series
+    like_time_series = min(height, width) < 8 or max(height, width) > 2 * min(height, width)
+    is_constant = high <= low
+    if like_time_series or is_constant:
+        return None
     quantized = _is_quantized(array)
     if lacks_channels and not quantized:
         return None
@@ -286,23 +309,25 @@ def resize_to_square(items: np.ndarray, side: int) -> np.ndarray:
         BadDataError: the samples are not images.
     """
     items = np.asanyarray(items)
-    if _float_images.channel_axis(items.dtype, items.shape[1:]) is not None:
+    are_float_images = _float_images.channel_axis(items.dtype, items.shape[1:]) is not None
+    if are_float_images:
         return _float_images.transform(items, lambda images: fit_images(images, side, side))
-    if items.dtype != np.uint8:
-        pixels = unflatten_images(items, side, side)
-        images = None
-        if pixels is not None:
-            is_byte_range = items.max() > 1
-            if not is_byte_range:
-                pixels = pixels * np.float32(255)
-            images = to_images(np.rint(pixels), UINT8_RANGE)
-        if images is None:
-            raise BadDataError(
-                f"data.image_size={side} applies only to images, but the samples are {items.dtype} "
-                f"arrays of shape {items.shape[1:]}; remove the setting"
-            )
-        return images[0]
-    return fit_images(items, side, side)
+    if items.dtype == np.uint8:
+        return fit_images(items, side, side)
+
+    # Any other samples must be flattened images of exactly this size.
+    pixels = unflatten_images(items, side, side)
+    if pixels is not None:
+        is_byte_range = items.max() > 1
+        if not is_byte_range:
+            pixels = pixels * np.float32(255)
+        if converted := to_images(np.rint(pixels), UINT8_RANGE):
+            images, _ = converted
+            return images
+    raise BadDataError(
+        f"data.image_size={side} applies only to images, but the samples are {items.dtype} "
+        f"arrays of shape {items.shape[1:]}; remove the setting"
+    )
 
 
 def fit_images(items: np.ndarray, height: int, width: int) -> np.ndarray:
@@ -316,7 +341,9 @@ def fit_images(items: np.ndarray, height: int, width: int) -> np.ndarray:
         image = Image.fromarray(np.ascontiguousarray(item))
         return np.asarray(ImageOps.fit(image, (width, height), Image.Resampling.BICUBIC))
 
-    if (size := items[:, :1, :1].nbytes * height * width) > process_memory():
+    bytes_per_position = items[:, :1, :1].nbytes  # One pixel of every image
+    size = bytes_per_position * height * width
+    if size > process_memory():
         raise BadDataError(
             f"{len(items):,} images of {width}x{height} need {size / 1e9:,.1f} GB, more than this "
             "machine's memory; lower data.image_size"
@@ -348,13 +375,14 @@ def pad_tokens(samples: Iterable[Any]) -> tuple[np.ndarray, str]:
         BadDataError: the samples are not sequences of integers.
     """
     rows = [np.asarray(sample) for sample in samples]
-    lengths = np.array([len(row) if row.ndim == 1 else -1 for row in rows])
-    if (lengths < 0).any() or any(row.dtype.kind not in "ui" for row in rows if len(row)):
+    are_sequences = all(row.ndim == 1 for row in rows)
+    if not are_sequences or any(row.dtype.kind not in "ui" for row in rows if len(row)):
         raise BadDataError(
             "the samples differ in size, and only sequences of token IDs are padded "
             "automatically; give all samples the same shape, or pass images as a folder to have "
             "them resized"
         )
+    lengths = np.array([len(row) for row in rows])
     tokens = np.full((len(rows), max(1, lengths.max())), PAD, np.int64)
     tokens[np.arange(tokens.shape[1]) < lengths[:, None]] = np.concatenate(rows)
     return tokens, padding_note(int(lengths.min()), int(lengths.max()))
@@ -395,31 +423,36 @@ def match_training_format(
         BadDataError: the samples are incompatible with the training data.
     """
     array = np.asarray(samples)
-    # `kind` is the dtype of the training samples, so `kind.kind` is its NumPy type code. A model
-    # that was trained on floats takes any numbers without rescaling.
-    if kind.kind == "f" and array.dtype.kind in "buif":
+    is_numeric = array.dtype.kind in "buif"
+    trained_on_floats = kind.kind == "f"  # The argument `kind` is itself a dtype.
+    if trained_on_floats and is_numeric:  # Such a model takes any numbers without rescaling.
         _check_finite(array.astype(np.float32, copy=False))
         return array.astype(np.float32, copy=False)
     # If the training images were standardized, black and white have one value per channel.
     if np.ndim(black_white[0]):
         return _restore_pixels(array, *black_white)
-    if kind != np.uint8 and array.dtype.kind in "ui":  # token IDs
+    trained_on_images = kind == np.uint8
+    if not trained_on_images and array.dtype.kind in "ui":  # The samples are token IDs.
         return array
+
     low, high = (array.min(), array.max()) if array.size else (0, 0)
-    if kind == np.uint8 and array.dtype.kind in "buif":  # images
+    # A model that was trained on 0 to 255 or on 0 to 1 accepts both ranges.
+    accepts_both_ranges = black_white in (UINT8_RANGE, (0.0, 1.0))
+    if trained_on_images and is_numeric:
         unflattened = unflatten_images(array, *shape[:2])
-        # A model that was trained on 0 to 255 or on 0 to 1 accepts both ranges. Values up to 1 are
-        # fractions of white, except that integers stay dark pixels for a model of 0 to 255.
-        if black_white in (UINT8_RANGE, (0.0, 1.0)):
+        if accepts_both_ranges:
+            # Values up to 1 are fractions of white, except that integers stay dark pixels for a
+            # model of 0 to 255.
             are_fractions = high <= 1 and (array.dtype.kind == "f" or black_white != UINT8_RANGE)
             black_white = (0.0, 1.0) if are_fractions else UINT8_RANGE
-        images = to_images(array if unflattened is None else unflattened, black_white)
-        if images:
-            return images[0]
+        if converted := to_images(array if unflattened is None else unflattened, black_white):
+            images, _ = converted
+            return images
+
     image_format = f"images with values from {black_white[0]:g} to {black_white[1]:g}"
-    if black_white in (UINT8_RANGE, (0.0, 1.0)):
+    if accepts_both_ranges:
         image_format = "images: integers from 0 to 255, or floats from 0 to 1"
     raise BadDataError(
         f"the samples are {array.dtype} from {low:.3g} to {high:.3g}, but this model was trained "
-        f"on {image_format if kind == np.uint8 else kind}; convert the samples to that format"
+        f"on {image_format if trained_on_images else kind}; convert the samples to that format"
     )
