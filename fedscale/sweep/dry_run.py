@@ -53,34 +53,45 @@ def _status(console: Console, text: str) -> AbstractContextManager[object]:
 
 def _estimates(plan: Plan, tuning: TuningPlan | None) -> list[str]:
     """Return the lines on a sweep's duration, which comes first, and on its memory and GPUs."""
-    lines = []
+    resource_lines = []
     load = _cached_loader()
-    is_local = plan.address == "local"
+    runs_here = plan.address == "local"
     try:
         plan._preflight()  # Checks that the machine has enough CPUs and GPUs.
     except ConfigError as error:
-        lines.append(f"this sweep needs a larger machine or a cluster: {error}")
-        is_local = False
+        resource_lines.append(f"this sweep needs a larger machine or a cluster: {error}")
+        runs_here = False
     budget, memory_lines = _estimate_memory(plan.every, load)
-    lines += memory_lines
+    resource_lines += memory_lines
+
+    # The duration depends on how many runs fit at once into this machine's memory and GPUs.
     max_parallel = math.inf
-    if budget and is_local:
-        budget.check_local()
+    if budget and runs_here:
+        budget.check_local()  # Raises ConfigError if even a single run does not fit.
         max_parallel = budget.local_limit()
-    if tuning:  # Assume that every trial and winner costs as much as the untuned run.
-        # `search.runs({})` gives the runs of one trial without any tuned value.
-        trials = [
-            (run, "") for search in tuning.searches for run in search.runs({}) * search.trials
-        ]
-        plan = replace(plan, grid=[*trials, *plan.grid])
-    if is_local and (num_gpus := sessions.local_gpus()):
-        gpus = plan_gpus(tuning or plan, [Machine(sessions.cpu_count(), num_gpus)], budget)
-        max_parallel = gpus.parallel_runs
-        if gpus.share:
-            lines.append(gpus.description)
-    preview = duration.preview(plan, max_parallel, load)
+    timed_plan = _with_trials(plan, tuning) if tuning else plan
+    if runs_here and (num_gpus := sessions.local_gpus()):
+        gpu_plan = plan_gpus(tuning or plan, [Machine(sessions.cpu_count(), num_gpus)], budget)
+        max_parallel = gpu_plan.parallel_runs
+        if gpu_plan.share:  # The fraction of a GPU per worker is 0 for runs on CPUs.
+            resource_lines.append(gpu_plan.description)
+
+    # The preview has lines on completed runs and pending downloads, and ends with the duration.
+    preview = duration.preview(timed_plan, max_parallel, load)
     duration_line = preview[-1:]
-    return [*duration_line, *preview[:-1], *lines]
+    return [*duration_line, *preview[:-1], *resource_lines]
+
+
+def _with_trials(plan: Plan, tuning: TuningPlan) -> Plan:
+    """Return a copy of `plan` that also has the runs of all tuning trials, to estimate their time.
+
+    Every trial and winner is assumed to cost as much as the untuned run.
+    """
+    trial_runs: list[tuple[RunConfig, str]] = []
+    for search in tuning.searches:
+        untuned_runs = search.runs({})  # One run per validation seed
+        trial_runs += [(run, "") for run in untuned_runs * search.trials]
+    return replace(plan, grid=[*trial_runs, *plan.grid])
 
 
 def describe_memory(runs: Sequence[RunConfig], address: str, console: Console) -> float:
@@ -120,6 +131,7 @@ def _estimate_memory(
     runs: Sequence[RunConfig], load: Callable[[RunConfig], Problem]
 ) -> tuple[MemoryBudget | None, list[str]]:
     """Return the runs' memory estimate, if there is one, and lines on it and on their models."""
+    # `duration.BUDGET` and `FIRST_BUDGET` are limits in seconds on a dry run's measurements.
     if not duration.BUDGET:  # Without any time for measurements, no data is loaded.
         return None, []
     if downloads.pending(runs):
@@ -129,7 +141,7 @@ def _estimate_memory(
     pools.import_worker()  # importing torch must not be interrupted by the time limit
     try:
         with downloads.hub_offline():
-            load(runs[0])  # A large dataset may take longer than the limit.
+            load(runs[0])  # This precedes the time limit, which a large dataset could exceed.
             with duration.time_limit(duration.FIRST_BUDGET):
                 budget = MemoryBudget.estimate(runs, load)
     except Exception as error:  # a real run reports the error in full
@@ -144,7 +156,8 @@ def _describe_paths(runs: Sequence[RunConfig], load: Callable[[RunConfig], Probl
     """
     from fedscale.engine.problems import learner_key
 
-    # The seed changes a model's weights, but not its path.
+    # Runs with the same `learner_key` train the same model in the same way. The seed is left out of
+    # the comparison, because it changes a model's weights but not its path.
     distinct = {learner_key(run.model_copy(update={"seed": 0}), precision=""): run for run in runs}
     lines = []
     try:
@@ -157,6 +170,7 @@ def _describe_paths(runs: Sequence[RunConfig], load: Callable[[RunConfig], Probl
 
 
 def _describe_path(run: RunConfig, problem: Problem) -> str:
+    """Name the code that trains a run's model, which may require building the model on the CPU."""
     from fedscale.engine.problems import precision_of
     from fedscale.lazy import with_float32_default
 
@@ -164,8 +178,9 @@ def _describe_path(run: RunConfig, problem: Problem) -> str:
         return "plain module (an fs.Algorithm trains it with its own code)"
     if not run.backbone._has_plain_path:
         return "the backbone's own training code"
-    build = with_float32_default(run.backbone.learner)
-    learner = build(run, problem, precision_of(run, "cpu"), "cpu")
+    # A learner is the object that trains and evaluates the model; it chooses the path when built.
+    build_learner = with_float32_default(run.backbone.learner)
+    learner = build_learner(run, problem, precision_of(run, "cpu"), "cpu")
     return str(learner._describe_path())
 
 
@@ -181,7 +196,7 @@ def _settings(plan: Plan) -> Iterator[str]:
         elif key == "seed":
             more = "" if plan.request.until is None else "; --until adds more as needed"
             yield f"  seed = {', '.join(map(str, plan.request.seeds))}  (each run once{more})"
-        elif key != "method" or len(sweep.methods) == 1:
+        elif key != "method" or len(sweep.methods) == 1:  # Several methods are listed below.
             yield f"  {key} = {value}"
     if len(sweep.methods) > 1:
         yield f"  methods: {', '.join(sweep.methods)}"
@@ -206,9 +221,10 @@ def _describe_axis(axis: Axis, is_search: bool) -> str:
 
 def _resources(plan: Plan) -> Iterator[str]:
     """Yield `--dry-run` lines with the run count, the CPU and GPU needs, and any warnings."""
+    # A search space has one base configuration per method.
     bases = plan.space.bases.values() if plan.space else [plan.base]
     runs = [*bases, *(run for run, _ in plan.grid)]
-    rounds = {run.total_steps for run in runs}
+    rounds = {run.total_steps for run in runs}  # A step is one communication round.
     span = f"{min(rounds)}"
     if len(rounds) > 1:
         span += f" to {max(rounds)}"

@@ -1,9 +1,11 @@
 """Run a planned sweep, print its report and determine the exit status.
 
+`run` handles `--dry-run` and `--download` itself. Otherwise, `_run_stages` tunes and trains, and
+`_report_outcome` prints the results or, if the sweep was cut short, how to resume it.
+
 A `Plan` lists the sweep's runs, and its `request` holds the options; `request.typed` is true on the
 command line. `plan.every` gives the configurations that stand for all runs, and `plan.reasons`
-collects the explanations of failures. `stored` holds a benchmark's stored baselines, if the report
-shows them. `Stages` is a generator of the groups of trials that Ray Tune executes in turn.
+collects the explanations of failures by run ID.
 """
 
 from __future__ import annotations
@@ -52,10 +54,12 @@ def run(plan: Plan) -> int:
     """
     from fedscale.sweep import _fetching
 
+    # The stored baselines of the benchmark, or None if the report does not show them.
     stored = _stored.comparable(plan)
     plan.notes += (*_stored.notes(plan, stored), *_winner_notes(plan))
     run_ids = plan.run_ids or [plan.base.run_id]  # A search has not chosen its runs yet.
-    # If Slurm has requeued the job, `--fresh` must not be applied again.
+    # An attempt is one execution of a Slurm job. If the job was requeued after it had applied
+    # `--fresh`, `adjust` turns that option off.
     plan.attempt = Attempt.of(plan.folder, plan.request, run_ids)
     plan.request = plan.attempt.adjust(plan.request)
     tuning = TuningPlan.of(plan) if plan.request.tune else None
@@ -97,12 +101,15 @@ def _run_stages(
     current_plan = tuning or plan
 
     def test_winners(runner: TuneRunner) -> Stages:
+        """Yield the groups of test runs for Ray Tune; this is called only if tuning has winners."""
         nonlocal current_plan
         current_plan = plan
         with _unfinished_runs(plan, console):
             yield from runner._stages()
 
     try:
+        # In this block, termination signals raise KeyboardInterrupt and the results folder is
+        # locked. Tuning enters its Ray session into `session`, which keeps it for the test runs.
         with stop.immediate(), plan.only_writer(), ExitStack() as session:
             # Later reports read the ranking metric, the baselines and the tuned values from the
             # folder.
@@ -110,9 +117,7 @@ def _run_stages(
             _stored.save(plan.folder, stored)
             _inherited.write(plan.folder, list(_inherited_values(plan)))
             plan.attempt.begin()
-            notes = [*_subset_notes(plan), *plan.notes, *plan.split_notes, *plan.attempt.notes]
-            if notes:
-                console.print("\n".join(notes))  # At once, so that a notebook shows one output.
+            _print_notes(plan, console)
             if tuning:
                 tuning_stage.tune(tuning, plan, console, stop, session, test_winners)
             else:
@@ -120,15 +125,31 @@ def _run_stages(
                     tune_runner.execute(plan, console, stop)
     except KeyboardInterrupt:
         stop.requested = True
+    return _report_outcome(plan, tuning, current_plan, stop, console)
 
-    resume_command = _resume_command(plan, has_started=bool((tuning or plan).started))
+
+def _print_notes(plan: Plan, console: Console) -> None:
+    """Print the warnings and hints that precede the runs."""
+    notes = [*_subset_notes(plan), *plan.notes, *plan.split_notes, *plan.attempt.notes]
+    if notes:
+        console.print("\n".join(notes))  # At once, so that a notebook shows one output.
+
+
+def _report_outcome(
+    plan: Plan, tuning: TuningPlan | None, current_plan: Plan, stop: StopHandler, console: Console
+) -> int:
+    """Print how a sweep ended while it was running `current_plan`; return the exit status."""
+    first_plan = tuning or plan
+    resume_command = _resume_command(plan, has_started=bool(first_plan.started))
+    # `plan.untested` has a message for each grid point whose search found no working values.
     for line in plan.untested:
         console.print(line)
     if stop.requested:
         _report_stop(plan, current_plan, console, resume_command)
         return STOPPED
-    if current_plan is not plan:  # Tuning has given no winner to test.
-        if not plan.untested:  # The searches are incomplete, so resuming may help.
+    ended_in_tuning = current_plan is not plan
+    if ended_in_tuning:
+        if not plan.untested:  # The searches are incomplete, not failed, so resuming may help.
             _report_stop(plan, current_plan, console, resume_command)
         return FAILED
     status = _report_results(plan, console, resume_command)
@@ -165,21 +186,25 @@ def _winner_notes(plan: Plan) -> tuple[str, ...]:
 def _inherited_values(plan: Plan) -> Iterator[_inherited.Inherited]:
     """Yield the results of earlier tuning from which the sweep's methods and references start."""
     sweep = plan.sweep
-    winners = plan.request.winners
+    winners = plan.request.winners  # Those of the sweep that `--from` names, or None
     benchmark = plan.request.benchmark
     stored = None
-    if benchmark and benchmark._starts_tuned:
+    if benchmark and benchmark._starts_tuned:  # Methods start from its baselines' tuned values.
         stored = benchmark._stored()
-    points = [(method, "") for method in sweep.methods]
-    points += [(method, label) for label, (method, _) in sweep.references.items()]
-    for method, label in points:
+    # A reference is a baseline with a label; the sweep's other methods have the label "".
+    labelled_methods = [(method, "") for method in sweep.methods]
+    labelled_methods += [(method, label) for label, (method, _) in sweep.references.items()]
+    for method, label in labelled_methods:
+        name = label or method
         if winners:
             source = f"the sweep {winners.name}"
-            for winner in winners.candidates(sweep._algorithms.get(method, method), label):
-                yield _inherited.Inherited(label or method, source, winner.selection)
+            # `_algorithms` maps the name of a custom method to its definition.
+            definition = sweep._algorithms.get(method, method)
+            for winner in winners.candidates(definition, label):
+                yield _inherited.Inherited(name, source, winner.selection)
         elif stored and method in stored.selections:
             selection = Selection(**stored.selections[method])
-            yield _inherited.Inherited(label or method, "the benchmark", selection)
+            yield _inherited.Inherited(name, "the benchmark", selection)
 
 
 def _subset_notes(plan: Plan) -> list[str]:
@@ -196,9 +221,9 @@ def _unfinished_runs(plan: Plan, console: Console) -> Iterator[None]:
     Afterwards, their small result files are combined into larger ones. The caller must hold the
     lock on the results folder.
     """
-    plan.ledger.pack(console)  # files left by a killed sweep
+    plan.ledger.pack(console)  # Combine any small files that a killed sweep has left.
     plan.skip_completed(console)
-    if plan.request.train:
+    if plan.request.train:  # Otherwise, the sweep only reports completed runs.
         # With GPUs, the estimate is printed once it is known how many runs share one.
         has_gpus = gpu_share(plan.base.gpus_per_worker) and sessions.local_gpus()
         estimate = [] if has_gpus else duration.expected(plan)
@@ -226,6 +251,7 @@ def _report_results(plan: Plan, console: Console, resume_command: str) -> int:
         runs = plan.recorded()
     status = _report_problems(plan, runs, console, resume_command)
     no_effect = _no_effect.warnings(plan.folder, plan.run_ids)
+    # `plan.findings` has the summary lines of a finished search.
     for line in dict.fromkeys([*plan.findings, *no_effect, *_transport_notes(plan)]):
         console.print(line, highlight=False)
     if tables := ", ".join(reading.tables(plan.folder)):
@@ -238,7 +264,7 @@ def _report_results(plan: Plan, console: Console, resume_command: str) -> int:
 
 
 def _transport_notes(plan: Plan) -> list[str]:
-    """Return a line on the sweep's runs whose optimal transport only averaged or collapsed."""
+    """Return a note on runs in which optimal transport only averaged the prompts or collapsed."""
     from fedscale.report import _transport
 
     configs = [*plan.every, *(config for config, _ in plan.full_grid)]
@@ -252,7 +278,10 @@ def _transport_notes(plan: Plan) -> list[str]:
 
 
 def _next_command(plan: Plan) -> str:
-    """Return the sweep's advice, for the same results folder and scale, or its report command."""
+    """Return the command to suggest after the sweep, for the same results folder and scale.
+
+    This is the follow-up that the sweep declares as `advice`, or else its report command.
+    """
     results = files.display_path(plan.request.results)
     scale = plan.request.scale
     if not plan.sweep.advice:
@@ -290,6 +319,7 @@ def _report_problems(plan: Plan, runs: pd.DataFrame, console: Console, resume_co
     if is_incomplete or (is_unfinished | is_resumable).any():
         console.print(f"resume with: {resume_command}")
 
+    # Warnings about the dataset were already printed before training.
     warnings = [omit_reported(text) for text in planned["warnings"].dropna()]
     counts = Counter(warning for warning in warnings if warning)
     for warning, count in sorted(counts.items()):
@@ -310,7 +340,8 @@ def _report_unsuccessful_runs(plan: Plan, unsuccessful: pd.DataFrame, console: C
         run_id = row["run_id"]
         noted_reason = plan.reasons.pop(run_id, "")
         reason = row["reason"] or noted_reason
-        if NO_TERMINAL in noted_reason:  # After a breakpoint, it names the command to rerun alone.
+        # If the run stopped at a breakpoint, only the noted reason says how to rerun it alone.
+        if NO_TERMINAL in noted_reason:
             reason = noted_reason
         status = row["status"].replace("running", "unfinished")
         line = f"{run_id}: {status}"

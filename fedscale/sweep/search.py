@@ -6,6 +6,9 @@ exactly. Trials without a score then run again.
 
 As in Optuna, "ask" requests the hyperparameters of a new trial, and "tell" gives it the trial's
 final score.
+
+The journal is a list of saved searches. Each is a dict with the search's settings under "about",
+and its log under "events".
 """
 
 from __future__ import annotations
@@ -69,7 +72,10 @@ def optuna_study(
 
 
 def _identity(search: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings by which a saved hyperparameter search is recognized when resuming."""
+    """Return the settings by which a saved hyperparameter search is recognized when resuming.
+
+    They exclude the number of random start-up trials, so several saved searches may share them.
+    """
     return {key: value for key, value in search["about"].items() if key != "startup"}
 
 
@@ -124,7 +130,9 @@ class Study:
         self.about: dict[str, Any] = json.loads(json.dumps(about))
         if prune:  # journals store "median" as true
             self.about["prune"] = True if prune == "median" else prune
+        # Reading the journal also sets `self.others`, and may update `self.about` and `self.space`.
         events = self._read_journal(fresh, startup, reproducible)
+
         self.startup: int = self.about.get("startup", DEFAULT_STARTUP)
         self.study = optuna_study(mode, seed, prune, rounds, self.startup)
         if first:
@@ -139,6 +147,7 @@ class Study:
         """The point index and round of each intermediate score."""
         self.replaced: list[Point] = []
         """Points of the saved search that `fresh` discards."""
+
         if fresh:
             self.replaced = [point for kind, _, point in events if kind == "ask"]
             events = []
@@ -155,34 +164,39 @@ class Study:
         start-up trials. Return [] if no saved search matches.
         """
         searches: list[dict[str, Any]] = []
+        # A damaged journal is an error only if the search is to be resumed.
         with suppress(SearchJournalError) if fresh else nullcontext():
             searches = journal.read(self.place)
-        saved = [search for search in searches if _identity(search) == self.about]
+        matching = [search for search in searches if _identity(search) == self.about]
         self.others = [search for search in searches if _identity(search) != self.about]
         """Saved searches with other settings, which stay in the journal."""
-        if saved and not fresh:
-            resumed = self._with_startup(saved, startup) if reproducible else saved[-1]
-            self.about = resumed["about"]  # keeps the original order of the axes
+        if matching and not fresh:
+            resumed = self._with_startup(matching, startup) if reproducible else matching[-1]
+            self.about = resumed["about"]
+            # The sampler must draw the hyperparameters in the same order as in the saved search.
             self.space = {key: self.space[key] for key in self.about["space"]}
             return list(resumed["events"])
+
+        # The search starts anew.
         if startup != DEFAULT_STARTUP:
             self.about["startup"] = startup
         # With `fresh`, the caller needs the old events to delete the results of their trials.
-        return [event for search in saved for event in search["events"]]
+        return [event for search in matching for event in search["events"]]
 
     def _with_startup(self, saved: list[dict[str, Any]], startup: int) -> dict[str, Any]:
-        """Return the saved search with `startup` random trials, and add the rest to `others`.
+        """Return the search to resume with `startup` random trials; add the rest to `self.others`.
 
-        If there is none, a new search begins with the random trials that it shares with them.
+        The `saved` searches differ only in their number of random start-up trials.
         """
         by_startup = {search["about"].get("startup", DEFAULT_STARTUP): search for search in saved}
         resumed = by_startup.pop(startup, None)
         self.others += by_startup.values()
         if resumed is not None:
             return resumed
+        # All these searches have the same seed, and so begin with the same random trials. A new
+        # search copies as many of them as possible. `event[1]` is the index of the event's trial.
         largest_startup = max(by_startup)
         num_shared = min(startup, largest_startup)
-        # `event[1]` is the index of the event's trial.
         events = [event for event in by_startup[largest_startup]["events"] if event[1] < num_shared]
         return {"about": {**saved[-1]["about"], "startup": startup}, "events": events}
 
@@ -195,7 +209,7 @@ class Study:
         for kind, number, value in events:
             if kind == "ask":
                 self._ask(expected=value)
-                self.points[number] = value
+                self.points[number] = value  # The saved values replace the redrawn ones.
             else:
                 self._apply(kind, number, value)
         self.events: list[list[Any]] = list(events)
@@ -213,24 +227,22 @@ class Study:
             StoreError: The installed Optuna does not reproduce the saved combination.
         """
         for attempt in range(ATTEMPTS):
-            if attempt == ATTEMPTS - 1:
+            is_last_attempt = attempt == ATTEMPTS - 1
+            if is_last_attempt:
                 untried = list(islice(self._untried(), MAX_UNTRIED))
                 if not untried:
                     return False
                 generator = random.Random(len(self.points))  # A replay makes the same choice.
-                self.study.enqueue_trial(generator.choice(untried))
+                self.study.enqueue_trial(generator.choice(untried))  # The next `ask` returns it.
             trial = self.study.ask()
-            point = Point()
-            for key, axis in self.space.items():
-                if self.applies(point, key):
-                    point[key] = suggest_value(trial, key, axis)
+            point = self._sample_point(trial)
             is_new = point not in self.points
             is_accepted = is_new if expected is None else points_equal(point, expected)
             if is_accepted:
                 self.trials.append(trial)
                 self.points.append(point)
                 return True
-            if is_new:
+            if is_new:  # The replay has drawn a new point other than the saved one.
                 raise SearchJournalError(
                     f"{files.display_path(self.place)}: cannot resume the search, because another "
                     f"version of Optuna suggested {expected} where the installed version "
@@ -241,11 +253,20 @@ class Study:
             self.study.tell(trial, state=optuna.trial.TrialState.FAIL)
         return False
 
+    def _sample_point(self, trial: optuna.Trial) -> Point:
+        """Draw a trial's value of each hyperparameter that applies, given the earlier values."""
+        point = Point()
+        for key, distribution in self.space.items():
+            if self.applies(point, key):
+                point[key] = suggest_value(trial, key, distribution)
+        return point
+
     def _untried(self) -> Iterator[Point]:
         """Yield combinations of integer and categorical hyperparameters not yet tried.
 
         Continuous hyperparameters are left for Optuna to sample.
         """
+        # A combination that still lacks a continuous value always gives a new point.
         return (
             point
             for point, is_discrete in combinations(self.space, self.applies)
@@ -299,7 +320,7 @@ class Study:
 
     def reached(self, number: int) -> int:
         """Return the last round for which trial `number` has reported a score."""
-        return max(step for point, step in self.reported if point == number)
+        return max(step for trial, step in self.reported if trial == number)
 
     def pruning_reason(self, number: int) -> str:
         """Return a message that explains why trial `number` was stopped early."""
@@ -423,13 +444,16 @@ class StudySearcher(Searcher):
 
         Return None if Tune must wait for running trials, or FINISHED if nothing is left to try.
         """
-        running = len(self.numbers)
-        finished = len(self.study.told)
+        num_running = len(self.numbers)
+        num_finished = len(self.study.told)
         startup = self.study.startup
-        # A small search waits for its start-up results; else all its points might start at random.
-        if startup < DEFAULT_STARTUP and finished < startup <= finished + running:
+        # The sampler draws at random until `startup` trials have finished. Once that many have
+        # started, a small search waits for them; otherwise all of its points might be random.
+        is_small_search = startup < DEFAULT_STARTUP
+        awaits_startup_results = num_finished < startup <= num_finished + num_running
+        if is_small_search and awaits_startup_results:
             return None
-        if running >= self.width():
+        if num_running >= self.width():
             return None
         number = self.study.next(self.numbers.values())
         if number is None:

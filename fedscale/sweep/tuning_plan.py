@@ -2,10 +2,11 @@
 
 Each method gets a separate search for each combination of the sweep's grid values.
 
-`final` is the `Plan` of the test runs, which receive the winners. A `Point` is a grid point, and
-has a label if it is a reference, that is, a named baseline. The argument `point` instead holds one
-trial's hyperparameter values. In a search's `Study`, `points` lists those by trial number, and
-`told` holds the scores of the finished trials.
+A `Search` runs its trials as an Optuna `Study`, and `select` picks the winner. `TuningPlan` holds
+all searches of a sweep. `final` is always the `Plan` of the test runs, which receive the winners.
+
+In a `Study`, `points` lists each trial's hyperparameter values by trial number, and `told` holds
+the scores of the finished trials. These points are unrelated to the class `Point`, a grid point.
 """
 
 from __future__ import annotations
@@ -51,6 +52,7 @@ class Search:
     final: Plan
     """The plan of the test runs."""
     point: Point
+    """The grid point: a method and its overrides, with a label if it is a named baseline."""
     base: RunConfig
     """The untuned test configuration."""
     space: TuningSpace
@@ -62,7 +64,7 @@ class Search:
     def condition(self) -> str:
         """Text naming the grid point at which the method is tuned, such as "data.alpha=0.1"."""
         parts = [self.base.case] if self.base.case else []
-        if not self.point.label:  # A reference's overrides are no grid values.
+        if not self.point.label:  # The overrides of a named baseline are not grid values.
             for key, value in self.point.overrides.items():
                 if key in self.final.sweep.axes:
                     parts.append(f"{key}={label(value)}")
@@ -87,6 +89,7 @@ class Search:
     @property
     def remaining(self) -> int:
         """The number of trials of this hyperparameter search that have not finished yet."""
+        # A study is exhausted once it has suggested every point of a finite space.
         total = len(self.study.points) if self.study.is_exhausted else self.trials
         return sum(number not in self.study.told for number in range(total))
 
@@ -105,13 +108,17 @@ class Search:
         return TuningSpace({self.base.method: self.base}, self.space.axes)
 
     def _journal(self, metric: str, sweep: str = "") -> tuple[str, dict[str, Any]]:
-        """Return the folder of this search's log under the objective `metric`, and its identity."""
+        """Return the folder of this search's log, and the settings that identify the search.
+
+        `metric` is the objective. `sweep` names the results subfolder that holds the log; by
+        default, it is that of this sweep's validation runs.
+        """
         plan = self.final
-        base = self.space.base
-        about = {"metric": metric, "seeds": list(self.seeds), **base.content()}
+        validation_run = self.space.base
+        about = {"metric": metric, "seeds": list(self.seeds), **validation_run.content()}
         identity = json.dumps([self.base.run_id, about], sort_keys=True)
         digest = hashlib.sha256(identity.encode()).hexdigest()[:12]
-        name = f"{base.method}-{digest}"
+        name = f"{validation_run.method}-{digest}"
         sweep = sweep or validation_name(plan)
         return files.join(plan.request.results, sweep, "_searches", name), about
 
@@ -121,15 +128,18 @@ class Search:
         The result is "" if there is none, or if this search has a log of its own.
         """
         hints = []
-        for metric in dict.fromkeys([self.final.metric, self.base.task.main_measure.mean]):
+        default_metric = self.base.task.main_measure.mean  # For example, "accuracy_mean".
+        for metric in dict.fromkeys([self.final.metric, default_metric]):
             with suppress(files.StoreError):  # Resuming reports a damaged log.
                 folder, _ = self._journal(metric)
                 for stored in journal.read(folder):
-                    words = self._fixing_arguments(stored["about"]["space"])
+                    stored_ranges = stored["about"]["space"]
+                    words = self._fixing_arguments(stored_ranges)
                     if metric != self.final.metric:
                         words.append(f"--objective {metric}")
                     hints.append(" ".join(words))
-        return min(hints, key=len, default="")  # This search's own log needs no arguments.
+        # If this search has a log of its own, the hint for that log is "", and thus the shortest.
+        return min(hints, key=len, default="")
 
     def _fixing_arguments(self, stored_keys: Collection[str]) -> list[str]:
         """Return the KEY=VALUE arguments that fix the hyperparameters outside `stored_keys`."""
@@ -176,21 +186,12 @@ class Search:
         choice, or None if every trial failed. The earliest trial wins a tie, so the default is kept
         unless another trial beats it.
         """
-        study = self.study
-        sign = 1 if self.final.mode == "max" else -1
-        winner: int | None = None
-        best: list[float | None] = []  # The best score so far, after each trial
-        for number in range(min(self.trials, len(study.points))):
-            score = study.told[number]
-            is_complete = math.isfinite(score) and number not in study.pruned
-            if is_complete and (winner is None or sign * score > sign * study.told[winner]):
-                winner = number
-            best.append(None if winner is None else study.told[winner])
+        winner, best_scores = self._best_trial()
         if winner is None:
             return None
 
-        point = study.points[winner]
-        run = self.test_space.run(point)
+        winning_values = self.study.points[winner]
+        run = self.test_space.run(winning_values)
         untuned = self.base.flat()
         # The untuned values of the settings that tuning has changed, other than resource settings
         defaults = {
@@ -198,25 +199,42 @@ class Search:
             for key, value in run.flat().items()
             if value != untuned.get(key) and key not in LAYOUT_KEYS
         }
-        chosen = dict(point)
+        chosen = dict(winning_values)
         # In protocols such as SSD-FL, `rounds` counts cycles of several communication rounds.
         if "rounds" in defaults:  # A tuned cycle length has changed the number of rounds.
             chosen["rounds"] = run.rounds
         trial_runs = []
-        for trial_point in study.points[: len(best)]:
-            trial_runs += [trial_run.run_id for trial_run in self.runs(trial_point)]
+        for values in self.study.points[: len(best_scores)]:
+            trial_runs += [trial_run.run_id for trial_run in self.runs(values)]
         return run, Selection(
             name=self.point.label or self.point.method,
             condition=self.condition,
             chosen=chosen,
-            at_edge=self.space.keys_at_edge(point),
+            at_edge=self.space.keys_at_edge(winning_values),
             metric=self.final.metric,
-            best=best,
+            best=best_scores,
             defaults=defaults,
             content=run.content(),
             ranges=self.space.ranges,
             trial_runs=trial_runs,
         )
+
+    def _best_trial(self) -> tuple[int | None, list[float | None]]:
+        """Return the best trial's number, and the best score so far after each trial.
+
+        None stands for a number or score while no trial has completed.
+        """
+        study = self.study
+        sign = 1 if self.final.mode == "max" else -1
+        winner: int | None = None
+        best_scores: list[float | None] = []
+        for number in range(min(self.trials, len(study.points))):
+            score = study.told[number]
+            is_complete = math.isfinite(score) and number not in study.pruned
+            if is_complete and (winner is None or sign * score > sign * study.told[winner]):
+                winner = number
+            best_scores.append(None if winner is None else study.told[winner])
+        return winner, best_scores
 
 
 def validation_name(final: Plan) -> str:
@@ -243,6 +261,7 @@ class TuningPlan(Plan):
             ConfigError: There is nothing to tune, too little data, or a range is invalid.
         """
         request = final.request
+        # An axis has either listed values, which form the grid, or a range, which is tuned.
         ranges = {key: axis for key, axis in final.sweep.axes.items() if not axis.values}
         ranges |= request.ranges
         searches = _plan_searches(final, ranges)
@@ -251,7 +270,7 @@ class TuningPlan(Plan):
 
         sweep = copy.copy(final.sweep)
         sweep.name = validation_name(final)
-        sweep.penalty = None  # A failed trial must not win.
+        sweep.penalty = None  # A failed trial gets no substitute score, so that it cannot win.
         sweep.axes = {**sweep.axes, **axes}
         return TuningPlan(
             sweep=sweep,
@@ -285,14 +304,18 @@ class TuningPlan(Plan):
         if not self.request.fresh:
             return
         for search in self.searches:
-            # Any of the discarded trials may have been the winner.
+            discarded = search.study.replaced  # The hyperparameter values of the saved trials
+            # Any of the discarded trials may have been the winner, and so may have test runs.
             final = search.final
             space = search.test_space
-            points = [point for point in search.study.replaced if not space.error(point)]
-            test_runs = [space.run(point, seed) for point in points for seed in final.request.seeds]
+            valid = [values for values in discarded if not space.error(values)]
+            test_runs = [
+                space.run(values, seed) for values in valid for seed in final.request.seeds
+            ]
+            # With `--fresh`, `ready` deletes the stored results of the given runs.
             final.ledger.ready(test_runs, done=())
 
-            runs = [run for point in search.study.replaced for run in search.runs(point)]
+            runs = [run for values in discarded for run in search.runs(values)]
             search.study.forget()
             self.ledger.ready(runs, self.done)
             self.started |= {run.run_id for run in runs}
@@ -336,12 +359,15 @@ def _plan_searches(final: Plan, ranges: Mapping[str, Axis]) -> list[Search]:
     unused_keys: list[str] = []
     with fingerprint.cache_fingerprints():
         for point in [*sweep.reference_points(), *sweep.points(request.scale)]:
+            # Settings that the method lacks are appended to `spare` instead of raising an error.
             base = sweep.config(request, point, spare=[])
             overrides = sweep.changes(request, point)
             if base.run_id in by_run_id:
                 continue
             overrides |= sweep.tune_overrides
-            validation_run = _hold_out(base.replace(sweep.tune_overrides, unused_keys), overrides)
+            # `tune_overrides` has the settings that apply to the trials but not to the test runs.
+            trial_base = base.replace(sweep.tune_overrides, spare=unused_keys)
+            validation_run = _hold_out(trial_base, overrides)
             space = TuningSpace.around(validation_run, overrides, ranges, request.benchmark)
             by_run_id[base.run_id] = Search(final, point, base, space)
     for key, value in sweep.tune_overrides.items():
@@ -387,6 +413,7 @@ def _check_axes(final: Plan, axes: Mapping[str, Axis], ranges: Mapping[str, Axis
 
 def _hold_out(run: RunConfig, overrides: Mapping[str, Any]) -> RunConfig:
     """Return a configuration that is evaluated on held-out training data, not on the test set."""
+    # The user may give the fraction as `data.validation` or as part of a whole `data` component.
     default = run.data.validation or VALIDATION
     if isinstance(overrides.get("data"), type(run.data)):
         default = overrides["data"].validation or default
@@ -394,7 +421,7 @@ def _hold_out(run: RunConfig, overrides: Mapping[str, Any]) -> RunConfig:
     try:
         run = run.replace({"data.validation": fraction})
     except ConfigError as error:
-        if str(error).startswith("data.validation"):
+        if str(error).startswith("data.validation"):  # The message already names the setting.
             raise
         raise ConfigError(
             f"data.validation={fraction}: the data is too small to split for tuning, because too "
@@ -411,7 +438,7 @@ def _hold_out(run: RunConfig, overrides: Mapping[str, Any]) -> RunConfig:
         raise ConfigError(
             "rounds=0: there is nothing to tune without training; use at least one round"
         )
-    domains = source_domains(data)
+    domains = source_domains(data)  # The source datasets that the run combines
     size = sum(domain.size(train=True, asked=data.train_size) for domain in domains)
     min_training_size = sum(domain.classes for domain in domains)  # One sample per class remains.
     held_out = min(round(data.validation * size), size - min_training_size)
