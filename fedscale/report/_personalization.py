@@ -54,37 +54,46 @@ def client_scores(folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str]
     same samples. Of several, it is the best one among those that agree on most swept `keys`.
     """
     finals = final_rounds(rounds).set_index("run_id")
-    rows = load(folder, "clients", {"round": finals["round"].unique().tolist()})
+    table = _final_client_scores(folder, finals["round"])
+    partners = _local_only_partners(finals, keys)
+    # Look up the score of the same client in the partner run; it is NaN without a partner.
+    partner_ids = table["run_id"].map(lambda run_id: partners.get(run_id, ""))
+    partner_rows = pd.MultiIndex.from_arrays([partner_ids, table["client"]])
+    score_alone = table.set_index(["run_id", "client"])["score"].reindex(partner_rows)
+    return table.assign(gain=table["score"] - score_alone.to_numpy())
+
+
+def _final_client_scores(folder: files.Place, final_round: pd.Series) -> pd.DataFrame:
+    """Return the columns `run_id`, `client` and `score`, given each run's final round by run ID."""
+    rows = load(folder, "clients", {"round": final_round.unique().tolist()})
     # Add the results that come with the benchmark, if the sweep shows them.
     rows = _baselines.append_stored(folder, rows)
-    rows = rows[rows["round"] == rows["run_id"].astype(str).map(finals["round"])]
+    # Runs may end in different rounds, and each keeps only the rows of its own final round.
+    rows = rows[rows["round"] == rows["run_id"].astype(str).map(final_round)]
     # A sweep may mix tasks, and each row has only the metric of its own task.
     values = pd.Series(np.nan, rows.index)
-    for score in scores.primary_metrics(rows):
-        values = values.fillna(rows[score.name].astype(float))
-    table = rows[["run_id", "client"]].astype({"run_id": str}).assign(score=values).dropna()
-    partners = _local_only_partners(finals, keys)
-    partner_ids = table["run_id"].map(lambda run_id: partners.get(run_id, ""))
-    pairs = pd.MultiIndex.from_arrays([partner_ids, table["client"]])
-    score_alone = table.set_index(["run_id", "client"])["score"].reindex(pairs)
-    return table.assign(gain=table["score"] - score_alone.to_numpy())
+    for metric in scores.primary_metrics(rows):
+        values = values.fillna(rows[metric.name].astype(float))
+    return rows[["run_id", "client"]].astype({"run_id": str}).assign(score=values).dropna()
 
 
 def _local_only_partners(finals: pd.DataFrame, keys: Sequence[str]) -> dict[Hashable, Hashable]:
     """Map the ID of each other run to that of its `local_only` run, or to "" if it has none."""
+    # A partner must agree in the `required` settings, and should agree in most `swept` ones.
     data_keys = [key for key in finals if str(key).startswith("data.") and key != "data.eval_size"]
     required = ["seed", *data_keys]
     swept = [key for key in keys if key != "method"]
     settings = finals[[*{*required, *swept}]].astype(object)
     # The best run comes first, because `idxmax` returns the first of equal agreements.
-    local_only_scores = scores.round_scores(finals)[finals["method"] == BASELINE].sort_values(
-        ascending=False
-    )
-    baselines = settings.loc[local_only_scores.index]
+    is_local_only = finals["method"] == BASELINE
+    local_only_ids = scores.round_scores(finals)[is_local_only].sort_values(ascending=False).index
+    candidates = settings.loc[local_only_ids]
     partners: dict[Hashable, Hashable] = {}
-    for run_id, run_settings in settings.drop(local_only_scores.index).iterrows():
-        is_equal = baselines.eq(run_settings) | (baselines.isna() & run_settings.isna())
-        agreement = is_equal.loc[is_equal[required].all(axis=1), swept].sum(axis=1)
+    for run_id, run_settings in settings.drop(local_only_ids).iterrows():
+        # `is_equal` has a row per candidate and a column per setting; two missing values are equal.
+        is_equal = candidates.eq(run_settings) | (candidates.isna() & run_settings.isna())
+        has_same_samples = is_equal[required].all(axis=1)
+        agreement = is_equal.loc[has_same_samples, swept].sum(axis=1)
         partners[run_id] = agreement.idxmax() if len(agreement) else ""
     return partners
 
@@ -100,21 +109,29 @@ def add_columns(
     local = with_local_test(rounds)
     if local.empty:
         return
-    by_run, keys = compared_runs(rounds, keys, runs)
-    finals = summarize_runs(local).set_index("run_id")
-    # These are the suffixes of the score's columns for the worst tenth of the clients, the clients
-    # that never trained, and the shared or averaged model.
-    statistics = "worst_tenth", "unseen", "averaged"
-    values = {name: scores.round_scores(finals, name) for name in statistics}
-    gains = client_scores(folder, local, keys).dropna()
-    values["beat_local_only"] = (gains["gain"] > 0).groupby(gains["run_id"]).mean()
-    per_run = pd.DataFrame(values).add_prefix("clients.")
+    by_run, varying_keys = compared_runs(rounds, keys, runs)
+    per_run = _client_statistics(folder, local, varying_keys)
     columns = list(per_run.columns)
-    index = ["reference", "name", *keys]
+    index = ["reference", "name", *varying_keys]  # These columns identify a row of `table`.
     means = by_run.join(per_run, on="run_id").groupby(index, dropna=False)[columns].mean()
     # Grouping can change a key's type, and `merge` refuses keys of different types.
     means = means.reset_index().astype(dict.fromkeys(index, object))
     table[columns] = table[index].astype(object).merge(means, how="left", on=index)[columns]
+
+
+def _client_statistics(
+    folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str]
+) -> pd.DataFrame:
+    """Return the `clients.*` columns with one row per run, indexed by run ID."""
+    finals = summarize_runs(rounds).set_index("run_id")
+    # These are the suffixes of the score's columns for the worst tenth of the clients, the clients
+    # that never trained, and the shared or averaged model.
+    statistics = "worst_tenth", "unseen", "averaged"
+    values = {name: scores.round_scores(finals, name) for name in statistics}
+    gains = client_scores(folder, rounds, keys).dropna()
+    # The fraction of each run's clients that score higher than when they train alone
+    values["beat_local_only"] = (gains["gain"] > 0).groupby(gains["run_id"]).mean()
+    return pd.DataFrame(values).add_prefix("clients.")
 
 
 def client_figure(folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str]) -> Figure:
@@ -130,13 +147,14 @@ def client_figure(folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str]
     has_gains = clients["gain"].notna().any()
     named = done.assign(method=run_names(done))
     line_key = "case" if "case" in keys else "method"
-    for index, (color, name, part) in enumerate(lines(named, line_key)):
-        line_clients = clients[clients["run_id"].isin(part["run_id"])]
+    # `lines` groups the rows into one plotted line per configuration.
+    for index, (color, name, line_rounds) in enumerate(lines(named, line_key)):
+        line_clients = clients[clients["run_id"].isin(line_rounds["run_id"])]
         style = STYLES[index // len(COLORS) % len(STYLES)]  # It changes when the colours repeat.
         look: dict[str, Any] = {"color": color, "linestyle": style}
         left.ecdf(score.factor * line_clients["score"], label=name, **look)
         if not has_gains:
-            worst = part.groupby("round")[f"{score.name}_worst_tenth"]
+            worst = line_rounds.groupby("round")[f"{score.name}_worst_tenth"]
             mean_band(right, worst, score.factor, marker=".", **look)
         elif line_clients["gain"].notna().any():
             right.ecdf(score.factor * line_clients["gain"].dropna(), complementary=True, **look)
@@ -149,5 +167,6 @@ def client_figure(folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str]
         right.set(ylabel="fraction of clients above")
     else:
         right.set(xlabel="round", ylabel=f"{score.label} of the worst tenth of clients")
-    which = "best" if _finals.is_after_best(done).any() else "final"
-    return finish(figure, left, f"clients of all seeds, after the {which} round", "")
+    # With early stopping, a run's result is its best round, which later rounds may follow.
+    reported = "best" if _finals.is_after_best(done).any() else "final"
+    return finish(figure, left, f"clients of all seeds, after the {reported} round", "")

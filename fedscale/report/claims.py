@@ -68,9 +68,11 @@ _NOT_IN_THE_PAPERS = "davg_adam_pt"
 
 
 def _on_graph(case: str, graph: str, against: str) -> Query:
+    """Return the query that compares SSD-FL with the baseline `against` on one type of graph."""
     return Query("ssdfl_graphs", "ssdfl", {**_FMNIST, "case": case, "graph.name": graph}, against)
 
 
+# The arguments are the sweep, the method, its settings, the baseline and the baseline's settings.
 QUERIES: dict[str, Query] = {
     "F1": Query("dfrost_baselines", "dfrost", {**_FIVE, "case": "alpha 0.5"}, "best"),
     "F2": Query("dfrost_baselines", "dfrost", {**_FIVE, "case": "alpha 0.1"}, "best"),
@@ -137,6 +139,7 @@ QUERIES |= {
 
 def load() -> pd.DataFrame:
     """Return one row of strings per result that a paper reports."""
+    # `listing.DECLARED` maps the ID of each claim in `_papers` to (paper, table or figure, claim).
     declared = pd.DataFrame([listing.row(*entry) for entry in listing.DECLARED.values()])
     others = pd.read_csv(FILE, dtype=str, keep_default_na=False)
     return pd.concat([declared, others], ignore_index=True)
@@ -159,25 +162,34 @@ def compare(rounds: pd.DataFrame, sweep: str) -> pd.DataFrame:
     queries = {name: query for name, query in QUERIES.items() if query.sweep == sweep}
     if not queries or finals.empty:
         return pd.DataFrame()
+    # A sweep may rank its runs by the accuracy of the clients' average model. That column then
+    # replaces the mean of the clients' accuracies.
     if averaged := _objective.of_average_model(finals):
         finals = finals.assign(accuracy_mean=finals[averaged.column])
     # Runs that differ in a setting that no query specifies are compared in separate groups.
-    specified = {"case"}
-    for query in queries.values():
-        specified.update(query.where, query.against_where or {})
-    specified.discard("data.name")  # A dataset and its substitute are never averaged.
-    unspecified = [key for key in varying_keys(finals) if key not in specified]
-    if finals["scale"].nunique() > 1:
-        unspecified.append("scale")
+    unspecified = _unspecified_keys(finals, queries)
     groups = group_by_settings(finals, unspecified) if unspecified else [((), finals)]
     rows = []
-    for values, selected in groups:
+    for values, group in groups:
         settings = zip(unspecified, values, strict=True)
         suffix = "".join(f", {key}={format_value(value)}" for key, value in settings)
         if averaged:
             suffix += ", average model"
-        rows += _claim_rows(queries, selected, suffix)
+        rows += _claim_rows(queries, group, suffix)
     return pd.DataFrame(rows)
+
+
+def _unspecified_keys(finals: pd.DataFrame, queries: Mapping[str, Query]) -> list[str]:
+    """Return the settings that vary between the runs, but by which no query selects runs."""
+    specified = {"case"}
+    for query in queries.values():
+        specified.update(query.where, query.against_where or {})
+    # A query accepts both a dataset and its substitutes, but their runs must not be averaged.
+    specified.discard("data.name")
+    unspecified = [key for key in varying_keys(finals) if key not in specified]
+    if finals["scale"].nunique() > 1:
+        unspecified.append("scale")
+    return unspecified
 
 
 def _claim_rows(
@@ -196,34 +208,48 @@ def _claim_rows(
         if method_scores.empty:
             continue
         baselines = _baseline_scores(finals, query)
-        means = {name: _paired_means(method_scores, scores) for name, scores in baselines.items()}
-        if means:
-            # The strongest baseline is the one that the method leads by the least.
-            best = max(means, key=lambda name: means[name].baseline - means[name].method)
-            measured, baseline_measured = means[best]
-        else:
-            best = "" if query.against == "best" else query.against
-            measured = float(method_scores.mean())
-            baseline_measured = None
+        measured = _measure(query, method_scores, baselines)
+        # A claim from `claims.csv` keeps the verdict that is recorded there.
         if claim["id"] in listing.DECLARED:
             claim["verdict"] = _verdict(claim["id"], method_scores, list(baselines.values()))
         rows.append(
             {
                 "id": claim["id"],
-                "where": claim["where"],
+                "where": claim["where"],  # The place in the paper, such as "table 1"
                 "setting": claim["setting"] + suffix,
                 "method": query.method,
                 "claimed": claim["claimed"],
                 "unit": claim["unit"],
-                "measured": measured,
-                "against": best,
+                "measured": measured.accuracy,
+                "against": measured.baseline_name,
                 "against_claimed": claim["against_claimed"],
-                "against_measured": baseline_measured,
+                "against_measured": measured.baseline_accuracy,
                 "verdict": claim["verdict"],
                 "setting_tested": claim["setting_tested"],
             }
         )
     return rows
+
+
+class _Measurement(NamedTuple):
+    """The mean accuracies of a claim's method and of its baseline, which is None without runs."""
+
+    accuracy: float
+    baseline_name: str
+    baseline_accuracy: float | None
+
+
+def _measure(
+    query: Query, method_scores: pd.Series, baselines: Mapping[str, pd.Series]
+) -> _Measurement:
+    """Compare a method's accuracies by seed with those of the strongest of the `baselines`."""
+    if not baselines:
+        missing_name = "" if query.against == "best" else query.against
+        return _Measurement(float(method_scores.mean()), missing_name, None)
+    means = {name: _paired_means(method_scores, scores) for name, scores in baselines.items()}
+    # The strongest baseline is the one that the method leads by the least.
+    strongest = max(means, key=lambda name: means[name].baseline - means[name].method)
+    return _Measurement(means[strongest].method, strongest, means[strongest].baseline)
 
 
 def _baseline_scores(finals: pd.DataFrame, query: Query) -> dict[str, pd.Series]:
@@ -236,12 +262,15 @@ def _baseline_scores(finals: pd.DataFrame, query: Query) -> dict[str, pd.Series]
     return {name: scores for name, scores in by_name.items() if not scores.empty}
 
 
-def _verdict(claim_id: str, selected: pd.Series, baselines: list[pd.Series]) -> str:
-    """Judge only the direction of a declared claim, because a sweep may have any settings."""
+def _verdict(claim_id: str, method_scores: pd.Series, baselines: list[pd.Series]) -> str:
+    """Judge whether a method leads its baselines, as a claim from `_papers` says.
+
+    The size of the lead is not judged, because a sweep's settings may differ from the paper's.
+    """
     paper, _, claim = listing.DECLARED[claim_id]
     if not verdicts.has_direction(claim):
         return f"none: see fedscale reproduce {paper.name}"
-    leads = [differences.paired(selected, baseline).dropna() for baseline in baselines]
+    leads = [differences.paired(method_scores, baseline).dropna() for baseline in baselines]
     return verdicts.direction(leads) if leads else verdicts.NOT_RUN
 
 
@@ -305,13 +334,13 @@ class _Means(NamedTuple):
     baseline: float
 
 
-def _paired_means(selected: pd.Series, other: pd.Series) -> _Means:
+def _paired_means(method: pd.Series, baseline: pd.Series) -> _Means:
     """Return the mean accuracies of a method and its baseline, given series indexed by seed.
 
     Only shared seeds count if there are any.
     """
-    seeds = selected.index.intersection(other.index)
+    seeds = method.index.intersection(baseline.index)
     if len(seeds):
-        selected = selected[seeds]
-        other = other[seeds]
-    return _Means(method=float(selected.mean()), baseline=float(other.mean()))
+        method = method[seeds]
+        baseline = baseline[seeds]
+    return _Means(method=float(method.mean()), baseline=float(baseline.mean()))

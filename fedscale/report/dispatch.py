@@ -29,13 +29,14 @@ def report_of(
 
     def run_report(results: str, name: str) -> Sequence[str]:
         folder = store.join(results, name)
-        runs = store.load(folder, "runs")
+        # Unlike `loading.load` below, this keeps the runs that a later rerun has replaced.
+        all_runs = store.load(folder, "runs")
         # Inside this block, all tables and figures use the sweep's saved labels and its objective,
         # the column by which it ranks runs.
-        with legends.use_legend(folder, runs), _objective.use(folder=folder):
+        with legends.use_legend(folder, all_runs), _objective.use(folder=folder):
             write_report = own or declared_report(sweep)
             written = write_report(results, name)
-            if has_clock(runs):  # The runs simulated the speeds of their devices.
+            if has_clock(all_runs):  # The runs simulated the speeds of their devices.
                 written = [*written, *time_report(results, name)]
         # If the runs use only a part of their dataset, say how to use all of it.
         if advice := _subsets.advice(loading.load(folder, "runs")):
@@ -49,27 +50,28 @@ def find_sweeps(results: str, sweep: str | None = None) -> list[str]:
     """Return all sweep names under `results`, or only `sweep`. Raise StoreError if none matches."""
     available = store.sweeps(results)
     names = available if sweep is None else [sweep.rstrip("/")]
-    if not names or not {*names} <= {*available}:
-        if not available and store.is_sweep(results):
-            raise store.StoreError(
-                f"{store.display_path(results)}: this is the folder of a single sweep, so pass its "
-                "parent folder, which holds the results of all sweeps"
-            )
-        quoted_name = "" if sweep is None else f" {sweep!r}"
+    if names and {*names} <= {*available}:
+        return names
+    if not available and store.is_sweep(results):
         raise store.StoreError(
-            f"{store.display_path(results)}: no sweep{quoted_name} is recorded here, so check the "
-            "results folder and the sweep's name; available sweeps: "
-            f"{', '.join(available) or 'none'}"
+            f"{store.display_path(results)}: this is the folder of a single sweep, so pass its "
+            "parent folder, which holds the results of all sweeps"
         )
-    return names
+    quoted_name = "" if sweep is None else f" {sweep!r}"
+    raise store.StoreError(
+        f"{store.display_path(results)}: no sweep{quoted_name} is recorded here, so check the "
+        "results folder and the sweep's name; available sweeps: "
+        f"{', '.join(available) or 'none'}"
+    )
 
 
 def report_all(results: str, sweep: str | None = None) -> list[str]:
     """Write the tables and figures of all sweeps in `results`, or of `sweep`; return the paths."""
     written: list[str] = []
     for name in find_sweeps(results, sweep):
-        files = report_of(name)(results, name)
-        for path in files:
+        write_report = report_of(name)
+        paths = write_report(results, name)
+        for path in paths:
             print(store.display_path(path))
-        written += files
+        written += paths
     return written

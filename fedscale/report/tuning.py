@@ -63,18 +63,25 @@ def origins(folder: files.Place, runs: pd.DataFrame) -> dict[str, tuple[Selectio
     """
     winners = selections_by_run_id(all_selections(folder), runs)
     found = {run_id: (winners[run_id], "") for run_id in runs["run_id"] if run_id in winners}
-    if inherited := _inherited.read(folder):
-        for run in runs[~runs["run_id"].isin(found)].to_dict("records"):
-            settings = dict(leaves(fill_added_settings(json.loads(run["config"]))))
-            # A run counts as tuned only if it has left the inherited values unchanged.
-            if unchanged := _inherited.kept(inherited, run["label"] or run["method"], settings):
-                found[run["run_id"]] = unchanged.selection, unchanged.source
+    # A sweep inherits the values that another sweep or its benchmark has tuned.
+    inherited = _inherited.read(folder)
+    if not inherited:
+        return found
+    other_runs = runs[~runs["run_id"].isin(found)]
+    for run in other_runs.to_dict("records"):
+        # The stored configuration is nested JSON; `leaves` yields its (dotted key, value) pairs.
+        settings = dict(leaves(fill_added_settings(json.loads(run["config"]))))
+        name = run["label"] or run["method"]  # Only a sweep's baselines have a label.
+        # A run counts as tuned only if it has left some of the inherited values unchanged.
+        if unchanged := _inherited.kept(inherited, name, settings):
+            found[run["run_id"]] = unchanged.selection, unchanged.source
     return found
 
 
 def trial_counts(folder: files.Place, runs: pd.DataFrame) -> dict[str, int]:
     """Return the number of trials behind each tuned run, by run ID."""
-    return {run_id: len(chosen.best) for run_id, (chosen, _) in origins(folder, runs).items()}
+    by_run_id = origins(folder, runs)
+    return {run_id: len(selection.best) for run_id, (selection, _) in by_run_id.items()}
 
 
 def current_winners(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
@@ -98,17 +105,26 @@ def as_grid(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
     The runs of `--baselines stored` are appended, and marked in the column `stored`.
     """
     selections = tuning.read(folder)
+    # `records` may already have passed through this function, so stored baselines are removed.
     records = current_winners(folder, _baselines.own_rows(records))
-    winners = selections_by_run_id(selections, records)
-    changed = {key for selection in selections for key in selection.defaults}
-    for key in changed & {*records.columns}:
-        pairs = zip(records["run_id"], records[key], strict=True)
-        records[key] = [winners[run_id].defaults.get(key, value) for run_id, value in pairs]
+    changed_keys = {key for selection in selections for key in selection.defaults}
+    _reset_to_untuned(records, changed_keys, selections)
     records = _baselines.append_stored(folder, records)
     if not selections:
         return records
-    tuned = changed | {key for selection in selections for key in selection.chosen}
-    return records.assign(**{TUNED_KEYS: " ".join(sorted(tuned))})
+    # A searched setting is missing from `changed_keys` if its untuned value won every search.
+    searched_keys = {key for selection in selections for key in selection.chosen}
+    return records.assign(**{TUNED_KEYS: " ".join(sorted(changed_keys | searched_keys))})
+
+
+def _reset_to_untuned(
+    records: pd.DataFrame, keys: set[str], selections: Sequence[Selection]
+) -> None:
+    """Overwrite the columns `keys` of the winners' rows with their values before tuning."""
+    winners = selections_by_run_id(selections, records)
+    for key in keys & {*records.columns}:
+        pairs = zip(records["run_id"], records[key], strict=True)
+        records[key] = [winners[run_id].defaults.get(key, value) for run_id, value in pairs]
 
 
 def load_for_report(results: files.Place, sweep: str) -> tuple[pd.DataFrame, pd.DataFrame]:
@@ -137,16 +153,18 @@ def comparison_table(
     """
     rounds = as_grid(folder, rounds)
     runs = as_grid(folder, runs)
+    # The half-width of the interval at which `--until` stops adding seeds, or None.
     until = sequential.load_precision(folder)
     selections = all_selections(folder)
-    with _objective.use(folder=folder):
+    with _objective.use(folder=folder):  # Rank the rows by the sweep's saved objective.
         table = sweep_table(rounds, keys, runs=runs, order=order, until=until)
         rising = _rising.rising_rows(rounds, runs, keys)
         _footnotes.add_columns(table, rounds, runs, keys, trial_counts(folder, runs))
     _personalization.add_columns(table, folder, rounds, runs, keys)
     table = _subsets.with_counts(table, runs)
     if stored := _baselines.read(folder, with_runs=False):
-        table[_baselines.STORED] = table["name"].isin([*stored.scores])
+        stored_names = [*stored.scores]
+        table[_baselines.STORED] = table["name"].isin(stored_names)
         table.attrs["caveats"] = stored.notes + _caveats.sentences(runs.get("scale", ()))
     table.attrs["rising"] = rising
     if selections and not table.empty:
@@ -162,13 +180,7 @@ def _add_tuning_columns(
     keys: Sequence[str],
 ) -> None:
     """Add the `tuned.*` columns to a summary table."""
-    by_run, keys = compared_runs(rounds, keys, runs)
-    index = ["reference", "name", *keys]
-    # All seeds of a row share their selection, so any one run identifies it.
-    examples = by_run.drop_duplicates(index)[[*index, "run_id"]]
-    matched = table[index].astype(object).merge(examples.astype(object), how="left", on=index)
-    winners = selections_by_run_id(selections, runs)
-    row_selections = [winners.get(run_id, _UNTUNED) for run_id in matched["run_id"]]
+    row_selections = _row_selections(table, selections, rounds, runs, keys)
     tuned = list(dict.fromkeys(key for selection in row_selections for key in selection.chosen))
     for key in tuned:
         table[f"tuned.{key}"] = [selection.chosen.get(key) for selection in row_selections]
@@ -177,10 +189,27 @@ def _add_tuning_columns(
     table["tuned.validation"] = [
         selection.best[-1] if selection.best else None for selection in row_selections
     ]
-    table.attrs["unimproved"] = [
-        *table["name"][[selection.is_unimproved for selection in row_selections]]
-    ]
+    # A search is unimproved if no later trial beat its first one.
+    is_unimproved = [selection.is_unimproved for selection in row_selections]
+    table.attrs["unimproved"] = [*table["name"][is_unimproved]]
     table.attrs |= {"tuned": tuned, "objective": selections[0].metric}
+
+
+def _row_selections(
+    table: pd.DataFrame,
+    selections: Sequence[Selection],
+    rounds: pd.DataFrame,
+    runs: pd.DataFrame,
+    keys: Sequence[str],
+) -> list[Selection]:
+    """Return the selection behind each row of a summary table."""
+    by_run, varying_keys = compared_runs(rounds, keys, runs)
+    index = ["reference", "name", *varying_keys]  # These columns identify a row.
+    # All seeds of a row share their selection, so any one run identifies it.
+    examples = by_run.drop_duplicates(index)[[*index, "run_id"]]
+    matched = table[index].astype(object).merge(examples.astype(object), how="left", on=index)
+    winners = selections_by_run_id(selections, runs)
+    return [winners.get(run_id, _UNTUNED) for run_id in matched["run_id"]]
 
 
 def budget_curve(
@@ -192,10 +221,12 @@ def budget_curve(
     gives the sample counts for the title.
     """
     metric = selections[0].metric
-    known = measures.KNOWN.get(metric.removesuffix("_mean"))
+    measure = measures.KNOWN.get(metric.removesuffix("_mean"))  # None for a custom metric
     is_percent = scores.is_percent(metric)
     title = "Best validation score against tuning budget"
     figure, panels = canvas(f"{title} · {subset}" if subset else title)
+
+    # Each method has its own colour and marker, and each grid point (condition) its own line style.
     names = sorted({selection.name for selection in selections})
     palette = cycle(COLORS)
     greys = cycle(GREYS)
@@ -203,10 +234,12 @@ def budget_curve(
     markers = dict(zip(names, cycle("osD^v")))  # Lines with tied scores hide each other.
     conditions = list(dict.fromkeys(selection.condition for selection in selections))
     styles = dict(zip(conditions, cycle(_LINE_STYLES)))
+
     for selection in selections:
         name = selection.name
         best = np.array(selection.best, float) * (100 if is_percent else 1)
-        gain = best - best[np.isfinite(best)][0]
+        first_score = best[np.isfinite(best)][0]  # `best` is NaN until a trial has succeeded.
+        gain = best - first_score
         label_parts = [legends.name(name), legends.name(selection.condition)]
         for axes, values in zip(panels, (best, gain), strict=True):
             axes.plot(
@@ -222,7 +255,7 @@ def budget_curve(
             set_integer_axis(axes, "trials")
     score_unit = " (%)" if is_percent else ""
     gain_unit = " (points)" if is_percent else ""
-    panels[0].set_ylabel(f"best validation {known.title if known else metric}{score_unit}")
+    panels[0].set_ylabel(f"best validation {measure.title if measure else metric}{score_unit}")
     panels[1].set_ylabel(f"change since the first successful trial{gain_unit}")
     return finish(figure, panels[0], "trial 1 uses the untuned settings", "")
 
@@ -234,6 +267,7 @@ def save_budget_curve(results: files.Place, sweep: str) -> list[str]:
     """
     if selections := tuning.read(files.join(results, sweep)):
         runs = load(files.join(results, sweep), "runs")
-        figure = budget_curve(selections, {*runs["label"]}, _subsets.title(runs))
+        baseline_names = {*runs["label"]}
+        figure = budget_curve(selections, baseline_names, _subsets.title(runs))
         return save(figure, files.join(results, "figures", f"{sweep}_tuning"))
     return []

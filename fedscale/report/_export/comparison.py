@@ -84,6 +84,7 @@ def compare(
     column_keys = _items(columns)
     if not row_keys:
         raise ConfigError("rows: the table has no rows; name at least one key, such as method")
+    # Unlike the other keys, "client" is applied after loading: it divides each run into clients.
     by_client = sweeps.CLIENT in (*row_keys, *column_keys)
     if sweeps.CLIENT in wanted_values and not by_client:
         raise ConfigError("where client: the table shows whole runs; add client to its columns")
@@ -96,18 +97,27 @@ def compare(
                 f"last={last}: stored baselines have only the clients' final scores; use last=1"
             )
         loaded = _clients.divide(loaded, clients)
-    # The evaluation interval affects only means over several evaluations, and costs to a target.
-    distinct = ["eval_every"] if last != 1 or target is not None else []
-    grid = Arrangement(loaded, row_keys, column_keys, order=wanted_values, distinct=distinct)
+    # The runs of a cell must agree in their evaluation interval only where it affects the result:
+    # in means over several evaluations, and in costs to a target.
+    must_agree = ["eval_every"] if last != 1 or target is not None else []
+    grid = Arrangement(loaded, row_keys, column_keys, order=wanted_values, distinct=must_agree)
+    shown = _shown_quantities(values, loaded, has_target=target is not None, by_client=by_client)
+    return Comparison(Summary(grid, shown, last=last, target=target, versus=versus))
+
+
+def _shown_quantities(
+    values: str | Sequence[str], loaded: sweeps.Sweeps, has_target: bool, by_client: bool
+) -> list[quantities.Value]:
+    """Return the distinct quantities of the table, given the argument `values` of `compare`."""
     names = _items(values) or _default_values(loaded)
-    requested = {name.partition(":")[0] for name in names}
-    if target is not None and requested.isdisjoint(quantities.TO_TARGET):
+    requested = {name.partition(":")[0] for name in names}  # Without any ":min" or ":max"
+    # A target adds both the rounds and the bytes to reach it, unless the user has named either.
+    if has_target and requested.isdisjoint(quantities.TO_TARGET):
         names.extend(quantities.TO_TARGET)
     shown = [quantities.parse(name, loaded.rounds, loaded.objectives) for name in names]
     if by_client:
         shown = [_clients.retitle(value) for value in shown]
-    summary = Summary(grid, list(dict.fromkeys(shown)), last=last, target=target, versus=versus)
-    return Comparison(summary)
+    return list(dict.fromkeys(shown))
 
 
 def _items(given: Any) -> list[Any]:
@@ -219,28 +229,42 @@ class Comparison:
                 raise
             print(f"no figure: {error}")
         contents |= _appendix_files(grid.without_clients(), name)
-        parts = [name, f"{name}_figure"] if figures else [name]
-        lines = [f"\\input{{{part}.tex}}" for part in (*parts, f"{name}_appendix")]
-        cited = appendix.sources(grid.sweeps, grid.runs, citations.BY_SETTING)
-        if any(run.is_stored for run in grid.runs):
-            cited.append(citations.SOFTWARE)
+        cited = _cited_sources(grid)
         if cited:
             contents[f"{_BIBLIOGRAPHY}.bib"] = _extended_bibliography(results, cited)
-            lines += [r"\bibliographystyle{abbrv}", f"\\bibliography{{{_BIBLIOGRAPHY}}}"]
-        contents[f"{name}_preview.tex"] = _DOCUMENT % "\n".join(lines)
-
+        contents[f"{name}_preview.tex"] = _preview_document(
+            name, has_figure=bool(figures), has_bibliography=bool(cited)
+        )
         encoded = {path: text.encode(errors=_KEEP_BYTES) for path, text in contents.items()}
-        encoded |= figures
-        sources = [
-            data.decode(errors=_KEEP_BYTES)
-            for path, data in encoded.items()
-            if path.endswith(".tex")
-        ]
-        _latex.warn_of_problems(f"{FOLDER}/{name}", sources)
-        return [
-            files.write_bytes(results, f"{FOLDER}/{path}", encoded[path])
-            for path in sorted(encoded)
-        ]
+        return _write_files(results, name, encoded | figures)
+
+
+def _cited_sources(grid: Arrangement) -> list[citations.Source]:
+    """Return the papers behind the runs' settings, and fedscale if it supplied stored baselines."""
+    cited = appendix.sources(grid.sweeps, grid.runs, citations.BY_SETTING)
+    if any(run.is_stored for run in grid.runs):
+        cited.append(citations.SOFTWARE)
+    return cited
+
+
+def _preview_document(name: str, has_figure: bool, has_bibliography: bool) -> str:
+    """Return a LaTeX document that includes the table, figure, appendix and bibliography."""
+    parts = [name, f"{name}_figure"] if has_figure else [name]
+    lines = [f"\\input{{{part}.tex}}" for part in (*parts, f"{name}_appendix")]
+    if has_bibliography:
+        lines += [r"\bibliographystyle{abbrv}", f"\\bibliography{{{_BIBLIOGRAPHY}}}"]
+    return _DOCUMENT % "\n".join(lines)
+
+
+def _write_files(results: files.Place, name: str, contents: Mapping[str, bytes]) -> list[str]:
+    """Warn of text that pdfLaTeX cannot typeset, write the files and return their paths."""
+    latex_sources = [
+        data.decode(errors=_KEEP_BYTES) for path, data in contents.items() if path.endswith(".tex")
+    ]
+    _latex.warn_of_problems(f"{FOLDER}/{name}", latex_sources)
+    return [
+        files.write_bytes(results, f"{FOLDER}/{path}", contents[path]) for path in sorted(contents)
+    ]
 
 
 def _extended_bibliography(results: files.Place, cited: Sequence[citations.Source]) -> str:
@@ -250,6 +274,7 @@ def _extended_bibliography(results: files.Place, cited: Sequence[citations.Sourc
 
 
 def _checked(name: str) -> str:
+    """Return `name` if LaTeX can use it in labels and file names; otherwise raise ConfigError."""
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]*", name):
         raise ConfigError(
             f"name {name}: LaTeX cannot use this name; use only letters, digits, '_', '.' and '-'"
@@ -283,7 +308,7 @@ def _figure_files(plot: Plot, name: str) -> dict[str, bytes]:
 def _appendix_files(grid: Arrangement, name: str) -> dict[str, str]:
     """Return the appendix table as LaTeX, Markdown and CSV, by file name."""
     table = appendix.table(grid)
-    repeated = appendix.table(grid, repeat=True)
+    repeated = appendix.table(grid, repeat=True)  # In CSV, every row names its configuration.
     texts = [[markup.to_text(cell.text) for cell in row] for row in repeated.rows]
     headings = [markup.to_text(heading) for heading in repeated.flat_headings]
     return {
