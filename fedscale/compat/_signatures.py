@@ -1,12 +1,14 @@
 """Adapters for the papers' functions whose arguments have changed since the first two releases.
 
-An adapter that takes `original`, today's function, passes calls in today's form on to it.
+The decorator `@backward_compatible("_signatures.NAME")` routes every call of a function through the
+adapter NAME, which receives that function as `original`. The adapter recognizes an old call by the
+number, names or types of the arguments, and passes any other call on unchanged.
 
-The decorator `@backward_compatible("_signatures.NAME")` routes a function's calls through its
-adapter, which recognizes an old call by the number, names or types of the arguments. The functions
-without `original` replace removed ones, and `compat.aliases` maps the old names to them. The papers
-are D-FROST, PFPT (prompt aggregation), AFL and FedOPAL (feature statistics), and SSD-FL (clustered
-gossip).
+The public functions without `original`, at the end of the file, replace removed ones.
+`compat.aliases` maps the old names to them.
+
+The papers are D-FROST, PFPT (prompt aggregation), AFL and FedOPAL (feature statistics), and SSD-FL
+(clustered gossip).
 """
 
 from __future__ import annotations
@@ -22,15 +24,18 @@ from fedscale.steps.step import Step
 
 def theorem_1(original: Any, *args: Any, **kwargs: Any) -> Any:
     """Evaluate D-FROST's Theorem 1; for a list of solver results, return the means by name."""
+    # The old first argument is `trace`, a list of the optimal transport solver's results.
     if "trace" in kwargs:
         args = (kwargs.pop("trace"),)
-    if not args or not isinstance(args[0], list | tuple):
+    is_old_call = bool(args) and isinstance(args[0], list | tuple)
+    if not is_old_call:
         return original(*args, **kwargs)
     trace, *other_args = args
     if not trace:
         return {}
-    # Today's function takes one solver result, and returns one row of `columns` per client.
-    rows = torch.cat([original(merged, *other_args, **kwargs, tolerance=1) for merged in trace])
+    # Today's function takes one solver result, and returns one row of `columns` per client. Any
+    # non-zero `tolerance` makes it ignore the iterations after the solver has stopped early.
+    rows = torch.cat([original(result, *other_args, **kwargs, tolerance=1) for result in trace])
     columns = ("objective", "delta", "bound")
     means = dict(zip(columns, rows.mean(0).tolist(), strict=True))
     return means | {"clients": len(rows)}
@@ -39,6 +44,7 @@ def theorem_1(original: Any, *args: Any, **kwargs: Any) -> Any:
 def merge_neighbourhoods(original: Any, *args: Any, trace: Any = None, **kwargs: Any) -> Any:
     """Aggregate prompts by optimal transport, appending the solver's results to a list `trace`."""
     if trace is not None:
+        # Today's function passes each result to the callback `watch` instead.
         kwargs["watch"] = lambda clients, merged: trace.append(merged)
     return original(*args, **kwargs)
 
@@ -53,9 +59,14 @@ def assign(original: Any, *args: Any, **kwargs: Any) -> Any:
 def _assign_sets(
     sets: Sequence[Any], candidates: Any, scale: Any, use: Any, before: Any = None
 ) -> Any:
-    """Match each client's prompts in turn. `before` is the previous result for all clients.
+    """Match each client's prompts in turn; return the candidate index of every prompt.
 
-    `scale` and `use` are the two networks of PFPT that `pfpt.scores` takes.
+    Args:
+        sets: one (prompts, d) tensor per client.
+        candidates: (candidates, d) the candidates for the aggregated prompts.
+        scale: the weights of the network that predicts a candidate's standard deviations.
+        use: the weights of the network that predicts whether a client uses a candidate.
+        before: this function's previous result, or None for the first matching.
     """
     from fedscale.merge import pfpt
 
@@ -70,6 +81,7 @@ def _assign_sets(
 
 def log_densities(original: Any, *args: Any, **kwargs: Any) -> Any:
     """Return the log-densities of one set of prompts, or a list of them for a list of sets."""
+    # The old first argument is `sets`, a list with one tensor of prompts per client.
     if "sets" in kwargs:
         args = (kwargs.pop("sets"),)
     if args and isinstance(args[0], list | tuple):
@@ -79,7 +91,8 @@ def log_densities(original: Any, *args: Any, **kwargs: Any) -> Any:
 
 def client_statistics(original: Any, *args: Any, **kwargs: Any) -> Any:
     """Sum the feature statistics of one client, or of several if their `sizes` are given."""
-    if len(args) + len(kwargs) < 4:  # Today's function lacks `sizes`, one of four arguments.
+    # An old call has four arguments, and today's are (chunks, width, num_classes).
+    if len(args) + len(kwargs) < 4:
         return original(*args, **kwargs)
     return _stacked_statistics(*args, **kwargs)
 
@@ -87,10 +100,15 @@ def client_statistics(original: Any, *args: Any, **kwargs: Any) -> Any:
 def _stacked_statistics(
     chunks: Iterable[Any], sizes: Sequence[int], width: int, num_classes: int
 ) -> Any:
-    """Return the statistics of each client. `chunks` holds the clients' samples consecutively."""
+    """Return the feature statistics with one row per client.
+
+    `chunks` yields (features, labels) batches with `width` features per sample. The first
+    `sizes[0]` samples belong to client 0, the next `sizes[1]` to client 1, and so on.
+    """
     from fedscale.local import statistics
 
-    # `totals` has one tensor per statistic, with a row of zeros for each client.
+    # The statistics of no samples are a named tuple of zero tensors. `totals` has one tensor per
+    # statistic, with a row of zeros for each client.
     zeros = [statistics.client_statistics((), width, num_classes) for _ in sizes]
     totals = [torch.stack(field) for field in zip(*zeros, strict=True)]
     ends = np.cumsum(sizes)
@@ -124,6 +142,7 @@ def watch(step: Any, clusters: Any, eta: float, before: Any, after: Any) -> dict
     """Measure the terms of SSD-FL's bounds in one step; see `bounds.measure_step`."""
     from fedscale.regimes.ssdfl.bounds import measure_step
 
+    # `step` needs only a round number and a mixing matrix, from which today's `Step` is built.
     return measure_step(clusters, eta, Step(round=step.round, weights=step.weights), before, after)
 
 

@@ -14,7 +14,7 @@ import hashlib
 import inspect
 import json
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, NamedTuple
@@ -28,6 +28,9 @@ from fedscale.identity._sources import loaded_from
 from fedscale.identity.fingerprint import SOURCE_HASH_LENGTH, identify
 from fedscale.part import Part
 from fedscale.records.keys import LATER
+
+_HASHED_GLOBALS = (type, FunctionType, BuiltinFunctionType, ModuleType, int, float, str)
+"""The types of global variables, other than containers, that count as covered by the old hash."""
 
 
 class SourceHash(NamedTuple):
@@ -57,12 +60,13 @@ def changed_components(
     original: Callable[[RunConfig, str], list[str]], config: RunConfig, stored: str
 ) -> list[str]:
     """Return the changed components, except those whose stored source hash still matches."""
-    tree = json.loads(stored)
+    stored_config = json.loads(stored)
 
     def has_same_source(slot: str) -> bool:
-        code = tree.get(slot, {}).get("code", "")
-        is_source_hash = bool(config.code(slot)) and len(code) == SOURCE_HASH_LENGTH
-        return is_source_hash and source_hash(type(getattr(config, slot))).code == code
+        stored_hash = stored_config.get(slot, {}).get("code", "")
+        # A stored source hash is recognized by its length, which differs from that of today's hash.
+        is_source_hash = bool(config.code(slot)) and len(stored_hash) == SOURCE_HASH_LENGTH
+        return is_source_hash and source_hash(type(getattr(config, slot))).code == stored_hash
 
     # `original` is `config.recorded.changed_components`, which compares today's hashes.
     return [slot for slot in original(config, stored) if not has_same_source(slot)]
@@ -83,24 +87,33 @@ class _Hasher:
         # `loaded_from` has the classes that a setting named as FILE.py:Class or module:Class. It
         # maps each to its module, followed by the user's modules that the file imported.
         if sources := loaded_from.get(cls):
-            # When fedscale loads a user's file, it stores the file's hash in the module attribute
-            # whose name is `modules.HASH`. A module that was imported normally lacks it.
-            if modules.HASH not in vars(sources[0]):
-                return self._package(sources[0].__name__)
-            self.packages |= {module.__name__.partition(".")[0] for module in sources}
-            return _combine(filter(None, (vars(module)[modules.HASH] for module in sources)))
+            return self._loaded_files(sources)
         # `__made__` marks a class that fedscale generated to wrap the user's function or model.
         # The wrapped object is the only element of the tuple `source`, and is what is hashed.
         if "__made__" in vars(cls):
-            items = _describe_model(vars(cls)["source"][0])
-            texts = {item if isinstance(item, str) else self._definition(item) for item in items}
-            return _hash_lines(sorted(texts))
+            return self._wrapped_object(vars(cls)["source"][0])
         if _is_script(cls):
             return _hash_lines(self._script(cls))
         code = self._package(cls.__module__)
         if "<locals>" in cls.__qualname__:  # A class inside a function also depends on its closure.
             return _hash_lines([code, *self._script(cls)])
         return code
+
+    def _loaded_files(self, sources: Sequence[ModuleType]) -> str:
+        """Return the hash of a class that a setting has named, given its modules."""
+        # When fedscale loads a user's file, it stores the file's hash in the module attribute whose
+        # name is `modules.HASH`. A module that was imported normally lacks it.
+        own_module = sources[0]
+        if modules.HASH not in vars(own_module):
+            return self._package(own_module.__name__)
+        self.packages |= {module.__name__.partition(".")[0] for module in sources}
+        return _combine(filter(None, (vars(module)[modules.HASH] for module in sources)))
+
+    def _wrapped_object(self, model: Any) -> str:
+        """Return the hash of a user's function or model."""
+        items = _describe_model(model)  # Each is a finished text, a class or a function.
+        texts = {item if isinstance(item, str) else self._definition(item) for item in items}
+        return _hash_lines(sorted(texts))
 
     def _definition(self, item: Any) -> str:
         """Return the text that stands for a class or function, such as a layer of a model."""
@@ -114,6 +127,7 @@ class _Hasher:
         """Return the hash of all files in a module's top-level package."""
         top = module.partition(".")[0]
         self.packages.add(top)
+        # The file of the top-level package is preferred, but a namespace package has none.
         files = (getattr(sys.modules.get(name), "__file__", None) for name in (top, module))
         file = Path(next(filter(None, files), ""))
         paths = file.parent.rglob("*.py") if file.name == "__init__.py" else [file]
@@ -125,6 +139,8 @@ class _Hasher:
         They describe `root` and the functions, classes and constants of that script that it uses.
         """
         self.packages.add(root.__module__)
+        # A depth-first search goes from classes to their members and bases, and from functions to
+        # their globals and closures. It ignores classes and functions of other modules.
         texts: set[str] = set()
         pending = [root]
         visited: set[int] = set()
@@ -142,20 +158,30 @@ class _Hasher:
                 pending.append(item.fget)
             elif isinstance(item, FunctionType) and item.__module__ == root.__module__:
                 texts |= {_source(item), *_bound_values(item)}
-                for value in map(item.__globals__.get, referenced_names(item.__code__)):
-                    if isinstance(value, list | tuple | dict | set):
-                        texts.add(_text(value))
-                    elif isinstance(value, _HASHED_GLOBALS):
-                        pending.append(value)
-                    elif value is not None:
-                        self.skipped_values = True
+                container_texts, other_globals = self._globals_used_by(item)
+                texts.update(container_texts)
+                pending += other_globals
                 pending += [cell.cell_contents for cell in item.__closure__ or ()]
             elif isinstance(item, bool | int | float | str):
                 texts.add(repr(item))
         return sorted(texts)
 
+    def _globals_used_by(self, function: FunctionType) -> tuple[list[str], list[Any]]:
+        """Return the texts of the global containers that a function uses, and its other globals.
 
-_HASHED_GLOBALS = (type, FunctionType, BuiltinFunctionType, ModuleType, int, float, str)
+        A global of a type that the old hash did not cover is left out, and sets `skipped_values`.
+        """
+        container_texts = []
+        other_globals: list[Any] = []
+        for name in referenced_names(function.__code__):
+            value = function.__globals__.get(name)  # None for names that are not globals
+            if isinstance(value, list | tuple | dict | set):
+                container_texts.append(_text(value))
+            elif isinstance(value, _HASHED_GLOBALS):
+                other_globals.append(value)
+            elif value is not None:
+                self.skipped_values = True
+        return container_texts, other_globals
 
 
 def _is_script(item: Any) -> bool:
@@ -196,7 +222,7 @@ def _describe_model(model: Any) -> Iterator[Any]:
         yield model
         if isinstance(model, FunctionType):
             yield from _bound_values(model)
-    elif hasattr(model, "named_modules"):
+    elif hasattr(model, "named_modules"):  # An `nn.Module`
         for name, layer in model.named_modules():
             constants = {
                 key: value

@@ -59,12 +59,8 @@ def _choices(base: type[Part]) -> tuple[tuple[str, type[Part]], ...]:
         # Algorithms are imported on demand, so listing them would make the result depend on what
         # was imported. Their `_lazy_names` lists them instead.
         is_lazy = hasattr(cls, "_lazy_names")
-        if (
-            "key" in vars(cls)
-            and cls.key
-            and not is_lazy
-            and cls.__module__.startswith("fedscale.")
-        ):
+        has_own_key = "key" in vars(cls) and cls.key
+        if has_own_key and not is_lazy and cls.__module__.startswith("fedscale."):
             classes[cls.key] = cls
     return tuple(sorted(classes.items()))
 
@@ -77,28 +73,31 @@ def find_component_class(base: type[Part], name: Any) -> type[Part]:
     """
     if isinstance(name, type) and issubclass(name, base):
         return name
+    # `data.partition` may also be one of Flower's partitioner objects.
     if base is Data and (wrapper := _flower.class_for(name)):
         return wrapper
-    key = f"{base.slot}.{base.selector}={name}"
-    known = choices(base)
-    known |= documented_choices(base)
-    if name in known:
-        return known[name]
+    setting = f"{base.slot}.{base.selector}={name}"
+    built_in = choices(base)
+    built_in |= documented_choices(base)
+    if name in built_in:
+        return built_in[name]
     if isinstance(name, str) and ":" in name:
         try:
             # `class_for` recognizes a slot's own forms, such as timm:NAME for a model.
             return base.class_for(name) or loading.load(name, base)
         except ConfigError as error:
-            raise ConfigError(f"{key}: {error}") from None
-    lazy: list[str] = getattr(base, "_lazy_names", list)()
-    if name in lazy and (imported := base.class_for(name)):
+            raise ConfigError(f"{setting}: {error}") from None
+    # Built-in algorithms are missing from `built_in`, because `class_for` imports them on demand.
+    lazy_names: list[str] = getattr(base, "_lazy_names", list)()  # [] for all other slots
+    if name in lazy_names and (imported := base.class_for(name)):
         return imported
-    known = dict.fromkeys(sorted({*documented_choices(base), *lazy}), base)
-    matches = difflib.get_close_matches(str(name), known, n=1)
+
+    valid_names = sorted({*documented_choices(base), *lazy_names})
+    matches = difflib.get_close_matches(str(name), valid_names, n=1)
     did_you_mean = f"did you mean {matches[0]}? " if matches else ""
     raise ConfigError(
-        f"{key}: unknown name; {did_you_mean}use one of {', '.join(known)}, or a custom class as "
-        f"FILE.py:{base.__name__}"
+        f"{setting}: unknown name; {did_you_mean}use one of {', '.join(valid_names)}, or a custom "
+        f"class as FILE.py:{base.__name__}"
     )
 
 
@@ -138,17 +137,17 @@ def _explain_unknown_setting(kind: type[Part], name: str) -> str:
     """Explain why a component rejects a setting, and suggest alternatives."""
     base = slot_base_class(kind)
     chosen = f"{base.selector}={kind.origin.name if kind.origin else kind.key}"
-    names_with_it = [key for key, other in choices(base).items() if name in other.model_fields]
+    classes_with_it = [key for key, other in choices(base).items() if name in other.model_fields]
     # A class that wraps the user's function may have parameters that cannot be settings.
     if reason := unsettable_reason(kind, name):
         return f"cannot be set: it {reason}"
-    if not names_with_it:
+    if not classes_with_it:
         keys = [f"{kind.slot}.{field}" for field in (base.selector, *kind.model_fields)]
         return f"unknown key; {suggest_keys(f'{kind.slot}.{name}', keys)}"
     return (
         f"{kind.slot}.{chosen} has no such setting; "
         f"it has {', '.join(kind.model_fields) or 'no settings'}; "
-        f"{name} belongs to {kind.slot}.{base.selector}={' or '.join(names_with_it)}"
+        f"{name} belongs to {kind.slot}.{base.selector}={' or '.join(classes_with_it)}"
     )
 
 
@@ -171,6 +170,7 @@ def iter_settings(part: Part) -> Iterator[tuple[str, Any]]:
     the fix), which gives its runs new IDs.
     """
     for name in type(part).model_fields:
+        # An option that is left to the default of the user's wrapped function has no value here.
         if not uses_function_default(part, name):
             yield name, vars(part)[name]
     if is_builtin_class(type(part)) and part.correction:
@@ -188,13 +188,14 @@ def inherited_settings(old: Part, kind: type[Part], new: Mapping[str, Any]) -> d
         kind: the new component's class.
         new: the settings given for the new component.
     """
+    # `derived` names the settings that are computed from others, and thus were not set explicitly.
     shared = {
         name: vars(old)[name]
         for name in old.model_fields_set.difference(old.derived)
         if name in kind.model_fields
         and declaring_class(type(old), name) is declaring_class(kind, name)
     }
-    return kind.inherit(old, shared, new)
+    return kind.inherit(old, shared, new)  # This is `shared`, unless the class has its own rules.
 
 
 def combine(old: Part | None, new: Part) -> Part:
@@ -219,14 +220,15 @@ def apply_overrides(old: Part, base: type[Part], typed: Mapping[str, Any]) -> Pa
     Raises:
         ConfigError: the class or a setting is unknown, or a value is invalid.
     """
+    # Some datasets imply a further setting, such as `data.partition=natural`.
     settings = {**old.implied_settings(typed), **typed} if isinstance(old, Data) else dict(typed)
-    kind = (
-        find_component_class(base, settings.pop(base.selector))
-        if base.selector in settings
-        else type(old)
-    )
+    kind = type(old)
+    if base.selector in settings:
+        kind = find_component_class(base, settings.pop(base.selector))
     for name, value in settings.items():
-        if unsettable_reason(kind, name):  # ambiguous if a built-in setting has the same name
+        # A parameter of the user's function that cannot be set may share its name with a built-in
+        # setting. `make_component` would accept that name, although it is ambiguous.
+        if unsettable_reason(kind, name):
             raise ConfigError(f"{base.slot}.{name}={value}: {_explain_unknown_setting(kind, name)}")
     return make_component(kind, {**inherited_settings(old, kind, settings), **settings})
 
@@ -243,28 +245,34 @@ def check_needs(parts: Sequence[Part]) -> None:
     offered = {capability for part in parts for capability in part.offers}
     for part in parts:
         if missing := sorted(set(type(part).needs) - offered):
-            remedies = dict.fromkeys(
-                remedy for capability in missing if (remedy := _remedy_for(capability, parts))
-            )
-            options = {remedy: set(remedy.split(" or ")) for remedy in remedies}
-            # A choice that meets two requirements makes the other choices of the first redundant.
-            needed = [
-                remedy
-                for remedy, own in options.items()
-                if not any(other < own for other in options.values())
-            ]
-            unavailable = f"{', '.join(missing)}, which no available component offers"
-            required_settings = " and ".join(needed) or unavailable
-            otherwise = f"choose another {part.slot}.{part.selector}"
-            # The only built-in class of an optional slot has no alternative but to be removed.
-            if part.slot in OPTIONAL_SLOTS and list(choices(slot_base_class(type(part)))) == [
-                part.key
-            ]:
-                otherwise = f"remove the {part.slot}.* settings"
             raise ValueError(
-                f"{part.as_setting}: needs {required_settings}; change the configuration "
-                f"accordingly, or {otherwise}"
+                f"{part.as_setting}: needs {_required_settings(missing, parts)}; change the "
+                f"configuration accordingly, or {_advice_to_replace(part)}"
             )
+
+
+def _required_settings(missing: Sequence[str], parts: Sequence[Part]) -> str:
+    """Return the settings that provide all `missing` capabilities, as in "A or B and C"."""
+    remedies = dict.fromkeys(
+        remedy for capability in missing if (remedy := _remedy_for(capability, parts))
+    )
+    alternatives = {remedy: set(remedy.split(" or ")) for remedy in remedies}
+    # If one capability needs "A" and another "A or B", then "A or B" is redundant.
+    needed = [
+        remedy
+        for remedy, own in alternatives.items()
+        if not any(other < own for other in alternatives.values())
+    ]
+    return " and ".join(needed) or f"{', '.join(missing)}, which no available component offers"
+
+
+def _advice_to_replace(part: Part) -> str:
+    """Tell the user how to do without a component whose requirements are not met."""
+    if part.slot in OPTIONAL_SLOTS:
+        built_in_names = list(choices(slot_base_class(type(part))))
+        if built_in_names == [part.key]:  # There is no other class to choose.
+            return f"remove the {part.slot}.* settings"
+    return f"choose another {part.slot}.{part.selector}"
 
 
 def _remedy_for(capability: str, parts: Sequence[Part]) -> str:
@@ -272,7 +280,8 @@ def _remedy_for(capability: str, parts: Sequence[Part]) -> str:
     for part in parts:
         if remedy := _setting_that_offers(part, capability):
             return remedy
-    if capability == "lora":  # Most models that offer it are patterns, which have no class here.
+    # Most models that support LoRA have names such as timm:NAME, which `choices` does not list.
+    if capability == "lora":
         return (
             "backbone.train=lora and a model that supports it (backbone.name=mlp, timm:NAME, "
             "hf:NAME or FILE.py:FUNCTION)"
@@ -281,8 +290,8 @@ def _remedy_for(capability: str, parts: Sequence[Part]) -> str:
     remedies = []
     for base in map(slot_base_class, map(type, parts)):
         for name, kind in choices(base).items():
-            part = kind.model_construct()
-            if capability in part.offers or _setting_that_offers(part, capability):
+            default = kind.model_construct()  # It has the default settings, without validation.
+            if capability in default.offers or _setting_that_offers(default, capability):
                 remedies.append(spell_setting(f"{base.slot}.{base.selector}", name))
     return " or ".join(remedies)
 

@@ -3,10 +3,7 @@
 User code is pickled by value, so other machines need none of the source files. Modules that are
 imported inside functions are sent too, and registered in the worker's `sys.modules`.
 
-A component's `Identity` says what its code depends on: `late` has the modules imported inside
-functions, `read` the attributes used from each module ("*" for all), `homes` the modules that
-define its functions and classes, and `strange` the values that could not be hashed. `PROCESS` is a
-random ID of the current process.
+A component's `Identity` is the result of analysing its code, and lists the modules that it uses.
 """
 
 from __future__ import annotations
@@ -43,9 +40,13 @@ def reduce_by_value(value: Any, ticket: str, identities: Sequence[Identity]) -> 
         identities: the fingerprints of its custom components.
     """
     _instances[ticket] = value
-    late = {name: module for identity in identities for name, module in identity.late.items()}
-    content = _dumps((late, type(value), value.__getstate__()), identities)
+    # `identity.late` has the modules that the code imports inside functions, by name.
+    late_imports = {
+        name: module for identity in identities for name, module in identity.late.items()
+    }
+    content = _dumps((late_imports, type(value), value.__getstate__()), identities)
     folders = [os.path.abspath(folder) for folder in sys.path]
+    # `PROCESS` is a random ID of the current process.
     return restore_by_value, (ticket, PROCESS, folders, content)
 
 
@@ -56,12 +57,13 @@ def restore_by_value(ticket: str, process: str, folders: Sequence[str], content:
     """
     if ticket in _instances:
         return _instances[ticket]
-    # On the same machine, this also finds compiled and dynamically imported modules.
+    # `folders` is the sender's `sys.path`. On the sender's machine, it lets this process import the
+    # modules that were not pickled, such as compiled and dynamically imported ones.
     sys.path += [folder for folder in folders if folder not in sys.path and os.path.isdir(folder)]
-    late, kind, state = pickle.loads(content)
-    if process != PROCESS:
-        sys.modules.update(late)
-    value = kind.__new__(kind)
+    late_imports, cls, state = pickle.loads(content)
+    if process != PROCESS:  # The sending process keeps its original modules.
+        sys.modules.update(late_imports)
+    value = cls.__new__(cls)
     value.__setstate__(state)
     _instances[ticket] = value
     return value
@@ -77,43 +79,58 @@ def check_serializable(parts: Sequence[Part], far: bool) -> None:
     Raises:
         ConfigError: names the component that cannot be serialized, and why.
     """
-    for part in parts:  # Ray is imported only if there is a custom component
-        if part.origin is None or part.origin.installed:
+    for part in parts:
+        # Skipping built-in and installed components also avoids importing Ray for them.
+        is_built_in_or_installed = part.origin is None or part.origin.installed
+        if is_built_in_or_installed:
             continue
         identity = identify(type(part))
-        key = part.as_setting
+        setting = part.as_setting  # For example, "merge.name=file.py:Rule".
         if far and identity.compiled:
             raise ConfigError(
-                f"{key}: this component cannot be sent to workers: {min(identity.compiled)} is "
+                f"{setting}: this component cannot be sent to workers: {min(identity.compiled)} is "
                 "compiled, and extension modules cannot be pickled; install that module on all "
                 "machines as a package"
             )
         try:
             _dumps((identity.late, part), [identity])
         except Exception as error:
-            pickling_error = (str(error) or repr(error)).splitlines()[0]
-            for variable, description in identity.strange.items():
-                pickling_error = f"in {variable}, {description}"
+            reason = _pickling_failure_reason(error, identity)
             raise ConfigError(
-                f"{key}: this component cannot be sent to workers: {pickling_error}; create "
+                f"{setting}: this component cannot be sent to workers: {reason}; create "
                 "unpicklable objects, such as open files, inside the component's methods"
             ) from None
+
+
+def _pickling_failure_reason(error: Exception, identity: Identity) -> str:
+    """Name the variable that probably cannot be pickled, or else quote pickle's error."""
+    first_line = (str(error) or repr(error)).splitlines()[0]
+    # `identity.strange` describes the values that could not be hashed, by their variable.
+    unhashable = list(identity.strange.items())
+    if not unhashable:
+        return first_line
+    variable, description = unhashable[-1]
+    return f"in {variable}, {description}"
 
 
 def _dumps(value: Any, identities: Sequence[Identity]) -> bytes:
     """Pickle `value`, including the code of the user modules that `identities` depend on."""
     from ray import cloudpickle
 
-    read: dict[str, set[str]] = {}
+    # The attributes that any component uses, by module name; "*" stands for all of them.
+    used_attributes: dict[str, set[str]] = {}
     for identity in identities:
         for name, attributes in identity.read.items():
-            read[name] = read.get(name, set()) | attributes
+            used_attributes[name] = used_attributes.get(name, set()) | attributes
+        # `identity.homes` names the modules that define the functions and classes in use.
+        # Cloudpickle already pickles those of `__main__` by value.
         for name in identity.homes:
             module = sys.modules.get(name)
             if module and name != "__main__" and not modules.is_installed_module(vars(module)):
                 cloudpickle.register_pickle_by_value(module)
     stream = io.BytesIO()
-    _pickler_class()(stream, read).dump(value)
+    pickler = _pickler_class()(stream, used_attributes)
+    pickler.dump(value)
     return stream.getvalue()
 
 
@@ -130,9 +147,10 @@ def _pickler_class() -> Any:
 
         def __init__(self, stream: io.BytesIO, read: Mapping[str, set[str]]) -> None:
             super().__init__(stream)
-            self.read = read
+            self.read = read  # The attributes to send, by module name
 
         def reducer_override(self, value: Any) -> Any:
+            # Only the user's own Python modules need special treatment.
             if (
                 not isinstance(value, ModuleType)
                 or modules.is_installed_module(vars(value))
