@@ -87,7 +87,7 @@ def read_pairs(
     roles of the images' paths instead.
 
     Raises:
-        BadDataError: a file has no partner or several, or a pair differs in size.
+        BadDataError: a file has no partner or several.
     """
     images, masks = _group_by_sample(files)
     recognized = sum(len(group) for group in (*images.values(), *masks.values()))

@@ -75,8 +75,11 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
     is_dialogue = no_label_error and conversations.has_conversations(columns)
     sample_name = "" if is_dialogue else _sample_column(columns, input_names)
     note = ""
+    tokens = name_key(sample_name) in TOKENS
     if sample_name:
         items, note = read_samples(columns[sample_name], sample_name)
+        if note:  # Only lists of token IDs are padded, and only padding gives a note.
+            tokens = True
         if unused := [name for name in input_names if name != sample_name]:
             ignored = (
                 f"only column {sample_name} is used as input; ignored: {join_first(unused, 8)}"
@@ -91,8 +94,6 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
         )
 
     clients = None if client_name is None else _values(columns[client_name])
-    # The note mentions tokens if lists of different lengths were padded.
-    tokens = name_key(sample_name) in TOKENS or "tokens" in note
     labels = _read_labels(columns, label_name)
     split = RawSplit(
         items, labels, clients, note, label_name, sample_name, tokens=tokens, lacks=no_label_error

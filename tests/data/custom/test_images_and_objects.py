@@ -119,6 +119,13 @@ def test_flattened_pixels_need_image_size_to_be_images(caplog):
     assert fs.load_model(fs.run(run))(pixels).shape == (40, 4)
 
 
+def test_the_name_of_an_ignored_column_does_not_turn_features_into_tokens():
+    features = [[n, -n, 1] for n in range(40)]
+    table = pa.table({"x": features, "num_tokens": [3] * 40, "label": LABELS})
+    pq.write_table(table, "t.parquet")
+    assert from_files("t.parquet").items.dtype == np.float32
+
+
 def test_token_sequences_are_padded_with_zeros(caplog, monkeypatch):
     lists = [[1 + n % 5] * (1 + n % 7) for n in range(40)]
     expected = np.array([row + [0] * (7 - len(row)) for row in lists])
