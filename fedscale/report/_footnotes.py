@@ -1,13 +1,12 @@
 """Mark the rows whose effort differs from the baseline's, and write the footnotes of any table.
 
-Effort is what a row's runs spent, such as gradient computations, bytes and tuning trials. `compare`
-gives each row a `Note`, and `write` turns the notes into marks and footnotes such as "Compared with
-FedAvg: ᵃ 2.0 times the bytes." A summary table, which has one row per configuration, carries its
-notes in columns: `add_columns` stores them and `from_columns` reads them back.
+Effort is what a row's runs spent, such as gradient computations, bytes and tuning trials. The
+baseline is the row with which the others are compared. `compare` gives each row a `Note`, and
+`write` turns the notes into marks and footnotes such as "Compared with FedAvg: ᵃ 2.0 times the
+bytes."
 
-The baseline is the row with which the others are compared. A reference is a run that the sweep
-declares as one. `of_baselines` is named after something else: the stored results of a benchmark,
-which it marks like any other table.
+A sweep's summary table, which has one row per configuration, carries its notes in columns:
+`add_columns` stores them and `from_columns` reads them back.
 """
 
 from __future__ import annotations
@@ -23,10 +22,11 @@ from fedscale.report import _effort, differences, legends, tables
 from fedscale.report._effort import Effort
 
 Row = TypeVar("Row")
+"""Any key that identifies a row of a table, such as a method name."""
 Position = tuple[Any, ...]
 """The values that identify a row of a summary table."""
 
-# Each of these columns of a summary table or CSV file exists only if it tells some rows apart.
+# These columns of a summary table or CSV file hold the three fields of each row's `Note`.
 NOTE = "effort.note"
 BASELINE = "effort.baseline"
 MEASURED = "effort.measured"
@@ -60,16 +60,17 @@ def compare(
         rows: The effort of each row's completed runs.
         baseline: The row that the user named as the baseline, or None.
         title: Returns a row's printed name.
-        shown: The settings whose values the table states itself.
+        shown: The settings whose values the table states itself, so that notes omit them.
     """
     rows = {row: runs for row, runs in rows.items() if runs}
     if not rows:
         return {}
     if baseline is None or baseline not in rows:
-        baseline = _effort.default_baseline(rows)
+        baseline = _effort.default_baseline(rows)  # FedAvg or D-PSGD, if the table has one
     baseline_title = title(baseline)
     notes = {}
     for row, runs in rows.items():
+        # Each part is a phrase such as "2.0 times the bytes". An equal row has none.
         parts = [*_effort.differences(runs, rows[baseline], shown)]
         compared_with = baseline_title if parts else ""
         # A row that ignores a shared setting, such as weight decay, is marked in any case.
@@ -81,6 +82,7 @@ def compare(
 
 def across_columns(notes: Mapping[str, Note]) -> Note:
     """Combine the notes of one row, given by column title, naming the columns if they disagree."""
+    # Columns agree if their notes have the same text and baseline, regardless of `is_measured`.
     titles_by_note: dict[Note, list[str]] = {}
     for title, note in notes.items():
         titles_by_note.setdefault(Note(note.text, note.baseline), []).append(title)
@@ -88,6 +90,7 @@ def across_columns(notes: Mapping[str, Note]) -> Note:
     if len(titles_by_note) < 2:  # All columns agree.
         common = next(iter(titles_by_note), Note())
         return common._replace(is_measured=is_measured)
+    # Each text is followed by its columns, as in "2.0 times the bytes (MNIST, CIFAR-10)".
     texts = [
         f"{note.text} ({', '.join(titles)})" for note, titles in titles_by_note.items() if note.text
     ]
@@ -100,48 +103,72 @@ def write(notes: Sequence[Note], titles: Sequence[str]) -> tuple[list[str], list
 
     Rows with the same note share a mark. `titles` are the rows' names.
     """
-    texts_by_baseline: dict[str, dict[str, None]] = {}  # baseline → its distinct notes, in order
-    for note in notes:
-        if note.text:
-            texts_by_baseline.setdefault(note.baseline, {})[note.text] = None
-    marks: dict[tuple[str, str], str] = {}
-    paragraphs = []
-    for baseline in texts_by_baseline:
-        sentences = [f"Compared with {baseline}:"] if baseline else []
-        for text in texts_by_baseline[baseline]:
-            marks[baseline, text] = _letters(len(marks))
-            sentences.append(f"{marks[baseline, text]} {text}.")
-        paragraphs.append(" ".join(sentences))
+    marks, paragraphs = _mark_differences(notes)
     unmeasured = [title for note, title in zip(notes, titles, strict=True) if not note.is_measured]
-    if unmeasured and len(notes) > 1:
-        names = [*dict.fromkeys(unmeasured)]
-        listed = ", ".join(names[:_MAX_NAMED])
-        if len(names) > _MAX_NAMED:
-            listed += ", …"
-        subject = "these runs" if len(unmeasured) == len(notes) else listed
+    if unmeasured and len(notes) > 1:  # A single row is not compared with anything.
+        subject = "these runs" if len(unmeasured) == len(notes) else _list_names(unmeasured)
         paragraphs.append(f"Training effort was not measured for {subject}.")
     return [marks.get((note.baseline, note.text), "") for note in notes], paragraphs
+
+
+def _mark_differences(notes: Sequence[Note]) -> tuple[dict[tuple[str, str], str], list[str]]:
+    """Return the mark of each distinct (baseline, text), and one paragraph per baseline."""
+    texts_by_baseline: dict[str, list[str]] = {}
+    for note in notes:
+        if note.text:
+            texts_by_baseline.setdefault(note.baseline, []).append(note.text)
+    marks: dict[tuple[str, str], str] = {}
+    paragraphs = []
+    for baseline, texts in texts_by_baseline.items():
+        sentences = [f"Compared with {baseline}:"] if baseline else []
+        for text in dict.fromkeys(texts):
+            mark = _letters(len(marks))  # the next unused mark
+            marks[baseline, text] = mark
+            sentences.append(f"{mark} {text}.")
+        paragraphs.append(" ".join(sentences))
+    return marks, paragraphs
+
+
+def _list_names(titles: Sequence[str]) -> str:
+    """Join the distinct titles with commas, and shorten a long list with an ellipsis."""
+    names = [*dict.fromkeys(titles)]
+    listed = ", ".join(names[:_MAX_NAMED])
+    return f"{listed}, …" if len(names) > _MAX_NAMED else listed
 
 
 def of_baselines(
     stored: _baselines.Baselines, title: Callable[[str], str]
 ) -> tuple[dict[str, str], list[str]]:
-    """Return the marked name of each stored method of a benchmark, and the footnotes."""
-    rounds = _baselines.as_table(stored, "rounds")
-    runs = _baselines.as_table(stored, "runs")
-    # A selection is a method's tuning result, whose list "best" has one entry per trial.
-    counts = {name: len(selection["best"]) for name, selection in stored.selections.items()}
-    trials = {run["run_id"]: counts.get(run["method"], 0) for run in stored.runs}
-    rows: dict[str, list[Effort]] = {name: [] for name in stored.scores}
-    for effort in _effort.measure(rounds, runs, trials).values():
-        rows[effort.method].append(effort)
-    methods = {name: rows[name] for name in stored.methods if rows[name]}
-    # `stored.methods` omits the controls, such as centralized training, so none is the baseline.
-    baseline = _effort.default_baseline(methods) if methods else None
+    """Return the marked name of each row of a benchmark's stored results, and the footnotes.
+
+    The benchmark calls all of these rows its baselines. As in any table, one of them is chosen as
+    the row with which the others are compared.
+    """
+    rows = _stored_efforts(stored)
+    # `stored.methods` omits the controls, such as centralized training, which are never chosen.
+    candidates = {name: rows[name] for name in stored.methods if rows[name]}
+    baseline = _effort.default_baseline(candidates) if candidates else None
     notes = compare(rows, baseline, title, shown=())
     titles = [title(name) for name in rows]
     marks, footnotes = write([notes.get(name, Note()) for name in rows], titles)
-    return dict(zip(rows, map(marked, titles, marks), strict=True)), footnotes
+    marked_titles = map(marked, titles, marks)
+    return dict(zip(rows, marked_titles, strict=True)), footnotes
+
+
+def _stored_efforts(stored: _baselines.Baselines) -> dict[str, list[Effort]]:
+    """Return the effort of the completed runs of each row of a benchmark's stored results."""
+    rounds = _baselines.as_table(stored, "rounds")
+    runs = _baselines.as_table(stored, "runs")
+    # A selection is a method's tuning result, whose list "best" has one entry per trial.
+    trials_by_method = {
+        name: len(selection["best"]) for name, selection in stored.selections.items()
+    }
+    trials_by_run = {run["run_id"]: trials_by_method.get(run["method"], 0) for run in stored.runs}
+    # `stored.scores` has an entry for every row.
+    rows: dict[str, list[Effort]] = {name: [] for name in stored.scores}
+    for effort in _effort.measure(rounds, runs, trials_by_run).values():
+        rows[effort.method].append(effort)
+    return rows
 
 
 def marked(name: str, mark: str) -> str:
@@ -161,14 +188,16 @@ def as_columns(notes: Sequence[Note]) -> dict[str, list[Any]]:
     if any(note.text for note in notes):
         columns[NOTE] = [note.text for note in notes]
         columns[BASELINE] = [note.baseline for note in notes]
-    if len({note.is_measured for note in notes}) > 1:
+    if len({note.is_measured for note in notes}) > 1:  # Only some of the rows were measured.
         columns[MEASURED] = [note.is_measured for note in notes]
     return columns
 
 
 def from_columns(table: pd.DataFrame) -> list[Note]:
     """Return the note of each row of a summary table to which `add_columns` was applied."""
-    is_measured = table.attrs.get(MEASURED, True)  # The value of all rows, if there is no column
+    # If all rows agree, the table has no column `MEASURED`, and `attrs` has their common value.
+    is_measured = table.attrs.get(MEASURED, True)
+    # `filter` skips missing columns. Without "name", a table with no notes would give no records.
     return [
         Note(row.get(NOTE, ""), row.get(BASELINE, ""), row.get(MEASURED, is_measured))
         for row in table.filter(["name", NOTE, BASELINE, MEASURED]).to_dict("records")
@@ -184,7 +213,7 @@ def add_columns(
 ) -> None:
     """Add the rows' notes to a summary table of the results.
 
-    The effort of a row is compared with the same rows as its score is.
+    Each row's effort is compared within the same group of rows as its score.
 
     Args:
         table: The result of `sweep_table`, or a table whose columns include some of its keys.
@@ -194,26 +223,40 @@ def add_columns(
     """
     if table.empty:
         return
-    by_run, keys = tables.compared_runs(rounds, keys, runs)
-    keys = tables.setting_keys(keys)
-    efforts = _effort.measure(rounds, runs, trials)
-    # These columns identify a row, both in `table` and in `by_run`, which has one row per run.
-    index = [name for name in ("reference", "name", *keys) if name in table]
+    # `by_run` has one row per run, and `identifying_keys` names the settings that vary among them.
+    by_run, identifying_keys = tables.compared_runs(rounds, keys, runs)
+    settings = tables.setting_keys(identifying_keys)  # the same keys without "method"
+    efforts = _effort.measure(rounds, runs, trials)  # by run ID, for the completed runs
+    # These columns identify a row of `table`, and `by_run` has them too. "name" is the method's
+    # name, and "reference" is True for the runs that the sweep has declared as its baseline.
+    index = [name for name in ("reference", "name", *settings) if name in table]
+
     notes: dict[Position, Note] = {}
-    for group, baseline_runs in differences.comparisons(by_run, keys):
-        rows: dict[Position, list[Effort]] = {}
-        for row, run_id in zip(_positions(group, index), group["run_id"], strict=True):
-            row_efforts = rows.setdefault(row, [])
-            if run_id in efforts:
-                row_efforts.append(efforts[run_id])
-        # Without a reference, `compare` chooses the baseline itself.
+    # `comparisons` splits the runs into comparable groups. The `baseline_runs` of a group are the
+    # declared ones, or else those with the best score.
+    for group, baseline_runs in differences.comparisons(by_run, settings):
+        rows = _efforts_by_row(group, index, efforts)
+        # Only a declared baseline is used for effort. Without one, `compare` chooses it.
         declared = _positions(baseline_runs[baseline_runs["reference"]], index)
-        reference = declared[0] if declared else None
-        notes |= compare(rows, reference, title=partial(_title, index, rows), shown=keys)
+        baseline = declared[0] if declared else None
+        notes |= compare(rows, baseline, title=partial(_title, index, rows), shown=settings)
+
     in_order = [notes.get(row, Note()) for row in _positions(table, index)]
     for name, values in as_columns(in_order).items():
         table[name] = values
     table.attrs[MEASURED] = all(note.is_measured for note in in_order)
+
+
+def _efforts_by_row(
+    group: pd.DataFrame, index: Sequence[str], efforts: Mapping[str, Effort]
+) -> dict[Position, list[Effort]]:
+    """Collect the efforts of a group's runs by row; a row without completed runs gets []."""
+    rows: dict[Position, list[Effort]] = {}
+    for row, run_id in zip(_positions(group, index), group["run_id"], strict=True):
+        row_efforts = rows.setdefault(row, [])
+        if run_id in efforts:
+            row_efforts.append(efforts[run_id])
+    return rows
 
 
 def _positions(table: pd.DataFrame, index: Sequence[str]) -> list[Position]:
@@ -223,7 +266,10 @@ def _positions(table: pd.DataFrame, index: Sequence[str]) -> list[Position]:
 
 
 def _title(index: Sequence[str], rows: Iterable[Position], position: Position) -> str:
-    """Name a row by its method, and by the settings that tell it from the method's other `rows`."""
+    """Return the name of the row at `position`, whose entries are the values of `index`.
+
+    The name is the row's method, followed by the settings in which that method's `rows` differ.
+    """
     name_column = index.index("name")
     method = position[name_column]
     same_method = [row for row in rows if row[name_column] == method]

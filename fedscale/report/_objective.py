@@ -1,10 +1,13 @@
 """The objective: a result column that ranks a sweep's runs in place of the task's score.
 
-The task's score is its primary metric, such as the mean accuracy. A sweep may store another
-objective, such as "loss:min", and `fedscale report --objective` may request yet another. `use` puts
-both into context variables, so that every table and figure can ask `current` for the objective
-without passing it along. `rounds` is the result table with one row per run and round, and a summary
-table has one row per configuration.
+The task's score is its primary metric, such as the mean accuracy. There are two ways to replace it:
+
+- A sweep may have a saved objective, such as "loss:min", which `save` and `read` keep in a file.
+- The user may request one for a single report, as with `fedscale report --objective`. It takes
+  precedence over the saved one.
+
+`use` puts both into context variables, so that every table and figure can call `current` to get the
+objective.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from fedscale.tasks import measures
 NAME = "_objective.txt"
 """The file in a sweep's folder that stores its objective."""
 VALUE = "objective.value"
-"""The summary table's column with the objective's mean over seeds."""
+"""The column with the objective's mean over seeds, in a table with one row per configuration."""
 _TITLES = {
     "own_mean": "local {}",
     "averaged": "{} of the average model",
@@ -33,25 +36,27 @@ _TITLES = {
     "unseen": "{} of unseen clients",
     "own_weighted": "local {}, weighted by test samples",
 }
-"""The title of each version of the task's score, by the suffix of its column."""
+"""The titles of variants of the task's score, by column suffix; "{}" is the score's own title."""
 _requested = ContextVar("objective", default="")
-"""The objective that the user gave for this report."""
+"""The objective that the user has requested for this report, or "" if there is none."""
 _saved = ContextVar[str | None]("saved objective", default=None)
-"""The sweep's own objective, or None if no `use` block has named a sweep."""
+"""The sweep's saved objective, in which "" is the task's score. It is None until `use` sets it."""
 
 
 class Objective(NamedTuple):
-    """A column of `rounds`, with `sign` 1 if it is maximized and -1 if it is minimized."""
+    """A result column, with `sign` 1 if it is maximized and -1 if it is minimized."""
 
     column: str
     sign: int
     measure: measures.Measure
+    """The title under which it is shown, and whether it is a percentage."""
 
 
 def parse(text: str, score: str) -> tuple[str, str]:
     """Split "COLUMN", "COLUMN:min" or "COLUMN:max" into the column and the mode, which may be "".
 
-    The tables' names for the task's `score`, such as "accuracy_own", stand for their client means.
+    `score` is the name of the task's score. If it is "accuracy", then "accuracy" and "accuracy_own"
+    are short for the columns "accuracy_mean" and "accuracy_own_mean", the means over clients.
     """
     column, _, mode = str(text).partition(":")
     if mode not in ("", "min", "max") or (mode and not column):
@@ -76,14 +81,16 @@ def read(folder: files.Place) -> str:
 
 @contextmanager
 def use(text: str = "", folder: files.Place = "", default: str | None = None) -> Iterator[None]:
-    """Rank by `text` inside the block, or else by the sweep's own objective. Outer blocks win.
+    """Set the requested objective (`text`) and the saved objective inside a `with` block.
 
-    The sweep's objective is the one stored in its `folder`, or `default` if no folder is given.
+    The saved objective is read from the sweep's `folder`, or is `default` if no folder is given.
+    Blocks may be nested. Each of the two objectives keeps the value that an outer block has set.
     """
-    saved = _saved.get()  # that of an outer block
-    if saved is None:
+    saved = _saved.get()
+    if saved is None:  # No outer block has set it.
         saved = read(folder) if folder else default
-    requested_token = _requested.set(_requested.get() or text)
+    requested = _requested.get() or text
+    requested_token = _requested.set(requested)
     saved_token = _saved.set(saved)
     try:
         yield
@@ -94,6 +101,8 @@ def use(text: str = "", folder: files.Place = "", default: str | None = None) ->
 
 def current(rounds: pd.DataFrame) -> Objective | None:
     """Return the objective of the enclosing `use` block, or None if it is the task's score.
+
+    `rounds` is the sweep's result table, with one row per run and round.
 
     Raises:
         ConfigError: The user asked for a column that the completed runs did not record.
@@ -108,23 +117,35 @@ def current(rounds: pd.DataFrame) -> Objective | None:
     return Objective(column, sign=1 if mode == "max" else -1, measure=measure)
 
 
-def _column_and_mode(rounds: pd.DataFrame, score: str) -> tuple[str, str]:
-    """Return the requested column, or else the sweep's own or "", together with "min" or "max"."""
-    column, mode = parse(_saved.get() or "", score)
-    if requested := _requested.get():
-        requested_column, requested_mode = parse(requested, score)
-        _check_recorded(requested_column, rounds)
-        keeps_saved_mode = requested_column == column and not requested_mode
-        if not keeps_saved_mode:
-            column, mode = requested_column, requested_mode
-    return column, mode or measures.direction(column) or "max"
+def _column_and_mode(rounds: pd.DataFrame, score_name: str) -> tuple[str, str]:
+    """Return the objective's column, or "" without any objective, and "min" or "max"."""
+    saved_column, saved_mode = parse(_saved.get() or "", score_name)
+    requested = _requested.get()
+    if not requested:
+        return saved_column, saved_mode or _default_mode(saved_column)
+
+    column, mode = parse(requested, score_name)
+    _check_recorded(column, rounds)
+    # A request for "loss" inherits the mode of a saved objective such as "loss:min".
+    if column == saved_column and not mode:
+        return column, saved_mode or _default_mode(column)
+    return column, mode or _default_mode(column)
+
+
+def _default_mode(column: str) -> str:
+    """Guess a column's mode from its name, such as "min" for "log_loss"; the fallback is "max"."""
+    return measures.direction(column) or "max"
 
 
 def _title(column: str, score_name: str, score_title: str) -> str:
     """Return a column's title, such as "lowest client accuracy" for "accuracy_min"."""
-    known = measures.KNOWN.get(column)  # a built-in metric, or None
     suffix = column.removeprefix(f"{score_name}_")
-    pattern = _TITLES.get(suffix, known.title if known else column)
+    if suffix in _TITLES:
+        pattern = _TITLES[suffix]
+    elif built_in_metric := measures.KNOWN.get(column):
+        pattern = built_in_metric.title
+    else:
+        pattern = column
     return pattern.replace("{}", score_title)
 
 
@@ -153,7 +174,9 @@ def of_average_model(rounds: pd.DataFrame) -> Objective | None:
 
 def ranking(table: pd.DataFrame) -> pd.Series:
     """Return a value for each row of a summary table that is higher for better rows."""
-    # `sweep_table` records the `Objective`, or None, and the names of the score columns.
+    # `tables.sweep_table` builds the table. In its `attrs`, "ranked_by" is the `Objective` or None,
+    # and "scores" lists the columns with the tasks' scores.
     if objective := table.attrs.get("ranked_by"):
         return objective.sign * table[VALUE]
-    return table[table.attrs["scores"][0]]
+    score_column = table.attrs["scores"][0]
+    return table[score_column]

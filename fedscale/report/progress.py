@@ -1,10 +1,8 @@
 """Communication efficiency: the rounds and bytes needed to reach a target score.
 
-`rounds` is the table from `fedscale.load`, with one row per run and round. Its dotted columns, such
-as `local.lr`, hold the run's settings. A `score` describes the task's primary metric: `score.mean`
-names its column of means over clients, and `score.factor` converts it for display (100 for
-percentages). `canvas` creates a figure with two panels, titled by `describe`, and `finish` adds the
-legend.
+`progress_report` saves a table (`progress_table`) and a figure (`progress_curve`). Both start from
+`rounds`, the table from `fedscale.load` with one row per run and round, to which `progress` adds
+the score and the cumulative traffic.
 """
 
 from __future__ import annotations
@@ -44,6 +42,7 @@ def progress(rounds: pd.DataFrame) -> pd.DataFrame:
     """
     done = rounds[rounds["status"] == "completed"].sort_values("round", kind="stable")
     sent = done.groupby("run_id", observed=True)["bytes_sent"].cumsum() / 1e6
+    # The score is NaN in rounds without an evaluation, so those rounds are dropped.
     return done.assign(sent=sent, score=scores.round_scores(done)).dropna(subset="score")
 
 
@@ -61,38 +60,52 @@ def progress_table(rounds: pd.DataFrame, keys: Sequence[str] = ()) -> pd.DataFra
         `accuracy_then` is the mean score at that budget, interpolated linearly (null before a run's
         first evaluation). `runs` includes diverged and failed runs.
     """
+    # Each group is a pair of the values of `keys` and the rounds of the runs with those values.
+    groups = group_by_settings(rounds, keys) if keys else [((), rounds)]
     rows = []
-    for values, finished in group_by_settings(rounds, keys) if keys else [((), rounds)]:
-        evaluated = progress(finished)
-        finals = evaluated.groupby("run_id", observed=True).tail(1)
-        metric = scores.primary_metrics(finished)[0].name
-        weakest = finals.groupby("method", observed=True)["score"].mean().min()
-        # The target lies below the score even if that is negative, as R² can be.
-        fraction = TARGET_FRACTION if weakest > 0 else 2 - TARGET_FRACTION
-        target = weakest * fraction
-        budget = finals["sent"].min()
-        for method, group in evaluated.groupby("method", observed=True, sort=False):
-            first_at_target = (
-                group[group["score"] >= target].groupby("run_id", observed=True).head(1)
-            )
-            at_budget = [
-                np.interp(budget, run["sent"], run["score"], left=np.nan)
-                for _, run in group.groupby("run_id", observed=True)
-            ]
-            rows.append(
-                {
-                    **dict(zip(keys, values, strict=True)),
-                    "method": method,
-                    metric: target,
-                    "rounds": first_at_target["round"].mean(),
-                    "sent": first_at_target["sent"].mean(),
-                    "reached": len(first_at_target),
-                    "budget": budget,
-                    f"{metric}_then": float(np.mean(at_budget)),
-                    "runs": finished.loc[finished["method"] == method, "run_id"].nunique(),
-                }
-            )
+    for values, finished in groups:
+        for method_row in _compare_methods(finished):
+            rows.append(dict(zip(keys, values, strict=True)) | method_row)
     return pd.DataFrame(rows)
+
+
+def _compare_methods(finished: pd.DataFrame) -> list[dict[str, object]]:
+    """Return a row of `progress_table` for each method, given the rounds of one configuration."""
+    evaluated = progress(finished)
+    finals = evaluated.groupby("run_id", observed=True).tail(1)
+    metric = scores.primary_metrics(finished)[0].name  # such as "accuracy"
+    weakest_score = finals.groupby("method", observed=True)["score"].mean().min()
+    target = _target_below(weakest_score)
+    budget = finals["sent"].min()
+
+    rows: list[dict[str, object]] = []
+    for method, evaluations in evaluated.groupby("method", observed=True, sort=False):
+        at_target = evaluations[evaluations["score"] >= target]
+        first_at_target = at_target.groupby("run_id", observed=True).head(1)  # one row per run
+        scores_at_budget = [
+            np.interp(budget, run["sent"], run["score"], left=np.nan)
+            for _, run in evaluations.groupby("run_id", observed=True)
+        ]
+        rows.append(
+            {
+                "method": method,
+                metric: target,
+                "rounds": first_at_target["round"].mean(),
+                "sent": first_at_target["sent"].mean(),
+                "reached": len(first_at_target),
+                "budget": budget,
+                f"{metric}_then": float(np.mean(scores_at_budget)),
+                "runs": finished.loc[finished["method"] == method, "run_id"].nunique(),
+            }
+        )
+    return rows
+
+
+def _target_below(score: float) -> float:
+    """Return a target that lies 5 % below a score, which may be negative, as R² can be."""
+    if score > 0:
+        return score * TARGET_FRACTION
+    return score * (2 - TARGET_FRACTION)  # For example, −1 gives −1.05.
 
 
 def progress_curve(
@@ -113,45 +126,53 @@ def progress_curve(
     if evaluated.empty:
         raise ValueError(_NOTHING_TO_DRAW)
     score = scores.primary_metrics(evaluated)[0]
+    # `canvas` creates a figure with two panels. `describe` gives its title.
     figure, panels = canvas(describe(evaluated), shared=False)
+    # `varying_keys` names the settings that differ between runs. Each combination gets a line.
     names = list(dict.fromkeys(["method", key, *varying_keys(evaluated)]))
     groups = evaluated.groupby(names, sort=False, observed=True, dropna=False)
     for (color, style), (values, part) in zip(cycle(COLORS_AND_STYLES), groups, strict=False):
         means = part.groupby("round")[["score", "sent"]].mean().reset_index()
         label = ", ".join(format_cell(value) for value in values)
         for axes, x in zip(panels, ("round", "sent"), strict=True):
-            y = score.factor * means["score"]
+            y = score.factor * means["score"]  # The factor is 100 for percentages.
             axes.plot(means[x], y, color=color, linestyle=style, label=label)
             axes.set_ylabel(split_label(score, rounds))
     set_integer_axis(panels[0], "round")
     panels[1].set_xlabel("MB sent by all clients")
+    # The axis is logarithmic if the runs' total traffic differs by a large factor.
     totals = evaluated.groupby("run_id", observed=True)["sent"].max()
     if totals.min() > 0 and totals.max() > LOG_SPAN * totals.min():
         panels[1].set_xscale("log")
-    return finish(figure, panels[0], "mean over seeds", "")
+    return finish(figure, panels[0], title="mean over seeds", note="")  # This adds the legend.
 
 
 def progress_report(results: str, sweep: str, *keys: str) -> list[str]:
     """Write the standard report plus a table and a figure of communication efficiency."""
+    # `report` saves the standard files, with `progress_curve` as its figure. Like `show_table`
+    # below, it returns the paths that it has written.
     written = report(results, sweep, keys or "method", progress_curve, over_rounds=False)
     rounds, runs = tuning.load_for_report(results, sweep)
     if not (rounds["status"] == "completed").any():
         return written
     names = list(dict.fromkeys([*keys, *varying_keys(rounds)]))
     table = progress_table(finished_rounds(rounds, runs), names)
-    shown = _render(table, names, scores.primary_metrics(rounds)[0], scores.split_name(rounds))
+    score = scores.primary_metrics(rounds)[0]
+    shown = _render(table, names, score, split=scores.split_name(rounds))
     return written + show_table(results, f"{sweep}_progress", table, shown, runs)
 
 
 def _render(table: pd.DataFrame, keys: Sequence[str], score: Measure, split: str = "test") -> Table:
-    title = scores.title(score)
+    """Format the result of `progress_table` for the terminal."""
+    header = scores.title(score)  # This is `score.title` with its unit, as in "accuracy %".
     shown = new_table(
         f"Communication efficiency on the {split} set",
         f"Rounds and MB needed to reach the target {score.title}, averaged over the seeds that "
         f"reach it, and {score.title} at a budget equal to the smallest total that any run sent.",
-        [*keys, "method", f"target {title}", "rounds", "MB", "budget MB", title],
+        [*keys, "method", f"target {header}", "rounds", "MB", "budget MB", header],
     )
     for row in table.to_dict("records"):
+        # If some seeds have missed the target, the number of those that reached it is shown.
         seeds = "" if row["reached"] == row["runs"] else f" ({row['reached']} of {row['runs']})"
         add_row(
             shown,

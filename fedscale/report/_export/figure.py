@@ -1,15 +1,11 @@
-"""Draw a table's rows at the size in which a paper prints them.
+"""Draw the results of a `fedscale.compare` table at the size in which a paper prints them.
 
-This is the figure of `fedscale.compare`. `grid` is the table's arrangement, in which a row or
-column is a tuple of setting values (a `Position`). A `Value` is a quantity such as the accuracy,
-and a sample holds one cell's values by seed. The x axis selects one of three kinds of plot:
+`Plot.draw` lays out one panel for each quantity, such as the accuracy, and each column of the
+table. The x axis determines how a panel shows the table's rows:
 
 - "round" or a running total: a learning curve for each row (`_curves`);
-- a key of the table: final values against that setting (`_points`);
+- a setting of the table: the final values against that setting (`_points`);
 - "rows": a labelled point for each row (`_dots`).
-
-A line is a row without the setting on the x axis, and a condition is a column without it. Stored
-baselines are results that come with a benchmark and were not trained in this sweep.
 """
 
 from __future__ import annotations
@@ -46,6 +42,7 @@ ROUND = "round"
 ROWS = "rows"
 """The value of `x` that draws one labelled point per row."""
 RUNNING_TOTALS = (*(f"total_{name}" for name in values.COUNTERS), "sim_seconds")
+"""The cumulative costs, such as bytes or simulated time, that can replace the round as x axis."""
 _FONT_SIZE = 8
 _LINE_HEIGHT = 0.16
 """The height of a line of text in inches."""
@@ -60,15 +57,13 @@ class Plot:
 
     The arguments are the table (`summary`), the quantities to draw (`panels`), the x axis, and the
     `width` "column" or "page". An empty `x` or `width` is chosen automatically.
-
-    Attributes:
-        lines: the distinct rows, without the setting on the x axis.
-        samples: for each quantity, the sample of each (row, column).
-        panels: the (quantity, condition) of each panel that has any results.
     """
 
     def __init__(self, summary: Summary, panels: Sequence[Value], x: str, width: str) -> None:
         self.summary = summary
+        # `grid` is the table's layout. Its `row_keys` and `column_keys` name settings, and each of
+        # its `rows` and `columns` is a tuple of their values (a `Position`). With the row keys
+        # ["method", "algorithm.mu"], the rows may be ("fedprox", 0.1) and ("fedavg", None).
         self.grid = summary.grid
         self.x = x or self._default_x(panels)
         choices = [ROUND, ROWS, *self.grid.row_keys, *self.grid.column_keys, *RUNNING_TOTALS]
@@ -76,10 +71,18 @@ class Plot:
             raise ConfigError(f"x {x}: this cannot be the x axis; choose from {', '.join(choices)}")
         if width not in ("", "column", "page"):
             raise ConfigError(f"width={width!r}: unknown; choose column or page")
+
+        # Rows that differ only in the setting on the x axis form one line of the plot. With μ on
+        # the x axis, ("fedprox", 0.1) and ("fedprox", 1.0) form the line ("fedprox",). If the x
+        # axis is not a row key, as for learning curves, then the lines are the rows themselves.
         self.line_keys = [key for key in self.grid.row_keys if key != self.x]
-        self.panel_keys = [key for key in self.grid.column_keys if key != self.x]
         self.lines = [*dict.fromkeys(self._line(row) for row in self.grid.rows)]
+        # In the same way, columns that differ only in that setting form one condition.
+        self.panel_keys = [key for key in self.grid.column_keys if key != self.x]
+        # `samples[value][row, column]` holds a cell's results for the quantity `value`. Such a
+        # sample has one number per seed (`by_seed`), and their `mean` and `std`.
         self.samples = {value: summary.samples(value) for value in panels}
+        # Each pair of a quantity and a condition gets a panel if it has any results.
         self.panels = [
             (value, condition)
             for value in panels
@@ -88,33 +91,44 @@ class Plot:
         ]
         self.is_wide = width == "page" or (not width and len(self.panels) > 1)
 
-    def _default_x(self, panels: Sequence[Value]) -> str:
-        """Choose curves for a few methods, and otherwise the ablated setting or the rows."""
+    def _default_x(self, quantities: Sequence[Value]) -> str:
+        """Choose the x axis that suits the table."""
+        # If the table has a column per client or per held-out client, the clients form the x axis.
         for key in (sweeps.CLIENT, "data.test_client"):
             if key in self.grid.column_keys:
                 return key
+
         setting_keys = [key for key in self.grid.row_keys if key != "method"]
-        if len(setting_keys) == 1:
-            index = self.grid.row_keys.index(setting_keys[0])
-            swept = {row[index] for row in self.grid.rows} - {None}
-            if len(swept) > 2 and all(type(setting) in (int, float) for setting in swept):
-                return setting_keys[0]
-        # Of the costs, only running totals are drawn as curves by default.
-        if setting_keys or any(
-            value.is_cost and value.column not in RUNNING_TOTALS for value in panels
-        ):
+        if len(setting_keys) == 1 and self._is_numeric_ablation(setting_keys[0]):
+            return setting_keys[0]
+        if setting_keys:
             return ROWS
+        # The rows are methods.
+        return ROUND if self._suits_curves(quantities) else ROWS
+
+    def _is_numeric_ablation(self, key: str) -> bool:
+        """Return whether the rows have at least three values of a setting, all of them numbers."""
+        index = self.grid.row_keys.index(key)
+        swept = {row[index] for row in self.grid.rows} - {None}
+        return len(swept) > 2 and all(type(setting) in (int, float) for setting in swept)
+
+    def _suits_curves(self, quantities: Sequence[Value]) -> bool:
+        """Return whether learning curves show the quantities better than one point per row does."""
+        # A cost, such as time or traffic, is drawn as a curve only if it is a running total.
+        if any(value.is_cost and value.column not in RUNNING_TOTALS for value in quantities):
+            return False
         num_rows = len(self.grid.rows)
-        num_panels = len(panels) * len(self.grid.columns)
+        num_panels = len(quantities) * len(self.grid.columns)
         # More than `_CROWDED` curves would hide each other, so dots are drawn if they fit the page.
         if num_rows > canvas._CROWDED and num_panels * _dots_height(num_rows) <= MAX_HEIGHT:
-            return ROWS
-        rounds = self.grid.sweeps.rounds
+            return False
+        # A curve needs two points, so some run must have recorded each quantity more than once.
+        rounds = self.grid.sweeps.rounds  # a table with one row per run and round
         curve_lengths = [
             values.by_round(value, rounds).groupby(rounds["run_id"]).count().max()
-            for value in panels
+            for value in quantities
         ]
-        return ROUND if min(curve_lengths) > 1 else ROWS
+        return min(curve_lengths) > 1
 
     @property
     def _draws_curves(self) -> bool:
@@ -128,10 +142,11 @@ class Plot:
         return self._without_x(self.grid.row_keys, row)
 
     def _condition(self, column: Position) -> Position:
-        """Return the panel to which a column belongs."""
+        """Return the condition to which a column belongs."""
         return self._without_x(self.grid.column_keys, column)
 
     def _panel_samples(self, value: Value, condition: Position) -> Samples:
+        """Return the samples that one panel shows, by (row, column)."""
         return {
             (row, column): sample
             for (row, column), sample in self.samples[value].items()
@@ -139,6 +154,7 @@ class Plot:
         }
 
     def _panels_across(self) -> int:
+        """Return the number of panels that are placed side by side."""
         if not self.is_wide or not self.panels:
             return 1
         if len(self.panels) == 4 and self.x != ROWS:
@@ -151,14 +167,18 @@ class Plot:
         across = self._panels_across()
         down = math.ceil(len(self.panels) / across)
         # A label beside the y axis has room for fewer characters than one in the legend.
-        labels = [self._label(line, width=24 if self.x == ROWS else 45) for line in self.lines]
-        text_lines = max(label.count("\n") + 1 for label in labels)
+        max_characters = 24 if self.x == ROWS else 45
+        labels = [self._label(line, max_characters) for line in self.lines]
+
+        # The figure's height is that of the panels plus that of the legend below them.
+        text_lines = max(label.count("\n") + 1 for label in labels)  # of the tallest label
         panel_height = _dots_height(text_lines * len(labels)) if self.x == ROWS else _PANEL_HEIGHT
         height = down * panel_height
         has_legend = self.x != ROWS and bool(self.line_keys)
         legend_columns = _legend_columns(labels, width)
         if has_legend:
-            height += _LINE_HEIGHT * text_lines * math.ceil(len(labels) / legend_columns)
+            legend_rows = math.ceil(len(labels) / legend_columns)
+            height += _LINE_HEIGHT * text_lines * legend_rows
         has_too_many_lines = has_legend and len(labels) > len(COLORS_AND_STYLES)
         if not self.panels or height > MAX_HEIGHT or has_too_many_lines:
             raise ConfigError(
@@ -166,9 +186,20 @@ class Plot:
                 "others with --where or --panels"
             )
 
-        canvas._show_in_notebooks()
+        canvas._show_in_notebooks()  # This lets a notebook display figures without pyplot.
         figure = Figure(figsize=(width, height), layout="constrained")
-        handles: dict[Position, Artist] = {}  # What represents each line in the legend
+        handles = self._draw_panels(figure, down, across, labels)
+        if has_legend:
+            named = zip(self.lines, labels, strict=True)
+            entries = [(handles[line], label) for line, label in named if line in handles]
+            _add_legend(figure, entries, legend_columns)
+        return figure
+
+    def _draw_panels(
+        self, figure: Figure, down: int, across: int, labels: Sequence[str]
+    ) -> dict[Position, Artist]:
+        """Add all panels to the figure, and return the legend handle of each line that is drawn."""
+        handles: dict[Position, Artist] = {}
         for index, (value, condition) in enumerate(self.panels):
             axes = figure.add_subplot(down, across, index + 1)
             if self.x == ROWS:
@@ -178,66 +209,71 @@ class Plot:
                 handles |= self._curves(axes, value, condition)
             else:
                 handles |= self._points(axes, value, condition)
+            # `grid.title` returns a name such as "α = 0.1". Names are written in the export's own
+            # markup, which `to_plot` converts for matplotlib and `to_text` to plain text.
             title = markup.to_plot(self.grid.title(self.panel_keys, condition))
             _style_panel(axes, title, gridlines="x" if self.x == ROWS else "both")
-        if has_legend:
-            named = zip(self.lines, labels, strict=True)
-            entries = [(handles[line], label) for line, label in named if line in handles]
-            _add_legend(figure, entries, legend_columns)
-        return figure
+        return handles
 
-    def _label(self, line: Position, width: int) -> str:
-        """Return a row's name, with one line per key if it is too long for one line."""
-        terms = self.grid.title(self.line_keys, line, "\n").split("\n")
-        if len(", ".join(terms)) <= width:
-            terms = [", ".join(terms)]
-        return "\n".join(_wrapped(term, width) for term in terms)
+    def _label(self, line: Position, max_characters: int) -> str:
+        """Return a name such as "FedProx, μ = 0.1". A long name is broken after each setting."""
+        terms = self.grid.title(self.line_keys, line, separator="\n").split("\n")
+        joined = ", ".join(terms)
+        if len(joined) <= max_characters:
+            return _wrapped(joined, max_characters)
+        return "\n".join(_wrapped(term, max_characters) for term in terms)
 
     def _look(self, line: Position) -> dict[str, Any]:
-        """Return a line's colour and dashes. The user's colours are looked up by its values."""
-        index = sorted(self.lines, key=_is_stored).index(line)  # Own methods get solid lines.
-        color, style = COLORS_AND_STYLES[index % len(COLORS_AND_STYLES)]
-        # The user may name a line by a setting's value, "fedavg", or by its title, "FedAvg".
+        """Return a line's colour and dash pattern, as keyword arguments for matplotlib."""
+        # A benchmark's stored baselines were not trained in this sweep. They are sorted last, so
+        # that the sweep's own methods get the first styles, which are solid.
+        index = sorted(self.lines, key=_is_stored).index(line)
+        default_color, style = COLORS_AND_STYLES[index % len(COLORS_AND_STYLES)]
+        # The user may choose a colour by a setting's value, "fedavg", or by its title, "FedAvg".
+        # `STORED` is the mark "†" after the name of a stored baseline.
         names = [str(setting).removesuffix(STORED) for setting in line]
         names += map(markup.to_text, map(self.grid.value_title, self.line_keys, line))
         user_colors = self.grid.sweeps.legend.colors
-        color = next((user_colors[name] for name in names if name in user_colors), color)
+        color = next((user_colors[name] for name in names if name in user_colors), default_color)
         return {"color": color, "linestyle": style}
 
     def _curves(self, axes: Axes, value: Value, condition: Position) -> dict[Position, Artist]:
-        """Draw each row's mean and standard deviation over the course of training."""
+        """Draw each row's mean and standard deviation over training; return the legend handles."""
         rounds = self.grid.sweeps.rounds  # a table with one row per run and round
-        # The x axis shows the round or a `cost`, such as the total of the bytes sent.
+        # The x axis shows the round or a `cost`, such as the total of the bytes sent. `parse` looks
+        # up a quantity by name, and `by_round` returns its value in each row of `rounds`.
         cost = None if self.x == ROUND else values.parse(self.x, rounds)
         x = rounds["round"] if cost is None else values.by_round(cost, rounds)
         points = pd.DataFrame({"x": x, "y": values.by_round(value, rounds)}).dropna()
-        # `heading` returns the divisor of a suitable unit, such as MB, and the title with it.
-        unit, y_title = self.summary.heading(value, [points["y"].max()])
+        # `heading` chooses a unit, such as MB. It returns the number by which to divide the values,
+        # and an axis title that names the unit.
+        y_unit, y_title = self.summary.heading(value, [points["y"].max()])
         if cost is None:
             x_unit = 1.0
-            x_title = self.grid.label(ROUND, "Round")
+            x_title = self.grid.label(ROUND, default="Round")  # The user may have renamed it.
         else:
             x_unit, x_title = self.summary.heading(cost, [points["x"].max()])
+
         handles: dict[Position, Artist] = {}
         for row, column in self._panel_samples(value, condition):
-            runs = self.grid.cells[row, column]
-            run_ids = [run.row["run_id"] for run in runs if run.is_completed]
-            # In a table by client, the curve shows that client's values.
+            runs = self.grid.cells[row, column]  # one run per seed
+            # In a table of single clients, the cell's client supplies the y values instead.
             if runs[0].client is not None:
                 client_rounds = self.grid.sweeps.rounds_of(runs[0].client, value.column)
                 points = points.assign(y=values.by_round(value, client_rounds))
-            is_in_cell = rounds["run_id"].isin(run_ids)[points.index]
-            by_round = points[is_in_cell].groupby(rounds["round"])
-            # A mean over fewer seeds in some rounds would bend the curve.
-            has_all_seeds = by_round["y"].count() == len(run_ids)
-            mean = by_round.mean()[has_all_seeds]
-            std = by_round["y"].std()[has_all_seeds].fillna(0) / unit
+            # `run.row` is the run's record in the sweep's results.
+            run_ids = [run.row["run_id"] for run in runs if run.is_completed]
+            mean, std = _over_seeds(points, rounds, run_ids)
             if len(mean):
-                handles[row] = self._curve(axes, row, mean["x"] / x_unit, mean["y"] / unit, std)
+                handles[row] = self._curve(
+                    axes, row, x=mean["x"] / x_unit, y=mean["y"] / y_unit, std=std / y_unit
+                )
+
         if value.is_score:
-            canvas._zoom_if_crowded(axes)
+            canvas._zoom_if_crowded(axes)  # With many curves, this cuts off the low early scores.
         if cost is None:
             axes.xaxis.set_major_locator(MaxNLocator(5, integer=True, steps=[1, 2, 5, 10]))
+        # Other quantities, such as the loss, get a logarithmic axis if they span a wide range.
         if not (value.is_score or value.is_cost) and scales.is_wide(points["y"]):
             axes.set_yscale("log")
         axes.set(xlabel=markup.to_plot(x_title), ylabel=_wrapped(y_title))
@@ -253,6 +289,7 @@ class Plot:
             "markersize": 3,
             "markevery": math.ceil(len(x) / 8),  # at most eight markers
         }
+        # Beside stored baselines, the sweep's own methods are drawn thicker and on top.
         if any(map(_is_stored, self.lines)):
             look |= canvas._emphasis(is_own=not _is_stored(row), width=_LINE_WIDTH)
         (curve,) = axes.plot(x, y, **look)
@@ -261,16 +298,17 @@ class Plot:
         return curve
 
     def _points(self, axes: Axes, value: Value, condition: Position) -> dict[Position, Artist]:
-        """Draw the final values against a setting.
+        """Draw the final values against the setting on the x axis; return the legend handles.
 
-        A row that lacks the setting has None in its place, and is drawn as a horizontal line, a
-        level. With μ on the x axis, FedProx is a series of points and FedAvg is a level.
+        A row that lacks the setting has None as its value, and is drawn as a horizontal level.
+        With μ on the x axis, FedProx is a series of points and FedAvg is a level.
         """
         all_samples = self._panel_samples(value, condition)
         samples = {cell: sample for cell, sample in all_samples.items() if sample.by_seed}
         unit, title = self.summary.heading(value, [sample.mean for sample in samples.values()])
-        x_index = [*self.grid.row_keys, *self.grid.column_keys].index(self.x)
-        settings = list(dict.fromkeys((row + column)[x_index] for row, column in samples))
+
+        # Place the setting's values on the x axis. If levels are drawn, None needs no place.
+        settings = list(dict.fromkeys(self._x_setting(row, column) for row, column in samples))
         some_row_has_setting = settings != [None]
         draws_levels = some_row_has_setting and self.x in self.grid.row_keys
         if draws_levels:
@@ -281,39 +319,28 @@ class Plot:
             setting: float(setting if is_numeric else index)
             for index, setting in enumerate(settings)
         }
+
         handles: dict[Position, Artist] = {}
-        for number, line in enumerate(self.lines):
+        for line in self.lines:
             by_setting = {
-                (row + column)[x_index]: sample
+                self._x_setting(row, column): sample
                 for (row, column), sample in samples.items()
                 if self._line(row) == line
             }
-            look = self._look(line)
             if draws_levels and None in by_setting:
                 level = by_setting.pop(None).mean / unit
-                handles[line] = axes.axhline(
-                    level, linewidth=1, color=look["color"], linestyle="--"
+                color = self._look(line)["color"]
+                handles[line] = axes.axhline(level, linewidth=1, color=color, linestyle="--")
+            if by_setting:
+                handles[line] = self._error_bars(
+                    axes,
+                    line,
+                    x=[places[setting] for setting in by_setting],
+                    mean=np.array([sample.mean for sample in by_setting.values()]) / unit,
+                    std=np.array([sample.std for sample in by_setting.values()]) / unit,
+                    is_numeric=is_numeric,
                 )
-            if not by_setting:
-                continue
-            shift = 0.0
-            if not is_numeric:
-                # A category's markers are spread over ±0.25 around it, and are not connected.
-                shift = 0.5 * ((number + 0.5) / len(self.lines) - 0.5)
-                look["linestyle"] = ""
-            mean = np.array([sample.mean for sample in by_setting.values()]) / unit
-            std = np.array([sample.std for sample in by_setting.values()]) / unit
-            bars = axes.errorbar(
-                [places[setting] + shift for setting in by_setting],
-                mean,
-                yerr=np.nan_to_num(std),
-                marker=_MARKERS[number % len(_MARKERS)],
-                markersize=3.5,
-                linewidth=_LINE_WIDTH,
-                capsize=2,
-                **look,
-            )
-            handles[line] = bars.lines[0]
+
         if is_numeric:
             scales.set_x_scale(axes, list(places.items()))
         else:
@@ -322,14 +349,51 @@ class Plot:
         axes.set(xlabel=markup.to_plot(x_title), ylabel=_wrapped(title))
         return handles
 
+    def _x_setting(self, row: Position, column: Position) -> Any:
+        """Return a cell's value of the setting on the x axis, which is a row or a column key."""
+        keys = [*self.grid.row_keys, *self.grid.column_keys]
+        return (row + column)[keys.index(self.x)]
+
+    def _error_bars(
+        self,
+        axes: Axes,
+        line: Position,
+        x: Sequence[float],
+        mean: np.ndarray,
+        std: np.ndarray,
+        is_numeric: bool,
+    ) -> Artist:
+        """Draw one line's points with their error bars, and return the points for the legend."""
+        index = self.lines.index(line)
+        look = self._look(line)
+        shift = 0.0
+        if not is_numeric:
+            # The markers of a category are not connected to the next one's. They stand side by
+            # side in a band of width 0.5: two lines are shifted by −0.125 and +0.125.
+            look["linestyle"] = ""
+            shift = 0.5 * ((index + 0.5) / len(self.lines) - 0.5)
+        bars = axes.errorbar(
+            [place + shift for place in x],
+            mean,
+            yerr=np.nan_to_num(std),
+            marker=_MARKERS[index % len(_MARKERS)],
+            markersize=3.5,
+            linewidth=_LINE_WIDTH,
+            capsize=2,
+            **look,
+        )
+        return bars.lines[0]
+
     def _label_categories(self, axes: Axes, places: Mapping[Any, float]) -> None:
-        """Name the values on the x axis; the constants are numbers of characters that fit."""
+        """Write the name of each category at its place on the x axis."""
         titles = [self.grid.value_title(self.x, setting) for setting in places]
+        # The names share a width of 36 characters. Wrapping does not break long words, so the names
+        # may need more. Beyond 48 characters they would overlap, and are rotated.
         names = [_wrapped(title, width=36 // len(places)) for title in titles]
         axes.set_xticks(list(places.values()), names)
-        if max(map(_length, names)) * len(places) > 48:  # Long words would overlap.
-            names = [_wrapped(title, width=18) for title in titles]
-            axes.set_xticklabels(names, rotation=35, ha="right", rotation_mode="anchor")
+        if max(map(_length, names)) * len(places) > 48:
+            rotated_names = [_wrapped(title, width=18) for title in titles]
+            axes.set_xticklabels(rotated_names, rotation=35, ha="right", rotation_mode="anchor")
         axes.set_xlim(-0.5, len(places) - 0.5)
 
     def _dots(self, axes: Axes, value: Value, condition: Position, labels: Sequence[str]) -> None:
@@ -339,19 +403,20 @@ class Plot:
         unit, title = self.summary.heading(value, [sample.mean for sample in samples.values()])
         for row, sample in samples.items():
             y = self.lines.index(row)
-            color = canvas.COLORS[0]
-            if self.grid.sweeps.legend.colors:
-                color = self._look(row)["color"]
-            elif _is_stored(row):
-                color = GREYS[0]
+            color = self._dot_color(row)
             if not sample.by_seed:  # `missing` gives the reason, such as "diverged".
-                where = axes.get_yaxis_transform()
+                at_left_edge = axes.get_yaxis_transform()  # x is a fraction of the panel's width.
                 axes.text(
-                    0.02, y, sample.missing, transform=where, va="center", size=_FONT_SIZE - 1
+                    0.02,
+                    y,
+                    sample.missing,
+                    transform=at_left_edge,
+                    va="center",
+                    size=_FONT_SIZE - 1,
                 )
                 continue
             seeds = np.array(list(sample.by_seed.values())) / unit
-            below_mean = [y + 0.22] * len(seeds)
+            below_mean = [y + 0.22] * len(seeds)  # The y axis points downwards.
             axes.plot(seeds, below_mean, ".", color=color, markersize=3, alpha=0.45)
             axes.errorbar(
                 sample.mean / unit,
@@ -368,14 +433,35 @@ class Plot:
         # The limits are reversed, so that the first row is at the top.
         axes.set(ylim=(len(self.lines) - 0.4, -0.6), xlabel=_wrapped(title))
 
+    def _dot_color(self, row: Position) -> Any:
+        """Return the colour of a row's dots, which is uniform unless the user has set colours."""
+        if self.grid.sweeps.legend.colors:
+            return self._look(row)["color"]
+        return GREYS[0] if _is_stored(row) else canvas.COLORS[0]
+
     def caption(self) -> str:
         """Return a caption, in `markup`."""
+        # `about_runs` describes the experiment; `final` says that the figure shows final values.
         sentences = list(self.summary.about_runs(final=not self._draws_curves))
         if self.x == ROWS and self.summary.seeds > 1:
             sentences.append("Small dots show the seeds.")
         if lost := sum(not run.is_completed for run in self.grid.runs):
             sentences.append(f"Runs that did not complete are left out ({lost}).")
         return " ".join(sentences)
+
+
+def _over_seeds(
+    points: pd.DataFrame, rounds: pd.DataFrame, run_ids: Sequence[str]
+) -> tuple[pd.DataFrame, pd.Series]:
+    """Return the mean of "x" and "y" and the standard deviation of "y" over runs, by round.
+
+    `points` has some of the rows of `rounds`, under the same index.
+    """
+    is_selected = rounds["run_id"].isin(run_ids)[points.index]
+    by_round = points[is_selected].groupby(rounds["round"])
+    # A mean over fewer seeds in some rounds would bend the curve, so those rounds are left out.
+    has_all_seeds = by_round["y"].count() == len(run_ids)
+    return by_round.mean()[has_all_seeds], by_round["y"].std()[has_all_seeds].fillna(0)
 
 
 def _dots_height(text_lines: int) -> float:
@@ -385,13 +471,15 @@ def _dots_height(text_lines: int) -> float:
 
 def _legend_columns(labels: Sequence[str], width: float) -> int:
     """Return the number of columns that fills the fewest rows of a legend evenly."""
-    entry_length = max(map(_length, labels)) + 7  # The line's sample and the gaps take 7.
+    entry_length = max(map(_length, labels)) + 7  # The handle and the gaps take 7 characters.
     max_columns = max(1, int(_LEGEND_CHARACTERS_PER_INCH * width / entry_length))
+    # If 4 columns fit, 5 labels need 2 rows, and 3 columns fill those rows more evenly.
     rows = math.ceil(len(labels) / max_columns)
     return math.ceil(len(labels) / rows)
 
 
 def _is_stored(line: Position) -> bool:
+    """Return whether a line shows a stored baseline, whose method name ends in `STORED`."""
     return any(isinstance(setting, str) and setting.endswith(STORED) for setting in line)
 
 
@@ -404,6 +492,7 @@ def _wrapped(title: str, width: int = 28) -> str:
 
 def _length(label: str) -> int:
     """Estimate the number of characters in a label's longest line, as matplotlib draws it."""
+    # LaTeX commands and the characters that structure a formula are not counted.
     return max(len(re.sub(r"\\[a-z]+|[${}^_]", "", line)) for line in label.split("\n"))
 
 
@@ -420,6 +509,8 @@ def _style_panel(axes: Axes, title: str, gridlines: Literal["x", "both"]) -> Non
 
 def _add_legend(figure: Figure, entries: Sequence[tuple[Artist, str]], columns: int) -> None:
     handles = [handle for handle, _ in entries]
+    # `legend` would drop a label that starts with an underscore, so it gets placeholders, and the
+    # real labels are set afterwards.
     legend = figure.legend(
         handles,
         ["label"] * len(handles),
@@ -430,4 +521,4 @@ def _add_legend(figure: Figure, entries: Sequence[tuple[Artist, str]], columns: 
         columnspacing=1.2,
     )
     for text, (_, label) in zip(legend.get_texts(), entries, strict=True):
-        text.set_text(label)  # `legend` would drop a label that starts with an underscore.
+        text.set_text(label)

@@ -1,10 +1,8 @@
 """Read the values and curves of a paper's cells from the stored runs.
 
 `fedscale reproduce` reruns a paper's experiments. An `Item` is one of the paper's tables or
-figures. Each of its cells has one run per seed, and shows one of the `MEASURES`. Two measures
-belong to the clustered method SSD-FL: "cycles" counts its cycles of rounds until the accuracy
-reaches the cell's threshold, and "best_clusters" is the number of clusters S with the lowest
-convergence bound (the `score` in the `clusters` table).
+figures. Each of its cells has one run per seed, and shows one of the `MEASURES`. `Results.load`
+first reads every run's curves, and then reduces them to one value per cell and run.
 """
 
 from __future__ import annotations
@@ -39,11 +37,15 @@ class Measure:
 MEASURES = {
     "accuracy_mean": Measure("test accuracy (%)", "max", tolerance=2.0, decimals=2),
     "accuracy_averaged": Measure("test accuracy (%)", "max", tolerance=2.0, decimals=2),
+    # The clustered method SSD-FL trains in cycles of several rounds. This measure counts the cycles
+    # until the accuracy reaches the cell's threshold.
     "cycles": Measure("cycles", "min", tolerance=1.0, decimals=2),
     "consensus_error": Measure("consensus error", "min"),
     "prompts_mean": Measure("prompts per client", "min", decimals=1),
     "merge_seconds": Measure("seconds per client and round", "min"),
     "round_seconds": Measure("seconds per client and round", "min"),
+    # This is the number of clusters for which SSD-FL's convergence bound is lowest. The label
+    # describes the curve of that bound.
     "best_clusters": Measure("bound on the gradient", "min", tolerance=0.5, decimals=1),
 }
 _PERCENTAGES = ["accuracy_mean", "accuracy_averaged"]
@@ -57,13 +59,19 @@ class Results:
 
     experiments: Experiments
     values: dict[str, dict[str, float | None]] = field(default_factory=dict)
-    """Run ID → quantity → value, for completed runs. None means that it is not finite."""
+    """The values of each completed run, by run ID and quantity. None is a non-finite value.
+
+    A cell's `quantity` is the name of its measure plus its threshold, if any: "cycles to 80".
+    """
     failures: dict[str, str] = field(default_factory=dict)
     """The status of each run that diverged or failed."""
     histories: dict[str, pd.DataFrame] = field(default_factory=dict)
-    """Each ended run's evaluations by round or cycle, or its scores by number of clusters."""
+    """The curves of each run that has ended, by run ID, with one column per curve.
+
+    The index is the x axis: the round, the cycle or, if the run only forms clusters, their number.
+    """
     notes: list[str] = field(default_factory=list)
-    """Whether optimal transport reduced to averaging, or collapsed the prompts."""
+    """Messages for the user if optimal transport only averaged the prompts, or collapsed them."""
 
     @classmethod
     def load(cls, experiments: Experiments, folder: str) -> Results:
@@ -85,7 +93,7 @@ class Results:
 
     def pending(self, items: Iterable[Item]) -> list[RunConfig]:
         """Return the configuration of each of the items' incomplete runs, without its seed."""
-        runs = self.experiments.runs(items)
+        runs = self.experiments.runs(items)  # run ID → (configuration, seed)
         return [config for run_id, (config, _) in runs.items() if run_id not in self.values]
 
     def by_seed(self, cell: Cell) -> dict[int, float | None]:
@@ -98,7 +106,8 @@ class Results:
 
     def failure(self, cell: Cell) -> str:
         """Return "diverged" or "failed" if one of a cell's runs did, and otherwise ""."""
-        # In alphabetical order, "failed" takes precedence over "diverged", and both over "".
+        # `max` compares alphabetically, so "failed" takes precedence over "diverged", and both take
+        # precedence over "".
         return max(self.failures.get(run_id, "") for run_id in cell.run_ids.values())
 
     def curves(self, cell: Cell) -> list[pd.Series]:
@@ -112,12 +121,16 @@ class Results:
         return values[np.isfinite(values)]
 
     def _read_rounds(self, folder: str) -> dict[str, pd.Series]:
-        """Fill `histories` and `notes`, and return the final values by measure and run ID."""
+        """Fill `histories` and `notes` from the table with one row per run and round.
+
+        Return the final values of the completed runs, to be indexed as `finals[measure][run_id]`.
+        """
         if "rounds" not in reading.tables(folder):
             return {}
-        declared = self.experiments.runs(self.experiments.paper.items)
+        # The folder may also hold runs that do not belong to the paper.
+        paper_runs = self.experiments.runs(self.experiments.paper.items)  # keyed by run ID
         rounds = reading.load(folder)
-        rounds = rounds[rounds["run_id"].isin(declared)].copy()
+        rounds = rounds[rounds["run_id"].isin(paper_runs)].copy()
         self.notes = _transport.notes(rounds[rounds["status"] == "completed"])
 
         # Convert to the units of `MEASURES`: percent, and seconds per client.
@@ -125,23 +138,31 @@ class Results:
         for name in ("train_seconds", "merge_seconds"):
             rounds[name] /= rounds["active_clients"].clip(lower=1)
 
-        ended = rounds.loc[rounds["status"] != "running", ["run_id", "round", "cycle", *_FINALS]]
-        for run_id, rows in ended.groupby("run_id", observed=True):
-            x_axis = "cycle" if rows["cycle"].any() else "round"
-            self.histories[str(run_id)] = rows.set_index(x_axis)
+        self._add_histories(rounds)
+        # `final_values` returns a table with one row per completed run, indexed by run ID.
         finals = final_values(rounds, _FINALS)
         finals["round_seconds"] = finals["train_seconds"] + finals["merge_seconds"]
         return {name: finals[name] for name in finals.columns}
+
+    def _add_histories(self, rounds: pd.DataFrame) -> None:
+        """Store the curves of each run that has ended."""
+        ended = rounds.loc[rounds["status"] != "running", ["run_id", "round", "cycle", *_FINALS]]
+        for run_id, rows in ended.groupby("run_id", observed=True):
+            # The cycle is 0 throughout in a protocol without cycles.
+            x_axis = "cycle" if rows["cycle"].any() else "round"
+            self.histories[str(run_id)] = rows.set_index(x_axis)
 
     def _read_cluster_scores(self, folder: str, runs: pd.DataFrame) -> None:
         """Add the `histories` of the runs with `rounds=0`, which only form clusters."""
         untrained = runs.loc[runs["rounds"] == 0, "run_id"].tolist()
         if not untrained:
             return
+        # In this table, `S` is a number of clusters, and `score` is its convergence bound.
         clusters = reading.load(folder, "clusters", {"run_id": untrained})
         for run_id, rows in clusters.groupby("run_id", observed=True):
-            scores = rows.set_index("S")["score"].rename_axis("number of clusters")
-            self.histories[str(run_id)] = scores.to_frame("best_clusters")
+            bounds = rows.set_index("S")["score"].rename_axis("number of clusters")
+            # `curves` looks up a cell's column by the name of its measure.
+            self.histories[str(run_id)] = bounds.to_frame("best_clusters")
 
     def _measure_cells(self, statuses: Mapping[str, str], finals: Mapping[str, pd.Series]) -> None:
         """Fill `values` from the completed runs of every cell, given each run's status."""
@@ -159,8 +180,8 @@ class Results:
         if cell.measure == "cycles":
             return first_crossing(self._curve(run_id, "accuracy_averaged"), cell.threshold)
         if cell.measure == "best_clusters":
-            scores = self._curve(run_id, cell.measure)
-            return float(scores.index[int(scores.argmin())]) if len(scores) else math.nan
+            bounds = self._curve(run_id, cell.measure)  # indexed by the number of clusters
+            return float(bounds.index[int(bounds.argmin())]) if len(bounds) else math.nan
         return float(finals[cell.measure][run_id])
 
 
@@ -170,6 +191,8 @@ def first_crossing(curve: pd.Series, threshold: float) -> float:
     reached = np.flatnonzero(curve.round(9) >= threshold)
     if not len(reached):
         return math.inf
-    # Interpolate between the first point that reaches the threshold and its predecessor, if any.
-    segment = curve.iloc[max(reached[0] - 1, 0) : reached[0] + 1]
+    # The segment consists of the first point that reaches the threshold and its predecessor, if
+    # any. It is interpolated with the axes swapped, which maps the threshold to an x value.
+    first = reached[0]
+    segment = curve.iloc[max(first - 1, 0) : first + 1]
     return float(np.interp(threshold, segment, segment.index))
