@@ -41,11 +41,12 @@ class FedFomo(fs.Algorithm):
 
     def broadcast(self, server: fs.Server, client_id: int) -> dict[str, Any]:
         """Send the models that have helped this client most, with ε-greedy exploration."""
-        models = server.state.get("models", {})
+        models = server.state.get("models", {})  # client ID → its latest state dict
         # A peer's affinity is the sum of the gains that its models have given this client.
         affinity = server.state.get("affinity", {}).get(client_id, {})
         others = [peer for peer in models if peer != client_id]
-        others.sort(key=lambda peer: (-affinity.get(peer, 0.0), random.random()))  # random ties
+        # The peer with the highest affinity comes first, and ties are broken at random.
+        others.sort(key=lambda peer: (-affinity.get(peer, 0.0), random.random()))
         epsilon = self.epsilon * 0.95 ** (server.round - 1)
         chosen: list[int] = []
         while others and len(chosen) < self.downloads:
@@ -66,36 +67,45 @@ class FedFomo(fs.Algorithm):
 
         @torch.no_grad()
         def measure(weights: dict[str, Any]) -> tuple[float, torch.Tensor]:
-            """Return a model's validation loss, and its trainable parameters as one vector."""
+            """Load a state dict; return its validation loss and its flat trainable parameters."""
             model.eval().load_state_dict(weights)
             total = sum(client.loss(client.predict(model, x), y) * len(y) for x, y in batches)
             trained = [w.flatten() for w in model.parameters() if w.requires_grad]
             return float(total) / validation_size, torch.cat(trained)
 
-        initial = fs.average([model.state_dict()])  # A copy
-        # The state's "model" is the result of the last training, and "previous" its starting point.
-        models = message["models"] | {client.id: state.get("model", initial)}
+        # `measure` overwrites the model, so its state dict is copied, as the average of one dict.
+        initial = fs.average([model.state_dict()])
+        # The client's last local training went from `state["previous"]` to `state["model"]`. Until
+        # the client has trained, the initial model stands in for both.
+        candidates = message["models"] | {client.id: state.get("model", initial)}
         previous_loss, previous_vector = measure(state.get("previous", initial))
-        gains = {}  # the decrease of the loss per unit of distance from the previous model
-        for peer, weights in models.items():
+
+        # A candidate's gain is the decrease of the loss per unit of distance from `previous`.
+        gains = {}
+        for peer, weights in candidates.items():
             loss, vector = measure(weights)
             distance = max(float((vector - previous_vector).norm()), 1e-12)
             gains[peer] = (previous_loss - loss) / distance
 
+        # Training starts from the gain-weighted mean of the candidates with a positive gain.
         useful = {peer: gain for peer, gain in gains.items() if gain > 0}
-        if not useful:
+        if not useful:  # The client continues from its own model.
             useful = {client.id: 1.0}
-        state["previous"] = fs.average([models[peer] for peer in useful], useful.values())
+        state["previous"] = fs.average([candidates[peer] for peer in useful], useful.values())
         model.load_state_dict(state["previous"])
-        training = order[validation_size:] or order  # A single sample serves both purposes.
+        # A client with a single sample uses it for both validation and training.
+        training = order[validation_size:] or order
         client.train(model, loader=client.loader(indices=training))
         state["model"] = model.state_dict()
+
+        # The state dict is sent as "weights", because the server only stores it for other clients.
         peer_gains = {peer: gains[peer] for peer in message["models"]}
         return {"weights": state["model"], "gains": peer_gains}
 
     def aggregate(self, server: fs.Server, updates: list[fs.Update]) -> None:
         """Store the models, and add the gains to the affinities between clients."""
-        # A gossip node keeps only the models of its current neighbours.
+        # A central server keeps the models of earlier rounds. In gossip, every node runs this hook
+        # for itself, and keeps only the models that it has received in this round.
         kept = server.state.get("models", {}) if server.config.regime.server else {}
         server.state["models"] = kept | {update.client_id: update["weights"] for update in updates}
         for update in updates:
@@ -105,5 +115,6 @@ class FedFomo(fs.Algorithm):
 
     def eval_model(self, client: fs.Client, message: dict[str, Any]) -> nn.Module:
         """Return the client's own model."""
+        # A client that has never trained loads an empty dict, which leaves its model unchanged.
         client.model.load_state_dict(client.state.get("model", {}), strict=False)
         return client.model

@@ -1,9 +1,7 @@
 """Evaluate each client's model on that client's own held-out samples (`data.local_test`).
 
-The run's `task`, such as classification, defines the score and any further measures. `metric` is
-the user's optional metric, which is computed from logits. Unseen clients never train and are only
-evaluated. `Models` is a stack of models, here always of one, so index 0 selects that model's
-results.
+The run's task, such as classification, defines the score, such as the accuracy, and any further
+measures. The user may add a custom metric, which is computed from the logits.
 """
 
 from __future__ import annotations
@@ -29,7 +27,8 @@ from fedscale.local.ondemand import OnDemand
 class HeldOutEvaluator:
     """Scores clients on their local test sets, or on their local validation sets while tuning.
 
-    `test_labels`, the global test set's targets, only give scores such as R² a common scale.
+    `test_labels` has the targets of the global test set. No model is evaluated on them here, but R²
+    divides by their variance, so that all clients' scores have the same scale.
     """
 
     def __init__(self, context: RunContext, test_labels: Tensor) -> None:
@@ -43,8 +42,12 @@ class HeldOutEvaluator:
     def report(self, ids: np.ndarray, model_of: Callable[[int], Models]) -> dict[str, Any]:
         """Return the metrics of clients `ids`, which are NaN for those without held-out samples.
 
-        `model_of` maps a position in `ids` to that client's single model. The result's `weight` is
-        each client's number of held-out samples, or of tokens in next-token prediction.
+        `model_of` maps a position in `ids` to that client's model. It returns a stack of models
+        (`Models`) of size 1, so index 0 of each of its results belongs to that model.
+
+        Returns:
+            Arrays with one value per client. "weight" is the number of held-out samples, or of
+            tokens in next-token prediction. "notes" is a dict of the further measures, by name.
         """
         task = self.run.task
         metric = self.run.metric
@@ -52,26 +55,30 @@ class HeldOutEvaluator:
         if not sizes.all():
             self.context.warnings.add(unscored_warning(self.run.data, self.parts))
 
-        # Each array has one value per client. `extra` has the measures beyond score and loss.
         score = np.full(len(ids), np.nan)
         loss = np.full(len(ids), np.nan)
         weight = sizes.astype(float)
-        extra_names = task.measures.split()[1:]  # The first measure is the score.
-        if metric:
+        # `task.measures` is a string such as "dice miou", whose first word names the score.
+        extra_names = task.measures.split()[1:]
+        if metric:  # the user's custom metric, or None
             extra_names.extend(metric.columns)
         extra = {name: np.full(len(ids), np.nan) for name in extra_names}
 
         for position in np.flatnonzero(sizes).tolist():
             inputs, labels = self._samples(int(ids[position]))
-            # Only a custom metric needs the logits, which `score` writes into this buffer.
+            # Only a custom metric needs the logits, which `Models.score` writes into this buffer.
             logits = torch.empty(1, len(labels), task.outputs(self.dataset)) if metric else None
+            # `raw_scores` is (1, samples, …). It has the task's statistics of each sample, such as
+            # the negative squared error in regression, or pixel counts in segmentation.
             raw_scores, mean_loss = model_of(position).score(inputs, labels, logits)
 
             # A sample counts once, or once per target token in next-token prediction.
-            token_counts = task.targets_per_sample(labels)
+            token_counts = task.targets_per_sample(labels)  # None for the other tasks
             sample_weights = np.ones(len(labels)) if token_counts is None else token_counts.numpy()
             weight[position] = sample_weights.sum()
             loss[position] = float(mean_loss[0])
+            # `final_scores` turns the statistics into one number per sample, whose weighted mean is
+            # the client's score, such as R² or Dice.
             sample_scores = task.final_scores(raw_scores.numpy(), self.test_labels)[0]
             if weight[position]:
                 score[position] = sample_scores @ sample_weights / weight[position]
@@ -79,19 +86,22 @@ class HeldOutEvaluator:
             if logits is not None:
                 for name, value in self._custom_metric(labels, logits[0]).items():
                     extra[name][position] = value
-            for name, values in task.pooled_measures(raw_scores.numpy()).items():  # e.g. mean IoU
+            # Pooled measures, such as the mean IoU, are computed from all samples at once.
+            for name, values in task.pooled_measures(raw_scores.numpy()).items():
                 extra[name][position] = values[0]
 
-        notes = extra | task.extra_measures(score, loss, self.dataset)  # e.g. RMSE
-        # `score_own` is the score on a client's own test samples, which is the only score here.
+        # The remaining measures follow from the score or the loss, as RMSE and perplexity do.
+        notes = extra | task.extra_measures(score, loss, self.dataset)
+        # An evaluation reports a general "score" and a "score_own" on the client's own test
+        # samples. Here, both come from the held-out samples.
         return {"score": score, "score_own": score, "loss": loss, "weight": weight, "notes": notes}
 
     def unseen_score(self, model_of: Callable[[int], Models]) -> float | None:
-        """Return the sample-weighted mean score of the unseen clients, given each one's model.
+        """Return the sample-weighted mean score of the unseen clients, which never train.
 
-        `model_of` takes a client ID. `data.eval_clients` limits how many clients are scored.
+        Here, `model_of` takes a client ID, whereas in `report` it takes a position.
         """
-        ids = unseen_clients(self.run)
+        ids = unseen_clients(self.run)  # `data.eval_clients` limits their number.
         report = self.report(ids, lambda position: model_of(int(ids[position])))
         return weighted_mean(report["score"], report["weight"])
 
@@ -106,16 +116,18 @@ class HeldOutEvaluator:
         return cache[client]
 
     def _custom_metric(self, labels: Tensor, logits: Tensor) -> dict[str, float]:
-        """Compute the custom metric, unless it is undefined for this client, as AUC for one class.
+        """Return the custom metric's values for one client, or {} if it is undefined there.
 
-        The metric has already been checked on the global test set.
+        The metric has already been checked on the global test set. A ValueError is therefore
+        attributed to the client's samples: AUC, for example, is undefined for a single class.
         """
         task = self.run.task
         metric = self.run.metric
         # Regression standardizes its targets, but the metric gets them on their original scale.
-        unit = task.unit(self.dataset)
+        unit = task.unit(self.dataset)  # their mean and standard deviation, or None if unscaled
         targets = task.in_unit(labels.numpy(), unit)
         outputs = task.in_unit(logits.numpy(), unit)
+        # `attribute_errors` adds the name of a user's metric to the message of any other error.
         with attribute_errors(metric, "measure"), suppress(ValueError), warnings.catch_warnings():
             warnings.simplefilter("ignore")
             return metric.numbers(targets, outputs)

@@ -1,8 +1,9 @@
 """Save and restore checkpoints, transferring a few clients' state at a time to limit memory use.
 
-A worker stores each array once as a `shared` value, plus a row for every client that has its own
-value. A checkpoint writes those rows to files called shards. A later checkpoint can append shards
-with only the changed clients, which makes their earlier rows outdated.
+The clients' models and state are named arrays. For each name, a worker stores one shared value,
+plus a row for every client that has a value of its own. A checkpoint writes those rows to files
+called shards. A later checkpoint can append shards with only the changed clients, which makes their
+earlier rows outdated.
 """
 
 from __future__ import annotations
@@ -83,14 +84,15 @@ class Checkpointer:
         self.pool = pool
         self.layout = layout
         self.location = location
-        self.shards = Shards()
+        self.shards = Shards()  # the names and sizes of the latest checkpoint's shard files
 
     def _call_all(self, method: str, *args: Any) -> list[Any]:
+        """Call the named method on all workers in parallel, and return their results."""
         answers = [self.pool.call(index, method, *args) for index in range(len(self.layout))]
         return [self.pool.get(answer) for answer in answers]
 
     def _inventories(self, mark_saved: bool) -> list[Inventory]:
-        """Return each worker's inventory. With `mark_saved`, it then forgets what has changed."""
+        """Return each worker's inventory; with `mark_saved`, also reset its changed clients."""
         return self._call_all("inventory", mark_saved)
 
     def payload(self) -> PopulationPayload:
@@ -101,11 +103,13 @@ class Checkpointer:
         """Fetch the shared arrays now, and the clients' own rows when the result is read."""
         pool = self.pool
         shared: Block = {}
+        # Each shared array is fetched once, from the first worker that has it.
         for index, inventory in enumerate(inventories):
             if names := [name for name in inventory.names if name not in shared]:
                 shared |= pool.get(pool.call(index, "shared", names))
 
         def shards() -> Iterator[Rows]:
+            """Yield a few clients' own values at a time, as {array name: (client IDs, rows)}."""
             for index, inventory in enumerate(inventories):
                 clients = inventory.changed if only_changed else inventory.stateful
                 for ids in split_into_shards(clients, inventory.row_bytes):
@@ -140,12 +144,13 @@ class Checkpointer:
             simulation=simulation or {},  # the simulated clock and the stale models still in use
             is_best=is_best,
         )
-        # `Shards.rows` maps the existing files to their sizes; a rewrite keeps none of them.
+        # `Shards.rows` lists the files with the clients' rows. A rewrite keeps none of them.
         kept_shards = self.shards if appends else replace(self.shards, rows={})
         self.shards = checkpoint.write(*self.location, saved, kept_shards)
 
     def _can_append(self, inventories: Sequence[Inventory]) -> bool:
-        """Return whether shards exist, and less than half would be outdated after appending."""
+        """Return whether to append the changed clients instead of rewriting the checkpoint."""
+        # Appending can replace stored rows, but cannot remove those that no longer exist.
         if any(inventory.dropped for inventory in inventories):
             return False
         current_bytes = 0
@@ -153,13 +158,18 @@ class Checkpointer:
         for inventory in inventories:
             current_bytes += len(inventory.stateful) * inventory.row_bytes
             changed_bytes += len(inventory.changed) * inventory.row_bytes
-        stored_bytes = sum(self.shards.rows.values())
-        return stored_bytes > 0 and stored_bytes + changed_bytes < 2 * current_bytes
+        stored_bytes = sum(self.shards.rows.values())  # The values are file sizes.
+        # After appending, `current_bytes` of the shards are up to date and the rest is outdated.
+        # Less than half is outdated if the total stays below twice the current bytes.
+        bytes_after_appending = stored_bytes + changed_bytes
+        return stored_bytes > 0 and bytes_after_appending < 2 * current_bytes
 
     def latest(self) -> Checkpoint | None:
         """Read the run's checkpoint, if it has one."""
         root, sweep, run_id = self.location
-        return checkpoint.read(files.join(root, sweep), run_id) if root else None
+        if not root:  # The run has no results folder.
+            return None
+        return checkpoint.read(files.join(root, sweep), run_id)
 
     def restore(self, saved: Checkpoint | None) -> None:
         """Reset the workers to a checkpoint, or to the initial state if `saved` is None."""
@@ -167,10 +177,13 @@ class Checkpointer:
         if saved is None:
             self._call_all("reset", None)
             return
-        payload = PopulationPayload.of(saved.payload)
+        # Every client first gets the shared values, and then its own rows, one shard at a time.
+        payload = PopulationPayload.of(saved.payload)  # This also accepts a plain dict of arrays.
         self._call_all("reset", payload.shared)
         for rows in payload.shards():
             for index, clients in enumerate(self.layout):
+                # `select` keeps the rows of this worker's clients.
                 if owned := select(rows, clients):
                     self.pool.get(self.pool.call(index, "write", owned))
-        self._inventories(mark_saved=True)  # The checkpoint already has the restored state.
+        # The checkpoint already has the restored state, so no client counts as changed.
+        self._inventories(mark_saved=True)

@@ -1,12 +1,10 @@
 """D-FROST's aggregation: merge neighbouring clients' prompts into one set by optimal transport.
 
-The `neighbourhood` argument describes C receiving clients (`ids`) and the clients that send to them
-(`senders`). `before` has the receivers' tensors from before training, `received` has the senders'
-tensors, and `weights` (C, senders) has the mixing weights. Each set of tensors is a `Payload`: a
-dictionary of tensors with one row per client.
+Each client has n prompts of dimension d. In one aggregation, C clients receive prompts from M
+senders, and each receiver reduces all that it has received to n prompts again.
 
-The solver is in `transport`. As in the paper, `omega` stands for the prompts that a client receives
-and `phi` for the aggregated ones. `support` marks the non-zero mixing weights.
+`OT.merge` chooses the prompts from which the solver starts and logs diagnostics.
+`merge_neighbourhoods` passes the receivers in batches to the solver, `transport.ot_merge`.
 """
 
 from __future__ import annotations
@@ -98,26 +96,31 @@ class OT(Merge):
         Log the share of the mass that changes its index. With `diagnostics=True`, also log the
         solver's convergence bound (Theorem 1 of the D-FROST paper).
         """
+        # `neighbourhood.before` has the receivers' tensors from before local training, and
+        # `received` has the senders' tensors. Each is a `Payload`, a dict with a row per client.
         if neighbourhood.run.regime.server and not neighbourhood.step.train:
-            return Payload(prompts=neighbourhood.before["prompts"])  # They are already aggregated.
+            # No client has trained in this step, so the server's prompts are already aggregated.
+            return Payload(prompts=neighbourhood.before["prompts"])
+        # `weights` is the mixing matrix, so `support` (C, M) marks the senders of each receiver.
         support = neighbourhood.weights != 0
-        updated = neighbourhood.received["prompts"]
+        updated = neighbourhood.received["prompts"]  # (M, n, d)
         own = _own_rows(neighbourhood, support)
         start = _initial_prompts(self.start, neighbourhood, support, updated, own)
 
-        # `watch` fills both tensors after each batch of receivers. A row of `bounds` has the values
-        # of the three `columns`, as `theorem_1` returns them.
+        # `watch` fills both tensors after each batch of receivers. Those without neighbours are in
+        # no batch, and keep NaN. A row of `bounds` has the values of the class's three `columns`.
         bounds = torch.full((len(own), 3), torch.nan, dtype=torch.float64)
-        transported = updated.new_full((len(own),), torch.nan)  # NaN without neighbours
+        transported = updated.new_full((len(own),), torch.nan)
 
-        def watch(rows: torch.Tensor, merged: OTMerge) -> None:
-            transported[rows] = _transported_share(merged.plan)
+        def watch(receivers: torch.Tensor, merged: OTMerge) -> None:
+            transported[receivers] = _transported_share(merged.plan)
             if neighbourhood.run.diagnostics:
-                bounds[rows.cpu()] = theorem_1(
+                bounds[receivers.cpu()] = theorem_1(
                     merged, self.epsilon, self.lam, self.sigma2, self.schedule, self.tolerance
                 ).cpu()
 
-        # All settings of this class except `head` and `start` are options of the solver.
+        # As in the paper, Φ (`phi`) stands for the aggregated prompts. All settings of this class
+        # are options of the solver, except `start` and the inherited `head`.
         phi, _ = merge_neighbourhoods(
             support,
             updated,
@@ -127,8 +130,9 @@ class OT(Merge):
             objective=neighbourhood.run.diagnostics,
             **self.model_dump(exclude={"head", "start"}),
         )
-        # `log` stores its values in `notes`. They are written directly here, because `log` would
-        # fail in a custom rule that calls this method but declares its own `columns`.
+        # `neighbourhood.log` accepts only the rule's declared `columns`, so it would fail in a
+        # custom rule that calls this method but declares other ones. This value is therefore
+        # written directly to `notes`, the dict in which `log` stores its values.
         notes = cast("Clients", neighbourhood).notes
         notes["merge_transported"] = transported.double().cpu().numpy()
         if neighbourhood.run.diagnostics:
@@ -142,24 +146,27 @@ def _own_rows(neighbourhood: Near, support: torch.Tensor) -> np.ndarray:
 
     A receiver without weight on itself, such as one that did not send, gets its first sender's row.
     """
-    senders = neighbourhood.senders.numpy()
-    # `clip` keeps the row in range for a receiver whose ID is above those of all senders.
+    senders = neighbourhood.senders.numpy()  # their client IDs, in increasing order
+    # `searchsorted` finds each receiver's ID among them. `clip` keeps the row in range for a
+    # receiver whose ID is above those of all senders.
     rows = np.searchsorted(senders, neighbourhood.ids).clip(max=len(senders) - 1)
     has_self_weight = support[torch.arange(len(rows)), torch.as_tensor(rows)].cpu().numpy()
-    first_sender_rows = support.int().argmax(1).cpu().numpy()
+    first_sender_rows = support.int().argmax(1).cpu().numpy()  # the first True in each row
     return np.where(has_self_weight, rows, first_sender_rows)
 
 
 def _initial_prompts(
-    start: str, neighbourhood: Near, support: torch.Tensor, updated: torch.Tensor, own: np.ndarray
+    mode: str, neighbourhood: Near, support: torch.Tensor, updated: torch.Tensor, own: np.ndarray
 ) -> torch.Tensor:
-    """Return each receiver's initial prompts Φ(0), (C, n, d), for the setting `merge.start`."""
+    """Return each receiver's initial prompts Φ(0), (C, n, d). `mode` is `merge.start`."""
     start_rows = own
-    if neighbourhood.run.regime.server:  # All receivers start from the first sender's row.
-        start_rows = np.full_like(own, int(support[0].nonzero()[0]))
-    if start == "previous":
+    # With a server, all receivers compute the server's result, so they need the same start.
+    if neighbourhood.run.regime.server:
+        first_sender_row = int(support[0].nonzero()[0])
+        start_rows = np.full_like(own, first_sender_row)
+    if mode == "previous":
         return neighbourhood.before["prompts"]
-    if start == "updated":
+    if mode == "updated":
         return updated[torch.as_tensor(start_rows)]
     return sample_starts(
         support,
@@ -172,13 +179,16 @@ def _initial_prompts(
 
 
 def _transported_share(plan: torch.Tensor) -> torch.Tensor:
-    """Return the mass that each plan (C, senders × n, n) moves from a prompt to another index.
+    """Return the share of the mass that each receiver's plan moves to another prompt index.
 
-    The share is 0 for index-wise averaging, and 1 − 1/n for a uniform plan.
+    `plan` is (receivers, senders × n, n). It gives the mass that moves from each received prompt to
+    each output prompt, and sums to 1 per receiver. The share is 0 if every sender's prompt i goes
+    to output i, as in plain averaging, and 1 − 1/n for a uniform plan.
     """
-    count = plan.shape[-1]
-    between_indices = plan.unflatten(1, (-1, count)).sum(1)
-    same_index = torch.eye(count, dtype=torch.bool, device=plan.device)
+    n = plan.shape[-1]
+    # The sum over the senders leaves (receivers, n, n): the mass from index i to index j.
+    between_indices = plan.unflatten(1, (-1, n)).sum(1)
+    same_index = torch.eye(n, dtype=torch.bool, device=plan.device)
     return between_indices.masked_fill(same_index, 0).sum((1, 2))
 
 
@@ -216,8 +226,9 @@ def merge_neighbourhoods(
     own = torch.as_tensor(own, dtype=torch.long, device=updated.device)
     sizes = support.sum(1)  # The number of senders of each client
     has_neighbours = sizes > 1
-    is_aggregated = support[has_neighbours].any(0)  # One value per sender
-    not_finite = is_aggregated & ~updated.isfinite().flatten(1).all(1)
+    # Only the senders that reach a client with neighbours enter the solver, and are checked.
+    enters_solver = support[has_neighbours].any(0)  # (M,)
+    not_finite = enters_solver & ~updated.isfinite().flatten(1).all(1)
     if not_finite.any():
         client = int(not_finite.nonzero()[0])
         raise ValueError(
@@ -227,27 +238,34 @@ def merge_neighbourhoods(
 
     options.setdefault("objective", watch is not None)
     n = updated.shape[1]
+    # These are the results for clients without neighbours. The loop overwrites the others.
     phi = updated[own].clone()
     mass = torch.full_like(phi[..., 0], 1 / n)
+
     # `pending` has the clients with neighbours, by increasing neighbourhood size. Batches are taken
     # from its end, so neighbourhoods of similar size share one, which minimizes padding.
     num_isolated = len(sizes) - int(has_neighbours.sum())
     pending = sizes.argsort(stable=True)[num_isolated:]
-    # Row c begins with the indices of the senders of client c; the rest serves as padding.
-    neighbours = (~support).to(torch.uint8).argsort(dim=1, stable=True)
+    # Sorting moves the indices of each client's senders to the front: the support [0, 1, 0, 1]
+    # gives [1, 3, 0, 2]. The indices after the senders serve as padding.
+    senders_first = (~support).to(torch.uint8).argsort(dim=1, stable=True)
     while len(pending):
         max_senders = int(sizes[pending[-1]])
-        batch_size = max(1, CHUNK_ELEMENTS // (max_senders * updated[0].numel()))
-        rows = pending[-batch_size:]
+        elements_per_client = max_senders * updated[0].numel()
+        batch_size = max(1, CHUNK_ELEMENTS // elements_per_client)
+        batch = pending[-batch_size:]
         pending = pending[:-batch_size]
-        omega = updated[neighbours[rows, :max_senders]].flatten(1, 2)  # (batch, max_senders × n, d)
-        is_sender = torch.arange(max_senders, device=updated.device) < sizes[rows].unsqueeze(1)
+
+        # Ω (`omega`) has the prompts that each client receives, (batch, max_senders × n, d).
+        # `mask`, (batch, max_senders × n), is False for those that are only padding.
+        omega = updated[senders_first[batch, :max_senders]].flatten(1, 2)
+        is_sender = torch.arange(max_senders, device=updated.device) < sizes[batch].unsqueeze(1)
         mask = is_sender.repeat_interleave(n, dim=1)
-        merged = ot_merge(omega, start[rows], mask=mask, **options)
-        phi[rows] = merged.phi
-        mass[rows] = merged.mass
+        merged = ot_merge(omega, start[batch], mask=mask, **options)
+        phi[batch] = merged.phi
+        mass[batch] = merged.mass
         if watch is not None:
-            watch(rows, merged)
+            watch(batch, merged)
     return phi, mass
 
 
@@ -277,17 +295,20 @@ def theorem_1(
     delta = merged.delta
     mu = min(epsilon, lam / sigma2)
     decrease = (J[..., 0] - J[..., -1]).clamp(min=0)
-    iterations = torch.full_like(decrease, delta.shape[-1])
-    smallest = delta.min(dim=-1).values
-    if tolerance:  # After an early stop, the remaining steps have Δ = 0.
+    if tolerance:  # After an early stop, the remaining steps have Δ = 0 and do not count.
         iterations = (delta > 0).sum(dim=-1).clamp(min=1)
         smallest = torch.where(delta > 0, delta, torch.inf).min(dim=-1).values
-    bound = (
-        (4 * decrease / (mu * iterations)).sqrt() if mu else torch.full_like(decrease, torch.inf)
-    )
+    else:
+        iterations = torch.full_like(decrease, delta.shape[-1])
+        smallest = delta.min(dim=-1).values
+    smallest = torch.where(smallest.isinf(), 0.0, smallest)  # It is infinite if no Δ was positive.
+
     if schedule != "fixed":
         bound = torch.full_like(decrease, torch.nan)
-    smallest = torch.where(smallest.isinf(), 0.0, smallest)  # It is infinite if no Δ was positive.
+    elif mu:
+        bound = (4 * decrease / (mu * iterations)).sqrt()
+    else:
+        bound = torch.full_like(decrease, torch.inf)
     return torch.stack([J[..., -1], smallest, bound], -1)
 
 
@@ -317,9 +338,9 @@ def sample_starts(
     is_sender = torch.as_tensor(support, dtype=torch.bool).cpu().numpy()
     n = updated.shape[1]
     starts = []
-    for row, position in zip(is_sender, torch.as_tensor(own).tolist(), strict=True):
-        pool = np.flatnonzero(row)
-        client = position if senders is None else int(senders[position])
+    for sender_flags, own_row in zip(is_sender, torch.as_tensor(own).tolist(), strict=True):
+        pool = np.flatnonzero(sender_flags)  # the rows of this client's senders
+        client = own_row if senders is None else int(senders[own_row])
         rng = seeds.stream(seed, "merge_start", round, client)
         # Draw k stands for prompt k % n of the sender `pool[k // n]`.
         pick = rng.choice(len(pool) * n, n, replace=False)

@@ -1,9 +1,12 @@
 """Additional evaluation metrics, such as F1, a scikit-learn metric or a user's function.
 
-A metric is a component (`Part`) whose `columns` name the results that it adds. A plain function is
-wrapped in a `CallableComponent`, which holds it in the one-element tuple `source` and exposes its
-optional parameters as the settings `options`. `INPUTS` maps parameter names such as `probs` to the
-functions that compute these arguments from the labels and logits.
+A `Metric` is a component of a run (`Part`) whose `columns` name the results that it adds. If the
+user gives a plain function instead, `_wrap_function` creates a `Metric` subclass for it from one of
+three adapters, which differ in the first two arguments that they pass:
+
+- `_Function` passes the labels and the predictions, as in `f(y_true, y_pred)`.
+- `_NamedInputFunction` passes what the parameter names ask for, as in `f(probs, labels)`.
+- `_SklearnScoreFunction` passes the scores that a scikit-learn metric such as ROC AUC expects.
 """
 
 from __future__ import annotations
@@ -43,8 +46,8 @@ class Metric(Part):
         {'mistakes': 1.0}
     """
 
-    slot: ClassVar[str] = "metric"
-    # Part of the error message for a value that is not a `Metric`.
+    slot: ClassVar[str] = "metric"  # the field of a run's configuration that holds this component
+    # If the user's value is not a `Metric` subclass, the error message continues with this text.
     others: ClassVar[str] = "and not a function"
     greater_is_better: ClassVar[bool | Mapping[str, bool] | None] = None
     """Whether a search maximizes the metric; a dict gives one value per column. None infers the
@@ -52,6 +55,7 @@ class Metric(Part):
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
         """Return `("metric",)` if no extra metric was chosen, so that its settings are left out."""
+        # An instance of this base class itself stands for a run without an extra metric.
         return ("metric",) if type(self) is Metric else ()
 
     def check(self, run: RunSettings) -> None:
@@ -88,7 +92,8 @@ class Metric(Part):
                 f"keys {', '.join(self.columns)}"
             )
         for name, value in values.items():
-            # An array or a tensor without dimensions counts as a number too.
+            # An array or a tensor with `ndim` 0 counts as a number too. The default of 1 rejects
+            # values without that attribute, such as lists.
             is_scalar = isinstance(value, int | float | np.number) or not getattr(value, "ndim", 1)
             if not is_scalar:
                 raise ValueError(
@@ -100,6 +105,7 @@ class Metric(Part):
     @classmethod
     def class_for(cls, found: Any) -> type[Part] | None:
         """Return a `Metric` subclass that wraps `found` if it is a function; otherwise None."""
+        # The configuration calls this method if the user's value, `found`, is not a component.
         return _wrap_function(found) if isinstance(_unwrap(found), FunctionType) else None
 
 
@@ -121,6 +127,7 @@ class F1(Metric):
 
 
 def _unwrap(function: Any) -> Any:
+    """Return the function inside a `functools.partial`, or else `function` itself."""
     return function.func if isinstance(function, partial) else function
 
 
@@ -130,38 +137,45 @@ def _is_sklearn(function: Any) -> bool:
 
 def _labels_come_second(names: list[str]) -> bool:
     """Return whether a function's parameter `names` are ordered as in `f(preds, target)`."""
-    return [name in LABEL_NAMES for name in names[:2]] == [False, True]
+    # `LABEL_NAMES` has the usual names of the labels, such as "y_true" and "target".
+    return len(names) >= 2 and names[0] not in LABEL_NAMES and names[1] in LABEL_NAMES
 
 
 @lru_cache(maxsize=256)
 def _wrap_function(function: Any) -> type[Metric]:
     """Wrap a metric function in a `Metric` subclass that records it under the function's name.
 
-    The base class is one of the three adapters below, which determines whether the function gets
-    predicted classes or continuous scores. The adapter's name is part of the run ID, so results
-    computed from one are never reused for the other.
+    The adapter's name is part of the run ID, so results that were computed from predicted classes
+    are never reused for continuous scores, or the other way round.
     """
     inner = _unwrap(function)
     names = list(parameters(function))
+    # `INPUTS` maps parameter names such as "probs", "logits" and "y_score" to the functions that
+    # compute these arguments from the labels and the logits.
     asks_for_scores = any(name in INPUTS for name in names[:2])
-    base: type[_Function] = _Function
+    adapter: type[_Function]
     if _is_sklearn(function) and inner.__name__ in SKLEARN_SCORE_METRICS:
-        base = _SklearnScoreFunction
+        adapter = _SklearnScoreFunction
     elif asks_for_scores or _labels_come_second(names):
-        base = _NamedInputFunction
+        adapter = _NamedInputFunction
+    else:
+        adapter = _Function
+    # The user may have set `greater_is_better` as an attribute of the function or of its partial.
     declared = getattr(function, "greater_is_better", getattr(inner, "greater_is_better", None))
+    # This creates a subclass of the adapter with the two class attributes below. The function's
+    # optional parameters become its settings, except those that `measure` supplies itself.
+    supplied = (*names[:2], "logits")
     wrapper: type[Metric] = component_from_callable(
-        base,
-        function,
-        (*names[:2], "logits"),  # `measure` supplies these, so they are not settings.
-        columns=(inner.__name__,),
-        greater_is_better=declared,
+        adapter, function, supplied, columns=(inner.__name__,), greater_is_better=declared
     )
     return wrapper
 
 
 class _Function(CallableComponent, Metric):
     """Adapter that turns a function of (labels, predictions) into a `Metric`."""
+
+    # `CallableComponent` provides `source`, a tuple whose only item is the user's function, and
+    # `options`, the keyword arguments that the user's settings give to that function.
 
     def check(self, run: RunSettings) -> None:
         super().check(run)
@@ -180,7 +194,8 @@ class _Function(CallableComponent, Metric):
 
     def measure(self, labels: np.ndarray, logits: np.ndarray) -> Mapping[str, float]:
         (function,) = self.source
-        # After the first two parameters, supply `logits` and any required one of `INPUTS`.
+        # A function may ask for more inputs after its first two, as `f(y, predicted, probs)` does.
+        # It always gets `logits`, but any other of the `INPUTS` only if that has no default.
         extra = {
             name: INPUTS[name](labels, logits)
             for name, parameter in list(parameters(function).items())[2:]
@@ -201,8 +216,11 @@ class _NamedInputFunction(_Function):
     def _arguments(self, labels: np.ndarray, logits: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         names = list(parameters(self.source[0]))
         if names[0] in INPUTS or _labels_come_second(names):
+            # A first parameter with an unknown name, such as `preds`, gets the predictions.
             convert = INPUTS.get(names[0], predictions)
             return convert(labels, logits), labels  # as in f(probs, y) or f(preds, target)
+        # Otherwise, `_wrap_function` has chosen this adapter because the second name is in
+        # `INPUTS`.
         convert = INPUTS[names[1]]
         return labels, convert(labels, logits)  # as in f(y, probs)
 
@@ -213,5 +231,7 @@ class _SklearnScoreFunction(_Function):
     def measure(self, labels: np.ndarray, logits: np.ndarray) -> Mapping[str, float]:
         (function,) = self.source
         (name,) = self.columns
+        # `call_sklearn` adapts the scores to options such as `average`, so it needs the values of
+        # all options, including those that are left at their defaults.
         defaults = {key: value.default for key, value in list(parameters(function).items())[2:]}
         return {name: call_sklearn(function, name, labels, logits, defaults | self.options)}

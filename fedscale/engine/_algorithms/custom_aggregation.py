@@ -2,17 +2,12 @@
 
 `aggregate_updates` chooses between the two. `_CustomAggregation` calls the hook once per receiver
 (`_call_hook`) with the decoded updates (`_updates`). If the hook calls `super().aggregate()`,
-`_apply_default` applies the run's own rule.
+`_apply_default` applies the run's own rule. The receivers are a central server or a group of gossip
+nodes.
 
-A neighbourhood describes one aggregation. Its receivers (`ids`) are a central server or a group of
-gossip nodes, and `weights` is their (receivers, senders) mixing matrix. `before` and `payload` have
-the receivers' entries before and after local training, and `received` has the senders'. Each is a
-dict of tensors with one row per client. Below, `place` indexes the receivers and `row` the senders.
-
-The `extras` are the entries that accompany a model: MASK marks the tensors that were sent, UPDATE
-has the update's other items, and STALENESS its age in server updates. SERVER, CLIENT and
-NODE_OPTIMIZERS are the encoded `server.state`, `client.state` and optimizer state ("moments") of a
-receiver. EMPTY is the encoding of no value.
+The engine keeps models and state as entries, which are named tensors with one row per client. A
+`Payload` is a dict of entries. Hooks instead work with modules and Python values, so most of this
+module converts between the two forms.
 """
 
 from __future__ import annotations
@@ -63,51 +58,69 @@ def aggregate_updates(
     means: Payload,
     combine: Combine,
 ) -> Payload:
-    """Return the receivers' new tensors; `combine` is the run's own aggregation."""
-    # `means` has the tensors that the workers have already averaged for a server.
+    """Return the receivers' new entries.
+
+    Args:
+        runner: runs the algorithm's hooks on this worker.
+        report: collects the hook's logs and costs.
+        neighbourhood: the inputs of the aggregation. `ids` lists the receivers, and `weights` is
+            the (receivers, senders) mixing matrix. `before` and `payload` have the receivers'
+            entries before and after local training, and `received` has the senders' entries.
+        means: the entries that the workers have already averaged for a server.
+        combine: the run's own aggregation.
+    """
+    # Entries with the prefix `UPLOADS` accompany the model. Only the model stays in `received`.
     received = neighbourhood.received
     extras = {name: received.pop(name) for name in list(received) if name.startswith(UPLOADS)}
-    if runner.has_custom_aggregate:
-        # Compressed gossip, for example, replaces the models that the hook will see.
-        for transform in transforms(runner.run):
-            transform._before_custom_merge(neighbourhood)
-        return _CustomAggregation(runner, report, neighbourhood, extras, combine).result()
+    if not runner.has_custom_aggregate:
+        return _aggregate_without_hook(runner, neighbourhood, extras, means, combine)
 
-    # The mean mask, (receivers, tensors), is zero where no sender has sent a tensor.
+    # Transforms are the privacy, compression and attack components. They may replace the models
+    # that the hook will see, as compressed gossip does.
+    for transform in transforms(runner.run):
+        transform._before_custom_merge(neighbourhood)
+    return _CustomAggregation(runner, report, neighbourhood, extras, combine).result()
+
+
+def _aggregate_without_hook(
+    runner: AlgorithmRunner,
+    neighbourhood: Near,
+    extras: dict[str, Tensor],
+    means: Payload,
+    combine: Combine,
+) -> Payload:
+    """Apply the run's own aggregation, but keep the tensors that no sender has sent."""
+    # A sender's row of MASK has a 1 for each model tensor that it has sent, and otherwise a 0. The
+    # weighted mean of these rows, (receivers, tensors), is zero for a tensor that nobody has sent.
     mask = means.pop(MASK) if MASK in means else neighbourhood.weights.float() @ extras[MASK]
     merged = combine(neighbourhood, means)
-    # A tensor that nobody has sent stays as it is, unless a transform such as privacy covers the
-    # whole message.
+    # If a transform such as privacy covers the whole message, all merged tensors are used anyway.
     takes_all_merged = runner.protects_whole_message or (mask > 0).all()
     if not takes_all_merged:
+        # `was_sent` has one flag per receiver, which is broadcast over the tensor's other axes.
         for name, was_sent in zip(runner.models.names, (mask > 0).T, strict=True):
             if name in merged and not was_sent.all():
                 is_new = was_sent.view(-1, *[1] * (merged[name].ndim - 1))
                 merged[name] = torch.where(is_new, merged[name], neighbourhood.payload[name])
     if neighbourhood.on_server:
+        # All clients adopt a server's result, so it includes SERVER, the encoded `server.state`.
         return merged | neighbourhood.payload.only(SERVER)
     return merged
 
 
 class _SentUpdate(NamedTuple):
-    """A sender's update before it is decoded; `items` is None if it has only a `model`."""
+    """The dict that a sender's `client_update` has returned, in the form in which it travels."""
 
     items: np.ndarray | None
+    """The encoded items besides the model's tensors, or None if the update has only a model."""
     model: dict[str, Tensor]
+    """The model's tensors that were sent, as a state dict."""
 
 
 class _CustomAggregation:
     """Calls `aggregate` for each receiver of a neighbourhood, with its senders' updates.
 
-    Attributes:
-        models: converts between the module's state dicts and entries with one row per client.
-        hooks: calls the algorithm's hooks, encodes and decodes their values, and builds errors.
-        before: the receivers' models before training, and their current state.
-        new_models: the tensors of the receivers' `server.model` after the hook.
-        senders: by row, each sender's update, or None if it has none.
-        addressed: by row, the decoded items of an update whose items besides "model" are all
-            addressed to individual receivers with `fs.To`.
-        is_plain_mean: whether the run's aggregation is a weighted mean and nothing else.
+    In all methods, `place` is the index of a receiver, and `row` is the index of a sender.
     """
 
     def __init__(
@@ -120,21 +133,30 @@ class _CustomAggregation:
     ) -> None:
         self.runner = runner
         self.run = runner.run
-        self.models = runner.models
-        self.hooks = runner.hooks
+        self.models = runner.models  # This converts between state dicts and entries.
+        self.hooks = runner.hooks  # This calls hooks, and encodes and decodes their values.
         self.report = report
         self.neighbourhood = neighbourhood
         self.combine = combine
-        self.extras = blocks.arrays(extras)
+        self.extras = blocks.arrays(extras)  # `arrays` converts tensors to NumPy arrays.
         self.weights = neighbourhood.weights.numpy()
         self.sender_ids: list[int] = neighbourhood.senders.tolist()
+
+        # The hook starts from the model before training, but from the state after training. SERVER,
+        # CLIENT and NODE_OPTIMIZERS are the entries with the encoded `server.state`,
+        # `client.state` and state of the optimizers that a gossip node creates in the hook.
         self.before = neighbourhood.before | neighbourhood.payload.only(SERVER)
         self.before |= neighbourhood.payload.only(CLIENT, NODE_OPTIMIZERS)
         self.before_arrays = blocks.arrays(self.before)
+        # After each call of the hook, `server.model` is copied to the receiver's row of these.
         self.new_models: dict[str, Tensor] = {}
+
+        # `_delivered_items` fills these two caches, whose keys are the senders' rows.
         self.senders: dict[int, _SentUpdate | None] = {}
         self.addressed: dict[int, dict[str, Any]] = {}
-        # A server optimizer (`run.server`) changes the mean. So does the order "combine", which
+
+        # `_apply_default` has a shortcut for runs whose own aggregation is only a weighted mean. A
+        # server optimizer (`run.server`) corrects that mean. So does the order "combine", which
         # averages the models from before training and then adds each client's local update.
         has_correction = self.run.server is not None or neighbourhood.step.order == "combine"
         self.is_plain_mean = only_averages(runner.context) and not has_correction
@@ -146,16 +168,20 @@ class _CustomAggregation:
             changes = [self._call_hook(place) for place in range(count)]
 
         # Start from the old model and server state, and replace what any receiver has changed.
-        names = (*self.neighbourhood.received, SERVER)
-        result = Payload({name: self.before[name] for name in names})
-        for name in dict.fromkeys(name for changed in changes for name in changed):
+        initial_names = (*self.neighbourhood.received, SERVER)
+        result = Payload({name: self.before[name] for name in initial_names})
+        changed_names = dict.fromkeys(name for changed in changes for name in changed)
+        for name in changed_names:
             if name in self.new_models:
                 result[name] = self._completed_tensor(name, changes)
-            else:  # Other state, such as the encoded `client.state`
-                source = self.before if name in result else self.neighbourhood.payload
-                result[name] = _stacked_state(name, changes, old=source.get(name))
+            elif name in result:  # The hook has changed `server.state`, for example.
+                result[name] = _stacked_state(name, changes, old=self.before[name])
+            else:  # The hook has changed other state, such as `client.state`, or has created it.
+                old = self.neighbourhood.payload.get(name)
+                result[name] = _stacked_state(name, changes, old)
         self._check_finite()
-        # The updates have been used, so their entry is emptied.
+        # The entry UPDATE holds the encoded updates. They have been used, so it is reset to EMPTY,
+        # which is the encoding of no value.
         return result | {UPDATE: torch.tensor(EMPTY).expand(count, -1)}
 
     def _completed_tensor(self, name: str, changes: list[Entries]) -> Tensor:
@@ -177,26 +203,27 @@ class _CustomAggregation:
                 raise self.hooks.not_finite("aggregate", self.neighbourhood.step.round)
 
     def _call_hook(self, place: int) -> Entries:
-        """Call the hook for one receiver, and return its new entries."""
+        """Call the hook for one receiver, and return the entries that it has changed."""
         runner = self.runner
         neighbourhood = self.neighbourhood
-        # Client 0 represents a central server.
+        # `receiver` is a client ID. The ID 0 represents a central server.
         receiver = 0 if self.run.regime.server else neighbourhood.ids[place]
         updates = self._updates(place, receiver)
         if not updates:
             return {}
         has_models = any(update.get("model") for update in updates)
+        given_weights = weights_of(updates)  # sender ID → weight, before the hook can change them
 
-        # Build the hook's `server` from the receiver's row. Its attributes are set through `vars`,
-        # because a `Server` refuses assignments.
-        block = {name: rows[place : place + 1] for name, rows in self.before_arrays.items()}
-        server = runner.server(neighbourhood.step, block, "aggregate", node=receiver)
-        if NODE_OPTIMIZERS in block:
-            vars(server)["_moments"] = self.hooks.decode(block[NODE_OPTIMIZERS])
+        # Build the hook's `server` argument from the receiver's entries. Its attributes are set
+        # through `vars`, because a `Server` refuses assignments.
+        own_entries = {name: rows[place : place + 1] for name, rows in self.before_arrays.items()}
+        server = runner.server(neighbourhood.step, own_entries, "aggregate", node=receiver)
+        if NODE_OPTIMIZERS in own_entries:  # The hook's optimizers resume from `_moments`.
+            vars(server)["_moments"] = self.hooks.decode(own_entries[NODE_OPTIMIZERS])
 
-        # Call the hook, and record what its calls of `super().aggregate()` do.
+        # Call the hook. Its `super().aggregate(server, chosen)` calls `default_aggregate`, which
+        # records the entries that it has changed and the weights that it has used.
         default_entries: Entries = {}
-        given_weights = weights_of(updates)  # by sender
         applied_weights: list[dict[int, float]] = []  # one dict per call
 
         def default_aggregate(chosen: list[Update]) -> None:
@@ -204,49 +231,52 @@ class _CustomAggregation:
                 default_entries.update(self._apply_default(server, place, chosen, default_entries))
             applied_weights.append(weights_of(chosen))
 
-        vars(server)["_aggregate"] = default_aggregate  # `super().aggregate()` calls this.
+        vars(server)["_aggregate"] = default_aggregate
         with runner.counting_operations(server):
             self.hooks.call("aggregate", server, receiver, updates)
         del vars(server)["_aggregate"]  # The reference cycle would keep the model alive.
 
-        # Check how the hook has aggregated. If a round has several exchanges of messages, those
-        # without models need not aggregate.
+        # If a round has several exchanges of messages, those without models need not aggregate.
         if has_models or neighbourhood.step._position.exchanges == 1:
             # `default_aggregation` lists the run's components, such as a robust rule, that act only
             # through `super().aggregate()`.
-            if runner.default_aggregation and not applied_weights:
+            has_called_super = bool(applied_weights)
+            if runner.default_aggregation and not has_called_super:
                 problem = f"{runner.default_aggregation[0].as_setting} was not applied"
                 raise self.hooks.error(
                     "aggregate", f"{problem}; call super().aggregate() in every round"
                 )
-            # The results describe the graph's mixing weights only if the nodes have used them.
+            # If a node has replaced the graph's weights, the results omit the graph's mixing rate.
             self.report.has_own_weights |= replaces_weights(runner, given_weights, applied_weights)
 
-        # Collect the hook's logs, state and model. If all clients are processed at once, each
-        # repeats the aggregation of a central server, and only client 0's logs and costs count.
+        # If all clients are processed at once, each repeats the aggregation of a central server.
+        # The logs and costs must count once, so a repetition writes them to a discarded report.
         is_repetition = neighbourhood.ids[place] != receiver
         report = StageReport() if is_repetition else self.report
+        # `finish` records the logs and costs, and returns SERVER and CLIENT if they have changed.
         changed_state = runner.finish("aggregate", server, receiver, report)
         written = {}
-        if "model" in vars(server):  # Otherwise, the hook has not used the model.
+        if "model" in vars(server):  # A `Server` creates its model when the hook first uses it.
             model = self.hooks.server_state_dict("aggregate", server)
             count = len(neighbourhood.ids)
             # This copies the model to the row `place` of `new_models`, and returns that row.
-            written = self.models.write(model, block, self.new_models, place, count)
+            written = self.models.write(model, own_entries, self.new_models, place, count)
         if has_models and not changed_state and self._ignored_its_senders(place, written):
             runner.context.warnings.add(advice.UNCHANGED_SERVER)
         return default_entries | written | changed_state | self._moments_to_store(server)
 
     def _moments_to_store(self, server: Server) -> Entries:
-        """Return the state of a node's optimizers, if it lasts as long as in `client_update`."""
-        # Either flag means that a later step continues with the same optimizer state.
+        """Return the entry with the state of a gossip node's optimizers, or {} to discard it."""
+        # As for the optimizers of `client_update`, the state is needed if the protocol keeps it for
+        # the next step (`remember`), or the user keeps it between rounds (`carry`).
         is_needed = self.neighbourhood.step.remember or self.run.optimizer.carry
         if self.run.regime.server or not is_needed:
             return {}
         moments = server._new_moments()
         if not moments:
             return {}
-        return {NODE_OPTIMIZERS: self.hooks.encode("aggregate", moments, "optimizer")[0]}
+        encoded, _size = self.hooks.encode("aggregate", moments, "optimizer")
+        return {NODE_OPTIMIZERS: encoded}
 
     def _ignored_its_senders(self, place: int, written: dict[str, Tensor]) -> bool:
         """Return whether a receiver has kept its model, although it has received other ones."""
@@ -269,7 +299,7 @@ class _CustomAggregation:
         for row in np.flatnonzero(weights).tolist():
             items = self._delivered_items(row, receiver)
             if items is not None:
-                staleness = int(self.extras[STALENESS][row])
+                staleness = int(self.extras[STALENESS][row])  # the age in server updates
                 arrivals.append(
                     Arrival(self.sender_ids[row], float(weights[row]), items, staleness)
                 )
@@ -277,7 +307,7 @@ class _CustomAggregation:
 
     def _delivered_items(self, row: int, receiver: int) -> dict[str, Any] | None:
         """Return the items of a sender's update that reach a receiver, or None if none does."""
-        # `senders` and `addressed` are caches, which pay off only with several receivers.
+        # The two caches pay off only if several receivers read the same sender.
         has_several_receivers = len(self.weights) > 1
         sent = self.senders[row] if row in self.senders else self._read_sender(row)
         if has_several_receivers:
@@ -285,16 +315,22 @@ class _CustomAggregation:
         if sent is None:
             return None
 
+        # Every receiver decodes its own copy of the items, because its hook may change them. The
+        # exception is an update whose items besides "model" are all addressed, as in
+        # `fs.To({3: a, 5: b})`. Each value then has only one receiver, so one copy serves them all.
         items = self.addressed.get(row)
         if items is None:
             items = {"model": {}} if sent.items is None else self.hooks.decode(sent.items)
-            if has_several_receivers and is_addressed(items):  # One copy serves all receivers.
+            if has_several_receivers and is_addressed(items):
                 self.addressed[row] = items
+
         # `delivered` keeps the receiver's part of each `fs.To` item, and all other items.
         arrived = delivered(items, receiver, is_sender=self.sender_ids[row] == receiver)
-        if arrived and "model" in arrived:  # The model's tensors travel apart from the items.
+        if arrived and "model" in arrived:
+            # So far, the item "model" has only the names of the frozen weights, which all clients
+            # already have. It is replaced by a state dict with those weights and the sent tensors.
+            frozen_keys = arrived["model"]
             state = {key: value.clone() for key, value in sent.model.items()}
-            frozen_keys = arrived["model"]  # The encoded item only names the frozen weights.
             arrived["model"] = self.models.with_frozen(state, frozen_keys) if frozen_keys else state
         return arrived
 
@@ -306,11 +342,11 @@ class _CustomAggregation:
         received = self.neighbourhood.received
         flags = zip(self.models.names, self.extras[MASK][row].tolist(), strict=True)
         tensors = {name: received[name][row : row + 1] for name, is_sent in flags if is_sent}
-        # This adds no frozen weights, and only puts the keys into the module's order.
-        model = self.models.with_frozen(self.models.state_dict(tensors), ())
-        # An update with nothing but a model has a known encoding, and need not be decoded. Rows are
-        # padded, so only their beginnings are compared.
-        model_only = self.runner.model_only_update[0]
+        # With no keys to add, `with_frozen` only puts the state dict into the module's order.
+        model = self.models.with_frozen(self.models.state_dict(tensors), keys=())
+        # An update with nothing but a model has a known encoding, and need not be decoded. The
+        # encodings are padded to a common length, so only the beginning is compared.
+        model_only = self.runner.model_only_update[0]  # the only row of that encoding
         if encoded[: len(model_only)].tobytes() == model_only.tobytes():
             return _SentUpdate(None, model)
         return _SentUpdate(encoded, model)
@@ -320,49 +356,54 @@ class _CustomAggregation:
     ) -> Payload:
         """Apply the run's aggregation to `server.model`, and return all that it has changed.
 
-        `earlier` has the results of the previous calls within the same call of the hook.
+        The hook may call `super().aggregate()` several times; `earlier` has what the previous calls
+        have returned.
         """
         updates = model_updates(updates)  # those with a "model", sorted by sender
-        neighbourhood = self.neighbourhood
         own_model = self.hooks.server_state_dict("aggregate", server)
         received = self._stacked_models(updates, own_model)
         if not received:
             return Payload()
+        # This is a mixing matrix for a single receiver, with the shape (1, updates).
         weights = torch.tensor([[float(update.weight) for update in updates]], dtype=torch.float64)
         weights /= weights.sum()
 
         if self.is_plain_mean:
             merged = Payload()
             for name, values in received.items():
-                merged[name] = weighted_mean(name, neighbourhood.step, weights, values)
-        else:  # `combine` needs a neighbourhood with only this receiver and the chosen updates.
-            if len(neighbourhood.ids) > 1:
-                neighbourhood = neighbourhood.one(place)
-            # The hook may have changed the model, or called the default aggregation before.
+                merged[name] = weighted_mean(name, self.neighbourhood.step, weights, values)
+        else:
+            # `combine` needs a neighbourhood with only this receiver and the chosen updates.
+            has_several_receivers = len(self.neighbourhood.ids) > 1
+            single = self.neighbourhood.one(place) if has_several_receivers else self.neighbourhood
+            # The receiver's entries are brought up to date with the `earlier` calls and with
+            # `server.model`, which the hook may have changed. `rows` converts it to entries.
             current = self.before.at(slice(place, place + 1)) | earlier
-            current |= blocks.views(self.models.rows(own_model, self.models.initial))
+            current |= blocks.views(self.models.rows(own_model, like=self.models.initial))
             inputs = replace(
-                neighbourhood,
+                single,
                 before=current,
-                payload=current if neighbourhood.on_server else neighbourhood.payload,
+                payload=current if single.on_server else single.payload,
                 received=received,
                 weights=weights,
                 senders=torch.tensor([update.client_id for update in updates]),
             )
-            merged = self.combine(inputs, Payload())
+            merged = self.combine(inputs, Payload())  # No entry has been averaged in advance.
         server.model.load_state_dict(self.models.state_dict(merged), strict=False)
         return merged
 
     def _stacked_models(self, updates: list[Update], own: dict[str, Tensor]) -> Payload:
-        """Return the tensors that the updates' models have, with one row per update.
+        """Convert the updates' models to entries with one row per update.
 
-        The receiver's `own` state dict replaces those that only some of them leave out.
+        An update may have only part of the model. A tensor that no update has is left out. If only
+        some updates lack a tensor, their rows are taken from the receiver's `own` state dict.
         """
-        to_entries = self.models.factory.to_entries
+        to_entries = self.models.factory.to_entries  # This converts a state dict to entries.
         models = []
         for update in updates:
-            state = self.models.checked(update["model"], 'update["model"]', {})
-            models.append(blocks.views(to_entries(state)))
+            # The hook may have edited the update, so its keys and shapes are checked again.
+            state = self.models.checked(update["model"], 'update["model"]', like={})
+            models.append(blocks.views(to_entries(state)))  # `views` returns tensors on the CPU.
         names = [
             name for name in self.neighbourhood.received if any(name in model for model in models)
         ]
@@ -385,4 +426,4 @@ def _stacked_state(name: str, changes: list[Entries], old: Tensor | None) -> Ten
             rows.append(np.asarray(old[place : place + 1]))
         else:
             rows.append(EMPTY)
-    return torch.from_numpy(blocks.stack(rows))
+    return torch.from_numpy(blocks.stack(rows))  # `stack` pads the rows to a common length.

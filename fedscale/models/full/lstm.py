@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset
 
 VOCABULARY_SIZE = 256
-"""Vocabulary size: tokens are the bytes of UTF-8 text."""
+"""The number of byte values. The tokens of `LSTM` are the bytes of UTF-8 text."""
 SEPARATOR_TOKEN = ord("\n")
 """The token that separates texts."""
 _LEAF_ALPHABET = bytes(
@@ -37,9 +37,9 @@ class LSTM(FactoryBackbone):
     """A two-layer LSTM that predicts the next character (byte)."""
 
     key: ClassVar[str] = "lstm"
-    texts: ClassVar[bool] = True  # It accepts only text.
-    pure: ClassVar[bool] = True  # It is stateless and treats samples separately.
-    alone: ClassVar[bool] = True  # It runs one client at a time.
+    texts: ClassVar[bool] = True  # The model accepts only text.
+    pure: ClassVar[bool] = True  # The model is stateless and treats samples separately.
+    alone: ClassVar[bool] = True  # The engine runs it for one client at a time.
     _alphabet: ClassVar[bytes] = bytes(range(VOCABULARY_SIZE))
     """The byte that each token stands for."""
 
@@ -79,7 +79,9 @@ class LSTM(FactoryBackbone):
 
     def read(self, run: RunSettings, data: Dataset) -> tuple[Dataset, str]:
         """Split the dataset's texts into fixed-length byte sequences."""
-        texts: Any = data.train.images[0]  # `images` holds the samples of any kind of dataset.
+        # Despite its name, `images` holds the samples of any kind of dataset. It has one item per
+        # domain, and the texts are the first item.
+        texts: Any = data.train.images[0]
         return tokenization.next_token_dataset(
             data,
             self._tokenize(texts),
@@ -96,11 +98,14 @@ class LSTM(FactoryBackbone):
         return tokenization.pad_and_truncate(tokens, self.length, separator)
 
     def _tokenize(self, texts: Texts) -> tokenization.TokenizedTexts:
+        """Return the tokens of the texts; item `i` of the result has those of text `i`."""
         # `content` has the concatenated UTF-8 bytes of all texts, and `ends` the end of each.
         return tokenization.TokenizedTexts(texts.content, texts.ends)
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> torch.nn.Module:
         """Build the LSTM with PyTorch's default initialization and a forget-gate bias of 1."""
+        # `FlattenedLinear` is a linear layer that flattens its output. The module below therefore
+        # maps tokens (batch, length) to logits (batch, (length − 1) × vocabulary).
         from fedscale.models.language.full import FlattenedLinear
 
         # A local class is hashed by its bytecode: editing this one changes the IDs of runs whose
@@ -129,6 +134,8 @@ class LSTM(FactoryBackbone):
 
         The keyword options are `max_new_tokens`, `do_sample` and `temperature`.
         """
+        # `prompts` is for backbones with learned prompt vectors, which the LSTM does not have.
+        # Generation needs at least one token, so an empty text is replaced by the separator.
         start = self._tokenize(Texts.of([text or "\n"]))[0].tolist()
         generated = bytes(self._alphabet[token] for token in _generate(network, start, **how))
         return (text.encode() + generated).decode(errors="replace")
@@ -141,7 +148,9 @@ class _LeafLSTM(LSTM):
     _alphabet: ClassVar[bytes] = _LEAF_ALPHABET
 
     def _tokenize(self, texts: Texts) -> tokenization.TokenizedTexts:
-        token_of_byte = np.full(VOCABULARY_SIZE, self._alphabet.index(b" "), np.uint8)
+        # This lookup table maps each of the 256 byte values to its position in the alphabet.
+        space_token = self._alphabet.index(b" ")
+        token_of_byte = np.full(VOCABULARY_SIZE, space_token, np.uint8)
         token_of_byte[list(self._alphabet)] = np.arange(len(self._alphabet))
         return tokenization.TokenizedTexts(token_of_byte[texts.content], texts.ends)
 
@@ -165,6 +174,7 @@ def _generate(
     state = None
     with torch.no_grad():
         for _ in range(max_new_tokens):
+            # `x` is all of `start` in the first step, and afterwards only the newest token.
             hidden, state = network.lstm(network.embedding(x), state)
             logits = network.head(hidden[:, -1])
             if do_sample:
