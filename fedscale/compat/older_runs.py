@@ -66,10 +66,12 @@ def match_older_runs(
         stored: the sweep's `runs` table.
     """
     stored_ids = set(stored["run_id"])
+    # Only a stored run that is not planned can be an older form of a planned run that is missing.
     unplanned = stored[~stored["run_id"].isin([run.run_id for run in planned])]
     candidates = set(unplanned["run_id"])
     missing = [run for run in planned if run.run_id not in stored_ids] if candidates else []
-    # Hashing the source of custom components, as release ff312ef did, is tried only if needed.
+    # Release 0.1b (commit ff312ef) identified a custom component by a hash of its source text. Such
+    # hashes are computed only if a stored run has one.
     by_source = bool(missing) and any(map(_has_source_hash, unplanned["config"]))
 
     hints = Counter[str]()  # the number of similar runs that are not reused, by explanation
@@ -79,18 +81,21 @@ def match_older_runs(
         older = next(matches, None)
         if older is None:
             continue
-        if older.predates_fix or not _is_equivalent(run, older.defaults):
-            hints[_hint(older.defaults, older.predates_fix)] += 1
-        else:
-            with suppress(files.StoreError):  # a damaged run is trained again
+        candidates.remove(older.run_id)  # A stored run matches at most one planned run.
+        is_reusable = not older.predates_fix and _is_equivalent(run, older.defaults)
+        if is_reusable:
+            with suppress(files.StoreError):  # A damaged run is trained again.
                 _adopt(root, sweep, older.run_id, run)
                 adopted_ids[older.run_id] = run.run_id
-        candidates.remove(older.run_id)
+        else:
+            hints[_hint(older.defaults, older.predates_fix)] += 1
 
     messages = [f"{n} stored run(s) {hint} (see docs/upgrading.md)" for hint, n in hints.items()]
     if adopted := len(adopted_ids):
         packs.pack(root, sweep)  # This moves the copied rows into files that hold several runs.
         messages.append(f"{adopted} stored run(s) with older run IDs are equivalent and are reused")
+    # `reuse_warnings` names the reused runs that a later bug fix may have affected. It gets the
+    # adopted runs under their current IDs.
     return messages + reuse_warnings(planned, stored.replace({"run_id": adopted_ids}))
 
 
@@ -122,16 +127,16 @@ def _older_ids(run: RunConfig, by_source: bool) -> Iterator[_OlderId]:
         for key, old, current, methods in CHANGED_DEFAULTS
         if content.get(key) == current and (not methods or run.method in methods)
     ]
-    # A built-in component whose results a bug fix changed adds a marked entry to the content.
+    # If a bug fix has changed a built-in component's results, the component adds an entry with this
+    # prefix to the content. A run from before the fix lacks that entry.
     corrections = {
         key for key, value in content.items() if str(value).startswith(CORRECTION_PREFIX)
     }
-    # The variants differ in how custom code and datasets are hashed.
-    variants = [content, {**content, **_source_hashes(run)}] if by_source else [content]
-    variants += [earlier for variant in variants for earlier in with_earlier_hashes(variant)]
+    variants = _hash_variants(run, content, by_source)
     # The stored run may predate any subset of the changed defaults.
     for defaults in _subsets(old_defaults):
-        # `LATER` has the values at which settings added in later releases are left out of IDs.
+        # A setting that a later release has added is left out of the ID while it has the value in
+        # `LATER`. That also applies if an old default has this value.
         omitted = {key for key, value in defaults.items() if LATER.get(key) == value}
         for variant in variants:
             settings = {k: v for k, v in (variant | defaults).items() if k not in omitted}
@@ -139,6 +144,20 @@ def _older_ids(run: RunConfig, by_source: bool) -> Iterator[_OlderId]:
             if corrections:
                 uncorrected = {k: v for k, v in settings.items() if k not in corrections}
                 yield _OlderId(run_id_of(uncorrected), defaults, predates_fix=True)
+
+
+def _hash_variants(
+    run: RunConfig, content: dict[str, Any], by_source: bool
+) -> list[dict[str, Any]]:
+    """Return a run's `content`, followed by its forms with older hashes of custom code and data."""
+    code_variants = [content]
+    if by_source:
+        code_variants.append({**content, **_source_hashes(run)})
+    # `with_earlier_hashes` returns a copy for each hash that the run's datasets used to have.
+    data_variants = [
+        earlier for variant in code_variants for earlier in with_earlier_hashes(variant)
+    ]
+    return code_variants + data_variants
 
 
 def _subsets(items: list[tuple[str, Any]]) -> Iterator[dict[str, Any]]:
@@ -149,14 +168,14 @@ def _subsets(items: list[tuple[str, Any]]) -> Iterator[dict[str, Any]]:
 
 
 def _source_hashes(run: RunConfig) -> dict[str, str]:
-    """Return the settings by which release ff312ef identified the run's custom components.
+    """Return the settings by which release 0.1b identified the run's custom components.
 
     These are each component's name and source hash, under keys such as `merge.name` and
     `merge.code`. A component is omitted if its hash does not cover all the code that it uses.
     """
     settings = {}
-    for component in run.own_parts:
-        with suppress(TypeError, ValueError, RuntimeError):  # ff312ef could not hash it either
+    for component in run.own_parts:  # the custom components
+        with suppress(TypeError, ValueError, RuntimeError):  # 0.1b could not hash it either.
             if (digest := source_hash(type(component))).is_complete:
                 settings[f"{component.slot}.{component.selector}"] = component.display_name
                 settings[f"{component.slot}.code"] = digest.code
@@ -173,6 +192,7 @@ def _is_equivalent(run: RunConfig, defaults: dict[str, Any]) -> bool:
         return True
     if defaults.keys() != {"graph.connect"} or run.graph.resample:
         return False
+    # `graph.connect` only says how to treat a disconnected graph, so it has no effect otherwise.
     old = run.replace(defaults)
     return bool(nx.is_connected(old.graph.network(old)))
 
@@ -183,24 +203,30 @@ def _adopt(root: str, sweep: str, old_id: str, run: RunConfig) -> None:
     The original is deleted unless it is a completed run.
     """
     system, folder = folder_of(root, sweep)
-    listing = list_results(system, folder)
-    # The run's rows are either in a pack, whose files hold several runs, or in files of its own.
-    pack = next((name for name, ids in packs.members(listing).items() if old_id in ids), None)
-    if pack:
-        tables = packs.read_pack(listing, pack)
-    else:
-        tables = {
-            table: concatenate_tables([read_file(system, table, file) for file in run_files])
-            for table in packs.ORDER
-            if (run_files := without_overlaps(listing.run_files[table], [old_id]))
-        }
+    tables = _read_tables(system, folder, old_id)
+    # Of the `runs` table, only this run's row is kept, and it gets the current configuration.
     (row,) = select_runs(tables["runs"], [old_id]).to_pylist()
     tables["runs"] = update_run_row(row, config=run.json_text())
     if saved := checkpoint.read(files.join(root, sweep), old_id):
         checkpoint.write(root, sweep, run.run_id, saved)
-    # The `runs` row is written last, so an interrupted copy is simply repeated.
-    # `LIVE` is the subfolder of the runs that are not packed yet.
+    # `unpack_run` writes the rows of `old_id` under the new ID, into the folder of unpacked runs
+    # (`LIVE`). It writes the `runs` row last, so an interrupted copy is simply repeated.
     packs.unpack_run(system, f"{folder}/{LIVE}/{run.run_id}", old_id, tables, run.run_id)
     if row["status"] != "completed":
         packs.remove_or_unpack(root, sweep, delete=[old_id])
         checkpoint.remove(root, sweep, old_id)
+
+
+def _read_tables(system: Any, folder: str, run_id: str) -> dict[str, Any]:
+    """Return the Arrow tables that contain a run's rows, by name. They may hold other runs too."""
+    listing = list_results(system, folder)
+    # The run's rows are either in a pack, whose files hold several runs, or in files of its own.
+    pack = next((name for name, ids in packs.members(listing).items() if run_id in ids), None)
+    if pack:
+        return packs.read_pack(listing, pack)
+    tables = {}
+    for table in packs.ORDER:  # the names of the tables, with "runs" last
+        if run_files := without_overlaps(listing.run_files[table], [run_id]):
+            parts = [read_file(system, table, file) for file in run_files]
+            tables[table] = concatenate_tables(parts)
+    return tables

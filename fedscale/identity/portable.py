@@ -1,7 +1,8 @@
 """A base class for configurations that are pickled together with their custom components' code.
 
-A component (`Part`) has an `origin` if it is custom. Unless that origin is an `installed` package,
-a worker may be unable to import the class, so its code travels with the configuration.
+A run's configuration, `RunConfig`, consists of components (`Part`), such as its aggregation rule.
+Pickle normally refers to a class by name, but a worker may be unable to import a class from the
+user's script or notebook. `PortableModel` therefore pickles the code of such classes too.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ class PortableModel(BaseModel):
     """A frozen pydantic model that hashes the code of its custom components on creation."""
 
     _identities: dict[str, Identity] = PrivateAttr(default_factory=dict)
-    """Fingerprints of the custom components, by slot."""
+    """The fingerprint of each custom component, by the kind of component (slot), such as "merge".
+
+    An `Identity` has the hash of the class's code, and the user's modules on which it depends.
+    """
 
     @cached_property
     def ticket(self) -> str:
@@ -29,7 +33,10 @@ class PortableModel(BaseModel):
         return uuid.uuid4().hex
 
     def _identify(self, parts: Iterable[Part]) -> None:
+        """Fill `_identities`. `RunConfig` calls this when it is created."""
         for part in parts:
+            # A built-in component has no `origin`. One from an installed package has an origin, but
+            # workers can import it.
             if part.origin and not part.origin.installed:
                 self._identities[part.slot] = identify(type(part))
 
@@ -41,8 +48,10 @@ class PortableModel(BaseModel):
         return self._identities[slot].code if slot in self._identities else ""
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        if not self._identities:
+        if not self._identities:  # Workers can import all components, so plain pickling works.
             return super().__reduce_ex__(protocol)
         from fedscale.identity import serialization
 
+        # This pickles the model together with its components' code. A process that already has the
+        # model with this `ticket` reuses it instead of unpickling it again.
         return serialization.reduce_by_value(self, self.ticket, [*self._identities.values()])

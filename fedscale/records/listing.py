@@ -25,10 +25,12 @@ LIVE = "_live"
 """Subfolder for runs that are not packed yet. Parquet readers skip names that start with "_"."""
 
 _TABLES = {"run" if table == "runs" else table: table for table in SCHEMAS}
-"""Prefix of a per-run file's name → table name."""
-# A standalone run has its own pack, `run-RUN_ID.parquet`.
+"""The table for each prefix of a per-run file's name. Only "run" differs from its table's name."""
+# A pack is `pack-00001.parquet`, or `run-RUN_ID.parquet` if it belongs to a standalone run.
 _PACK = re.compile(r"(pack-\d{5}|run-[^/]+)\.parquet")
-# The groups are the run ID, the table's prefix, and the optional first and last rounds.
+# This matches `RUN_ID/rounds-00001-00005.parquet` or `RUN_ID/run.parquet`. Releases without packs
+# named the run's folder `run_id=RUN_ID`. The groups are the run ID, the table's prefix, and the
+# optional first and last rounds.
 _RUN_FILE = re.compile(
     rf"(?:run_id=)?([^/]+)/({'|'.join(_TABLES)})(?:-(\d{{5,}})-(\d{{5,}}))?\.parquet"
 )
@@ -73,8 +75,8 @@ def file_name(table: str, first: int = 0, last: int = 0) -> str:
 
     `first` and `last` are the rounds that the file covers; omit them for a table without rounds.
     """
-    name = next(name for name, known in _TABLES.items() if known == table)
-    return f"{name}-{first:05d}-{last:05d}.parquet" if last else f"{name}.parquet"
+    prefix = next(prefix for prefix, known in _TABLES.items() if known == table)
+    return f"{prefix}-{first:05d}-{last:05d}.parquet" if last else f"{prefix}.parquet"
 
 
 def is_pack(name: str) -> bool:
@@ -95,20 +97,26 @@ def list_results(system: fs.FileSystem, folder: str) -> Listing:
     for path in _paths(system, f"{folder}/{LIVE}"):
         table, file = _run_file(path, f"{folder}/{LIVE}")
         listing.run_files[table].append(file)
-    for name in SCHEMAS:
-        for path in _paths(system, f"{folder}/{name}"):
-            relative = path.removeprefix(f"{folder}/{name}/")
-            if is_pack(relative):
-                listing.packs[name][relative] = RunFile(path)
-            elif relative != ALL_COLUMNS:
-                table, file = _run_file(path, f"{folder}/{name}")
-                if table != name:
-                    raise StoreError(
-                        f"{path}: this is not a file of the {name} table; move it elsewhere, since "
-                        "this folder may contain only that result table's Parquet files"
-                    )
-                listing.run_files[name].append(file)
+    for table in SCHEMAS:
+        _add_table_folder(listing, table)
     return listing
+
+
+def _add_table_folder(listing: Listing, table: str) -> None:
+    """Add the files in a table's folder: packs, and per-run files from releases without packs."""
+    folder = f"{listing.folder}/{table}"
+    for path in _paths(listing.system, folder):
+        relative = path.removeprefix(f"{folder}/")
+        if is_pack(relative):
+            listing.packs[table][relative] = RunFile(path)
+        elif relative != ALL_COLUMNS:
+            table_of_file, file = _run_file(path, folder)
+            if table_of_file != table:
+                raise StoreError(
+                    f"{path}: this is not a file of the {table} table; move it elsewhere, since "
+                    "this folder may contain only that result table's Parquet files"
+                )
+            listing.run_files[table].append(file)
 
 
 def list_live_runs(system: fs.FileSystem, folder: str, run_ids: Collection[str]) -> Listing:
@@ -128,8 +136,9 @@ def list_live_files(system: fs.FileSystem, folder: str, table: str) -> list[RunF
 
     A run's results stay in that folder until they are compacted into multi-run files.
     """
-    entries = [_run_file(path, folder.rpartition("/")[0]) for path in _paths(system, folder)]
-    return [file for name, file in entries if name == table]
+    parent = folder.rpartition("/")[0]
+    entries = [_run_file(path, parent) for path in _paths(system, folder)]
+    return [file for table_of_file, file in entries if table_of_file == table]
 
 
 def without_overlaps(run_files: Iterable[RunFile], run_ids: Collection[str]) -> list[RunFile]:
@@ -140,15 +149,20 @@ def without_overlaps(run_files: Iterable[RunFile], run_ids: Collection[str]) -> 
     Raises:
         DamagedFileError: The rounds of two files overlap only partially.
     """
-    latest: dict[str, RunFile] = {}
+    latest: dict[str, RunFile] = {}  # the last file that was kept, by run ID
     kept = []
-    # Of files that start with the same round, the longest comes first. A file without a range of
-    # rounds has `first` and `last` 0, so it never counts as an overlap.
+    # A run's files are visited by their first round, and the longest first if that is equal. After
+    # the rounds 1..10, a file with 1..5 or 6..10 is thus skipped, and one with 6..15 is an error.
     for file in sorted(run_files, key=lambda file: (file.run_id, file.first, -file.last)):
-        previous = latest.get(file.run_id, RunFile(""))
-        if file.run_id not in run_ids or 0 < file.last <= previous.last:
+        if file.run_id not in run_ids:
             continue
-        if 0 < file.first <= previous.last:
+        previous = latest.get(file.run_id, RunFile(""))  # The default covers no rounds.
+        # A file without a range of rounds has `first` and `last` 0, so both conditions are false.
+        ends_within_previous = 0 < file.last <= previous.last
+        starts_within_previous = 0 < file.first <= previous.last
+        if ends_within_previous:
+            continue
+        if starts_within_previous:
             raise DamagedFileError(
                 f"{file.path}: the results of rounds {file.first}..{previous.last} are also in "
                 f"{previous.path}, but each round may be stored only once; delete the run's folder "
@@ -168,18 +182,24 @@ def _paths(system: fs.FileSystem, folder: str) -> list[str]:
         info.path
         for info in files._list_folder(system, folder, recursive=True)
         if info.type == fs.FileType.File
-        and not any(name[:1] in "._" for name in info.path.removeprefix(folder).split("/") if name)
+        and not any(
+            name.startswith((".", "_")) for name in info.path.removeprefix(folder).split("/")
+        )
     )
 
 
 def _run_file(path: str, folder: str) -> tuple[str, RunFile]:
+    """Parse the path of a per-run file, and return the name of its table and its description.
+
+    `folder` contains the runs' folders. It is either `_live` or the folder of a table.
+    """
     match = _RUN_FILE.fullmatch(path.removeprefix(f"{folder}/"))
     if match is None:
-        table = folder.rpartition("/")[2]
-        expected_content = "stored results" if table == LIVE else f"{table} table"
+        folder_name = folder.rpartition("/")[2]
+        expected_content = "stored results" if folder_name == LIVE else f"{folder_name} table"
         raise StoreError(
             f"{path}: this is not a file of the {expected_content}; move it elsewhere, since this "
             "folder may contain only result files written by fedscale"
         )
-    run_id, name, first, last = match.groups()
-    return _TABLES[name], RunFile(path, run_id, int(first or 0), int(last or 0))
+    run_id, prefix, first, last = match.groups()
+    return _TABLES[prefix], RunFile(path, run_id, int(first or 0), int(last or 0))

@@ -1,8 +1,12 @@
 """Continue a sweep when Slurm runs its job again, after a time limit or a preemption.
 
-Every attempt of a job has the same command, so the sweep's folder records whether an earlier one
-has applied `--fresh`. The script slurm.sh requeues a job only if the sweep has written to the file
-that `FEDSCALE_PROGRESS_FILE` names.
+Every attempt of a job runs the same command. `Attempt` maintains two files for this:
+
+- A record in the sweep's folder tells later attempts that `--fresh` has been applied, so that they
+  do not discard the results again. It also reveals run IDs that change between attempts, in which
+  case no attempt can find the checkpoints of the previous one.
+- The progress file, which `FEDSCALE_PROGRESS_FILE` names, tells the script slurm.sh that there is a
+  new checkpoint. Without such progress, the script does not requeue the job.
 """
 
 from __future__ import annotations
@@ -33,7 +37,7 @@ class Attempt:
 
     Attributes:
         folder: The sweep's folder.
-        name: The file in that folder which all attempts share; "" if there is nothing to record.
+        name: The path of the record within that folder; "" if the sweep needs no record.
         runs: A hash of the planned run IDs.
         changes: The number of consecutive attempts whose run IDs differed from the previous one's.
         fresh_since: The time at which an attempt applied `--fresh`, or "".
@@ -47,30 +51,36 @@ class Attempt:
     fresh_since: str = ""
     has_progress: bool = False
 
+    @property
+    def _is_recorded(self) -> bool:
+        return self.name != ""
+
     @classmethod
     def of(cls, folder: str, request: Request, run_ids: Iterable[str]) -> Attempt:
         """Return the current attempt of a sweep, with what the job's earlier attempts recorded."""
         job = os.environ.get("SLURM_JOB_ID")
         is_training = request.train and not (request.dry_run or request.download)
+        # The record matters only for `--fresh`, or if slurm.sh is watching for progress.
         needs_record = request.fresh or os.environ.get("FEDSCALE_PROGRESS_FILE")
         if not (job and is_training and needs_record):
             return cls()
 
-        # A script may start several sweeps in one folder, so the number of the call is included.
-        _calls[folder] += 1
-        arguments = _typed_arguments()[1:]  # `sys.argv[1:]` without the options that slurm.sh adds
-        command_hash = _digest([*arguments, str(_calls[folder])])
-        attempt = cls(
-            folder, name=f"_jobs/{job}-{command_hash}.json", runs=_digest(sorted(run_ids))
-        )
+        attempt = cls(folder, name=_record_name(job, folder), runs=_digest(sorted(run_ids)))
         is_requeued = os.environ.get("SLURM_RESTART_COUNT", "0") not in ("", "0")
-        if is_requeued and (content := files.read_bytes(folder, attempt.name)):
-            with suppress(ValueError, KeyError, TypeError):  # A damaged file counts as missing.
-                previous = json.loads(content)
-                if previous["runs"] != attempt.runs:
-                    attempt.changes = previous["changes"] + 1
-                attempt.fresh_since = previous["fresh_since"]
+        if is_requeued:
+            attempt._read_previous()
         return attempt
+
+    def _read_previous(self) -> None:
+        """Update `changes` and `fresh_since` from the previous attempt's record, if it exists."""
+        content = files.read_bytes(self.folder, self.name)
+        if not content:
+            return
+        with suppress(ValueError, KeyError, TypeError):  # A damaged file counts as missing.
+            previous = json.loads(content)
+            if previous["runs"] != self.runs:  # With the same run IDs, `changes` restarts at 0.
+                self.changes = previous["changes"] + 1
+            self.fresh_since = previous["fresh_since"]
 
     def adjust(self, request: Request) -> Request:
         """Return the sweep's options for this attempt, in which `--fresh` applies only once."""
@@ -105,28 +115,39 @@ class Attempt:
 
     def observe(self, result: Mapping[str, Any]) -> None:
         """Report progress if a trial's result follows a checkpoint that did not exist before."""
-        if self.has_progress or self.changes >= MAX_ID_CHANGES:
+        cannot_resume = self.changes >= MAX_ID_CHANGES
+        if self.has_progress or cannot_resume:
             return
-        # Ray Tune's result says how many rounds were trained since the last one (`rounds_done`),
-        # and which round the run has `reached`.
+        # In a Ray Tune trial's result, `rounds_done` counts the rounds since its previous result,
+        # and `reached` is the last finished round.
         has_new_rounds = bool(result["rounds_done"])
-        # A run without any rounds stays at round 0, and its result counts as progress too.
-        is_new = has_new_rounds or not result["reached"]
-        if is_new and result["status"] in ("running", "completed"):
+        # A run with `rounds=0` never trains, so its result counts as progress by itself.
+        is_at_round_zero = not result["reached"]
+        if (has_new_rounds or is_at_round_zero) and result["status"] in ("running", "completed"):
             self.has_progress = True
             self._write_progress("checkpoint\n")
 
     def _save(self) -> None:
-        """Write the record that the job's next attempt reads in `of`."""
-        if self.name:
+        """Write the record that the job's next attempt reads in `_read_previous`."""
+        if self._is_recorded:
             record = {"runs": self.runs, "changes": self.changes, "fresh_since": self.fresh_since}
             files.write_bytes(self.folder, self.name, json.dumps(record).encode())
 
     def _write_progress(self, text: str) -> None:
         """Append `text` to the file that slurm.sh checks, and create the file if necessary."""
-        if self.name and (path := os.environ.get("FEDSCALE_PROGRESS_FILE")):
+        if self._is_recorded and (path := os.environ.get("FEDSCALE_PROGRESS_FILE")):
             with suppress(OSError), open(path, "a") as file:
                 file.write(text)
+
+
+def _record_name(job: str, folder: str) -> str:
+    """Count a new sweep in `folder`, and return a record path that is the same in every attempt."""
+    # A job may run several commands, and a script may start several sweeps in one folder. The path
+    # therefore depends on the command's arguments and on the number of the sweep.
+    _calls[folder] += 1
+    arguments = _typed_arguments()[1:]  # `sys.argv[1:]` without the options that slurm.sh adds
+    command_hash = _digest([*arguments, str(_calls[folder])])
+    return f"_jobs/{job}-{command_hash}.json"
 
 
 def _digest(words: Iterable[str]) -> str:

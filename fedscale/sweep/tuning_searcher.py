@@ -1,9 +1,8 @@
 """A Tune searcher that runs all searches of `--tune` in one experiment.
 
-Each `Search` has a budget of `trials` and a `study`. In the study, `points` lists the
-hyperparameters suggested so far, `told` holds the scores of the finished trials by number, and
-`waiting` lists interrupted trials. The first `startup` trials are random, and `about` holds the
-search's settings.
+A `Search` tunes one method in one setting. Its `study` wraps an Optuna study, which suggests the
+hyperparameters of its trials. Ray Tune identifies a trial by a string ID, whereas a study numbers
+its own trials from 0.
 """
 
 from __future__ import annotations
@@ -60,20 +59,17 @@ class TuningSearcher(Searcher):
             if runs := self.prepare(search, number):
                 self.running[trial_id] = trial
                 return {"runs": runs}
-            search.study.tell(number, math.nan)
+            search.study.tell(number, math.nan)  # A score of NaN records the trial as failed.
         return None if self.running else self.FINISHED
 
     def _next_trial(self) -> tuple[Search, int] | None:
         """Return the search and index of a trial that can start now, or None if there is none."""
-        # The searches take turns: the one with the fewest trials comes first.
+        # The searches take turns: the one with the fewest trials comes first. `study.points` has
+        # the hyperparameters of each trial that was suggested so far.
         for search in sorted(self.searches, key=lambda search: len(search.study.points)):
-            study = search.study
-            upcoming = min(study.waiting, default=len(study.points))
-            if upcoming >= search.trials or study.is_exhausted:
-                continue
-            is_independent = upcoming < study.startup and "prune" not in study.about
-            if is_independent or all(earlier in study.told for earlier in range(upcoming)):
-                number = study.next()
+            if _can_start_trial(search):
+                # `next` returns None if every point of a finite search space has been tried.
+                number = search.study.next()
                 if number is not None:
                     return search, number
         return None
@@ -83,14 +79,18 @@ class TuningSearcher(Searcher):
 
         Return (search, trial index) if the trial should stop early, otherwise None.
         """
-        if trial_id not in self.running:  # The test runs share the experiment and its scheduler.
+        # The experiment also has the final runs on the test set, which are never pruned.
+        if trial_id not in self.running:
             return None
         search, number = self.running[trial_id]
         # Tuning can change the number of rounds, `total_steps`, so trials are compared at the same
-        # fraction of their training.
-        total = search.space.run(search.study.points[number]).total_steps
-        step = round(step * search.space.base.total_steps / total)
-        return (search, number) if search.study.report(number, step, value) else None
+        # fraction of their training. If the untuned run has 100 rounds, then round 10 of a trial
+        # with 50 rounds is reported as round 20.
+        trial_run = search.space.run(search.study.points[number])
+        untuned_run = search.space.base
+        scaled_step = round(step * untuned_run.total_steps / trial_run.total_steps)
+        should_stop = search.study.report(number, scaled_step, value)
+        return (search, number) if should_stop else None
 
     def on_trial_complete(
         self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False
@@ -99,7 +99,8 @@ class TuningSearcher(Searcher):
         trial = self.running.pop(trial_id, None)  # Tune may call this twice
         if trial is None or error or not result:
             return
-        # A result is not `conclusive` after an infrastructure failure, such as a dead worker.
+        # A trial is `done` when the runs of all its seeds have ended. Its result is not
+        # `conclusive` after an infrastructure failure, such as a dead worker.
         if result.get("done") and result["conclusive"]:
             search, number = trial
             search.study.tell(number, float(result["score"]))
@@ -109,3 +110,19 @@ class TuningSearcher(Searcher):
 
     def restore(self, checkpoint_path: str) -> None:
         """Do nothing when Ray Tune restores; each search resumes from its own event log."""
+
+
+def _can_start_trial(search: Search) -> bool:
+    """Return whether a search has a trial left that need not wait for a running one."""
+    study = search.study
+    # The interrupted trials in `waiting` are repeated before a new one is suggested.
+    upcoming = min(study.waiting, default=len(study.points))  # the number of the next trial
+    is_budget_spent = upcoming >= search.trials
+    if is_budget_spent or study.is_exhausted:
+        return False
+    # The first `startup` trials are random, so only a pruner makes them depend on earlier scores.
+    has_pruner = "prune" in study.about  # `about` is a dict of the search's settings.
+    if upcoming < study.startup and not has_pruner:
+        return True
+    # `told` has the score of each finished trial, by number.
+    return all(earlier in study.told for earlier in range(upcoming))

@@ -1,4 +1,8 @@
-"""Functions that build communication graphs, kept for programs written for the first release."""
+"""Functions that build communication graphs, kept for programs written for the first release.
+
+They wrap the current `Graph` components. `build` creates a topology, `connect` handles a
+disconnected graph, and `draw` combines both to give the graph of one round.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +19,7 @@ from fedscale.graphs.topology import NotConnectedError, bridged, build_graph
 
 Seed = int | np.random.Generator
 Sampler = Callable[[np.random.Generator], nx.Graph]
+"""A function that returns a graph of one topology, given a random generator."""
 TOPOLOGIES = (
     "ring",
     "grid",
@@ -30,7 +35,7 @@ _SETTINGS = {"degree", "probability", "attachments", "radius", "neighbours", "re
 
 def check(name: str, n: int, **settings: Any) -> None:
     """Raise a ValueError if the named graph topology cannot be built on `n` nodes."""
-    _sampler(name, n, settings)
+    _sampler(name, n, settings)  # Creating the sampler validates the settings.
 
 
 def build(name: str, n: int, *, seed: Seed, connected: bool = False, **settings: Any) -> nx.Graph:
@@ -65,16 +70,19 @@ def _sampler(name: str, n: int, settings: dict[str, Any]) -> Sampler:
             "pass a degree, such as degree=4"
         )
     if name == "erdos_renyi":
-        # The expected degree may be fractional or 0 here, so it is passed on as a probability.
+        # The component's `degree` cannot be fractional or 0, as it can here. It is converted to the
+        # edge probability degree / (n − 1), unless the caller has given a probability too.
         degree = values.pop("degree", 0)
         values.setdefault("probability", degree / max(n - 1, 1))
         if values["probability"] == 0:
             return lambda rng: nx.empty_graph(n)
     component = make_component(cls, values)
-    # `check` expects a run's configuration, of which only the number of clients is provided.
-    component.check(SimpleNamespace(data=SimpleNamespace(clients=n)))
+    # A component validates itself against a run's configuration. This stand-in for one has only the
+    # number of clients.
+    run = SimpleNamespace(data=SimpleNamespace(clients=n))
+    component.check(run)
     if name in ("ring", "grid"):
-        # `shape` builds the graph with its nodes in order. This module's `draw` permutes them.
+        # These two topologies are not random: `shape` builds them with their nodes in order.
         return lambda rng: component.shape(n)
     return lambda rng: component.draw(n, rng)
 
@@ -125,8 +133,11 @@ def draw(graph: str, clients: int, *, rng: np.random.Generator, **settings: Any)
     `settings` takes the topology options of `build`, and `connect`, which says how to handle a
     disconnected graph.
     """
+    name = graph  # This argument is the name of a topology.
     policy = settings.pop("connect", "allow")
-    sampled = build(graph, clients, seed=rng, connected=policy == "resample", **settings)
-    if graph in ("ring", "grid"):  # Here, `graph` is the topology's name.
+    sampled = build(name, clients, seed=rng, connected=policy == "resample", **settings)
+    # `build` always returns the same ring or grid, so the clients get random places in it.
+    if name in ("ring", "grid"):
         sampled = permuted(sampled, rng)
+    # `build` has already done any resampling, which leaves the policy "bridge" to be applied.
     return connect(sampled, policy, rng)

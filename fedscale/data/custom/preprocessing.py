@@ -1,9 +1,8 @@
 """Apply a training set's preprocessing to new samples, so that a loaded model accepts raw data.
 
-`Preprocessor.__call__` narrows its input step by step: it reads a path, encodes a table or drops a
-dataset's labels, tokenizes texts or decodes images, and finally matches the training arrays'
-format. The training samples' dtype gives their kind: uint8 for images (H, W, 3), float32 for
-features, and int64 for token IDs.
+`Preprocessor.__call__` works in two stages. It first takes the samples out of their container: it
+reads a file, encodes a table's columns, or drops a dataset's labels. It then tokenizes texts,
+decodes images (`_decode`), or converts arrays to the format of the training data (`_from_array`).
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from __future__ import annotations
 import json
 import logging
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -47,6 +46,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+_NUMERIC_KINDS = "buif"
+"""NumPy's `dtype.kind` codes for booleans, unsigned integers, signed integers and floats."""
+
 
 class Preprocessor:
     """Encodes raw prediction inputs (tables, images, arrays) in the same way as the training data.
@@ -71,11 +73,15 @@ class Preprocessor:
         The metadata of models from older releases has no `preprocessing` key.
         """
         dtype, shape = description["kinds"][0]  # There is one pair per source dataset.
+        # The dtype gives the kind of training sample: uint8 for images (H, W, 3), float32 for
+        # features, and int64 for token IDs.
         self.dtype = np.dtype(dtype)
         self.shape = tuple(shape)
-        # These are the original values of black and white, per channel for standardized images.
+        # This is the pair of values that black and white had in the user's training arrays, such as
+        # (0, 255). If those images were standardized, each of the two has one value per channel.
         self.pixel_range = tuple(description.get("black_white", (0.0, 1.0)))
         self.settings = json.loads(description.get("preprocessing") or "{}")
+        # A model with several inputs has a layout, which packs them into one row per sample.
         self.layout = InputLayout.read(description.get("preprocessing", ""))
         # Training resized its images if it had an image size (`side`) or decoded image files.
         self.resizes = bool(description.get("side")) or "shift" in self.settings
@@ -96,32 +102,34 @@ class Preprocessor:
         Raises:
             BadDataError: the samples do not match the training data.
         """
-        if self.layout:  # The model has several inputs, which are packed into one row per sample.
+        if self.layout:
             names = [name for name, _, _ in self.layout.entries]
             return self.layout.pack(_input_arrays(samples, names).arrays)
+        # If each training sample was a tuple of arrays that were stacked, so are the new ones.
         if self.settings.get("stacked") and isinstance(samples, tuple):
             samples = np.stack([objects.to_array(part) for part in samples], axis=1)
         # For a language model, a string is a text and not a path.
         if isinstance(samples, os.PathLike) or (isinstance(samples, str) and not tokenize):
             samples = self._read(os.path.expanduser(samples))
+        # Sentence pairs are a list of tuples whose second items are not labels.
         are_sentence_pairs = "parts" in self.settings and isinstance(samples, list)
         if (table := self._as_table(samples)) is not None:
             samples = self._from_table(table, texts=tokenize is not None)
         elif not are_sentence_pairs:
             samples = _without_labels(samples)
 
-        # The samples are now texts, images or numbers.
+        # The samples are now texts, images or numbers, without a container or labels.
         if tokenize and not _is_numeric_array(samples):
             return tokenize(samples if isinstance(samples, str) else list(samples))
-        if torch_datasets.is_image(samples):
-            samples = [samples]
+        if torch_datasets.is_image(samples):  # a single PIL image, or the bytes of one file
+            return self._decode([samples])
         if _is_image_list(samples):
             return self._decode(samples)
         array = self._from_array(objects.to_array(samples))
         are_token_lists = self.dtype.kind == "i" and isinstance(samples, list) and array.ndim == 2
         if are_token_lists and not tokenize:  # Pad them to the length of the training sequences.
             padding = max(0, self.shape[0] - array.shape[1])
-            array = np.pad(array, ((0, 0), (0, padding)), constant_values=values.PAD)
+            return np.pad(array, ((0, 0), (0, padding)), constant_values=values.PAD)
         return array
 
     def _read(self, path: str) -> Any:
@@ -139,6 +147,7 @@ class Preprocessor:
             ]
         if extension == ".npz":
             return readers.load_npz(path)
+        # Delimited files are text tables, such as CSV. Both readers also return notes for the user.
         if extension in table_files.DELIMITED:
             table, notes, _ = delimited.read_cells(path, features=self.inputs or TEXT_COLUMNS)
         else:
@@ -154,18 +163,23 @@ class Preprocessor:
         """
         import pandas as pd
 
+        # A Hugging Face dataset is a table, unless a transform changes its rows as they are read.
         if hub.is_dataset(samples) and not hub.is_transformed(samples):
             return hub.to_arrow(samples)
-        # A model that was trained on a table also accepts a dict of columns, a list with one dict
-        # per row, or rows of raw values in the order of the training columns.
+        # A model that was trained on a table, and so has `inputs`, accepts three more forms.
         if self.inputs and isinstance(samples, Mapping):
+            # The samples are a dict of columns, or of the single values of one row.
             samples = pd.DataFrame({name: np.atleast_1d(cells) for name, cells in samples.items()})
         elif self.inputs and isinstance(samples, list) and isinstance(_first(samples), Mapping):
+            # The samples are a list with one dict per row.
             samples = pd.DataFrame(samples)
         elif self.encoders and isinstance(samples, np.ndarray | list):
+            # The samples may be rows of raw values, in the order of the training columns.
             rows = np.asarray(samples, object) if isinstance(samples, list) else samples
-            if rows.shape[1:] == (len(self.inputs),) and not self._is_encoded(samples):
+            has_one_value_per_column = rows.shape[1:] == (len(self.inputs),)
+            if has_one_value_per_column and not self._is_encoded(samples):
                 return objects.to_arrow(pd.DataFrame(rows, columns=self.inputs))
+
         table = objects.to_arrow(samples)  # None unless the samples are a table
         # `numbered` is the number of columns of a training file without a header, and otherwise 0.
         if table is not None and self.file_format.numbered:
@@ -196,39 +210,44 @@ class Preprocessor:
         They must be numeric, free of NaN, and shaped like the encoded training samples.
         """
         array = np.asarray(samples)
-        numeric = array.dtype.kind in "buif" and not np.isnan(array).any()
+        numeric = array.dtype.kind in _NUMERIC_KINDS and not np.isnan(array).any()
         return numeric and array.shape[1:] == self.shape
 
     def _from_table(self, table: pa.Table, texts: bool) -> Any:
         """Convert a table of prediction inputs to model inputs, ignoring unneeded columns."""
         if not len(table):
             raise BadDataError("the table has no rows; pass at least one row to predict on")
-        if parts := self.settings.get("parts"):  # sentence pairs or conversations
-            import pyarrow as pa
-
-            rows = pa.table({name: _column(table, name) for name in parts})
-            return list(map(conversations.as_pair, conversations.encode_examples(rows)))
+        if parts := self.settings.get("parts"):
+            return _sentence_pairs(table, parts)
         if texts:
-            name = self.settings.get("text")
-            if not name:
-                name = columns.find_column(table.column_names, TEXT_COLUMNS) or "text"
-            return [text or "" for text in _column(table, name).to_pylist()]
-        if name := self.settings.get("sample"):  # One column holds whole samples.
-            items, _ = columns.read_samples(_column(table, name), name)
-            if isinstance(items, EncodedImages):
-                return [items.get(number) for number in range(len(items))]
-            return list(items)
+            return self._texts(table)
+        if name := self.settings.get("sample"):
+            return _whole_samples(table, name)
 
+        # `name_key` normalizes a name, so that "Blood Type" matches "blood_type".
         given = {name_key(name) for name in table.column_names}
         has_training_columns = any(name_key(encoder.name) in given for encoder in self.encoders)
         if has_training_columns:
-            mark = self._decimal_mark(table)
-            features = [
-                _encode(encoder, _column(table, encoder.name), mark) for encoder in self.encoders
-            ]
-            return np.concatenate(features, axis=1)
+            return self._encode_columns(table)
+        return self._as_features(table)
 
-        # Columns with other names are taken as the features themselves.
+    def _texts(self, table: pa.Table) -> list[str]:
+        """Return the texts in the column that training used, or else in one with a usual name."""
+        name = self.settings.get("text")
+        if not name:
+            name = columns.find_column(table.column_names, TEXT_COLUMNS) or "text"
+        return [text or "" for text in _column(table, name).to_pylist()]
+
+    def _encode_columns(self, table: pa.Table) -> np.ndarray:
+        """Return the features (N, D) of a table, by encoding each column as in training."""
+        mark = self._decimal_mark(table)
+        features = [
+            _encode(encoder, _column(table, encoder.name), mark) for encoder in self.encoders
+        ]
+        return np.concatenate(features, axis=1)
+
+    def _as_features(self, table: pa.Table) -> np.ndarray:
+        """Take columns that training has not seen as the features (N, D), without encoding them."""
         try:
             feature_table = columns.select_features(table).columns  # This drops a pandas index.
             inputs = feature_table.columns
@@ -247,7 +266,7 @@ class Preprocessor:
 
         It is the training file's, unless the delimiter differs; then it is detected again.
         """
-        separator = parsing.FileFormat.of(table).separator
+        separator = parsing.FileFormat.of(table).separator  # "" unless read from a text file
         if separator in ("", self.file_format.separator):
             return self.file_format.decimal
         numeric = {
@@ -266,17 +285,20 @@ class Preprocessor:
                 f"arrays of shape {self.shape}; convert the samples to such arrays with the same "
                 "transform as for training"
             )
-        # Standardized images have a range per channel, and were made from 8-bit pixels.
+        # `white` is the value of white in the training images. Standardized images were made from
+        # 8-bit pixels, so theirs is 255.
         was_standardized = np.ndim(self.pixel_range[1]) > 0
         white = 255 if was_standardized else int(self.pixel_range[1])
-        # `shift` is the number of low bits that 16-bit images lose.
-        shift = self.settings.get("shift", decoding.bits_to_drop(white) if white > 255 else 8)
-        size = (self.shape[1], self.shape[0])
-        shrink = self.settings.get("shrink", False)
+        # A 16-bit image is reduced to 8 bits by dropping its `shift` lowest bits. If training has
+        # stored no shift, it follows from `white`: for 12-bit data, 4095 gives a shift of 4.
+        default_shift = decoding.bits_to_drop(white) if white > 255 else 8
+        shift = self.settings.get("shift", default_shift)
+        size = (self.shape[1], self.shape[0])  # (width, height)
+        shrink = self.settings.get("shrink", False)  # whether to decode JPEGs at reduced resolution
         decoded = []
         for index, image in enumerate(images):
             try:
-                source = decoding.lossless_source(image)
+                source = decoding.lossless_source(image)  # This preserves 16-bit colour.
                 decoded.append(decoding.decode_image(source, size, shift, shrink))
             except (OSError, ValueError, SyntaxError) as error:
                 raise BadDataError(
@@ -284,45 +306,78 @@ class Preprocessor:
                     "JPEG file"
                 ) from None
         array = np.stack(decoded)
-        # Dark training arrays were stretched to the full range, so dark images must be too.
-        if 1 < white < values.DARK and array.max() < values.DARK:
+        # Training arrays whose maximum was below `DARK`, such as pixels from 0 to 16, were
+        # stretched to the range 0 to 255. `_from_array` does the same to equally dark images.
+        was_stretched = 1 < white < values.DARK
+        if was_stretched and array.max() < values.DARK:
             return self._from_array(array)
         return array
 
     def _from_array(self, array: np.ndarray) -> np.ndarray:
         """Convert an array to the training data's dtype, layout, pixel range and image size."""
+        self._check_batch(array)
+        expects_images = self.dtype == np.uint8
+        # 16-bit pixels lose the same low bits as those of the training images did.
+        if expects_images and array.dtype == np.uint16 and "shift" in self.settings:
+            array = np.minimum(array >> self.settings["shift"], 255).astype(np.uint8)
+
+        # If training received floats, then float images are resized before their conversion. That
+        # includes standardized images, which are stored as uint8 but were given as floats.
+        was_standardized = np.ndim(self.pixel_range[0]) > 0
+        trained_on_floats = not expects_images or was_standardized
+        if self.resizes and trained_on_floats and array.dtype.kind == "f":
+            array = values.resize_to_square(array.astype(np.float32), self.shape[1])
+        array = values.match_training_format(array, self.dtype, self.shape, self.pixel_range)
+        # Other images are cropped and resized after their conversion, if their size differs.
+        if expects_images and self.resizes:
+            return values.fit_images(array, *self.shape[:2])
+        return array
+
+    def _check_batch(self, array: np.ndarray) -> None:
+        """Reject an array that is empty, has no batch axis, or has the wrong feature count."""
         if not array.size:
             raise BadDataError("no samples were given; pass at least one sample to predict on")
-        expects_images = self.dtype == np.uint8
         is_single_sample = array.ndim == len(self.shape)
-        if expects_images and is_single_sample:
-            # Three axes are one image (H, W, C) or (3, H, W), or else greyscale images (N, H, W).
+        if self.dtype == np.uint8 and is_single_sample:
+            # For images, three axes are ambiguous. (H, W, channels) and (3, H, W) are taken as one
+            # image, and any other shape as a batch of greyscale images (N, H, W).
             is_single_sample = array.shape[2] in values.CHANNELS or array.shape[0] == 3
         if is_single_sample or array.ndim < 2:
             raise BadDataError(
                 f"the input of shape {array.shape} looks like a single sample; add a batch "
                 "dimension with sample[None]"
             )
-        if self.dtype.kind == "f" and len(self.shape) == 1 and array[0].size != self.shape[0]:
+        expects_feature_vectors = self.dtype.kind == "f" and len(self.shape) == 1
+        if expects_feature_vectors and array[0].size != self.shape[0]:
             raise BadDataError(
                 f"the samples have shape {array.shape[1:]}, but this model was trained on "
                 f"{self.shape[0]} features; pass them in the same form as the training data"
             )
-        if expects_images and array.dtype == np.uint16 and "shift" in self.settings:
-            array = np.minimum(array >> self.settings["shift"], 255).astype(np.uint8)
-        # If training received floats, such as standardized images with a pixel range per channel,
-        # then float images are resized before their conversion.
-        trained_on_floats = not expects_images or np.ndim(self.pixel_range[0])
-        if self.resizes and trained_on_floats and array.dtype.kind == "f":
-            array = values.resize_to_square(array.astype(np.float32), self.shape[1])
-        array = values.match_training_format(array, self.dtype, self.shape, self.pixel_range)
-        if expects_images and self.resizes:
-            return values.fit_images(array, *self.shape[:2])
-        return array
+
+
+def _sentence_pairs(table: pa.Table, names: Sequence[str]) -> list[tuple[str, str]]:
+    """Return a pair of texts per row, from the columns of a sentence pair or a conversation."""
+    import pyarrow as pa
+
+    rows = pa.table({name: _column(table, name) for name in names})
+    # Each row is read as a list of messages, and split into (earlier messages, last message).
+    return list(map(conversations.as_pair, conversations.encode_examples(rows)))
+
+
+def _whole_samples(table: pa.Table, name: str) -> list[Any]:
+    """Return the samples of a column in which each cell is an image file or a list of numbers."""
+    items, _ = columns.read_samples(_column(table, name), name)
+    if isinstance(items, EncodedImages):
+        return [items.get(number) for number in range(len(items))]
+    return list(items)
 
 
 def _input_arrays(source: Any, names: Sequence[Any]) -> InputArrays:
-    """Return the named inputs from arrays, or from a dataset or loader with or without labels."""
+    """Return one array (N, …) for each of the `names` of a model's several inputs.
+
+    `source` is a tuple or dict of such arrays, or a dataset or loader with or without labels. The
+    inputs of a tuple are named by their positions 0, 1, ….
+    """
     from torch.utils.data import Dataset
 
     is_loader = torch_loaders.is_loader(source)
@@ -334,17 +389,22 @@ def _input_arrays(source: Any, names: Sequence[Any]) -> InputArrays:
     samples: list[Any] = []  # one dict of inputs per sample
     # `finite` raises an error if the items seem to be endless.
     for item in torch_loaders.finite(items, type(source).__name__):
-        # The inputs are the item's own entries, as in (a, b, label), or are nested in it, as in
-        # ((a, b), label) or {"x": (a, b), "label": …}. A tuple's inputs are named by position.
-        inputs = item if isinstance(item, Mapping) else dict(enumerate(item))
+        # The inputs may be nested in the item, as in ((a, b), label) or {"x": (a, b), "label": …}.
+        # A loader collates such a tuple into a list. Otherwise, the item itself holds the inputs,
+        # as in (a, b, label).
+        entries = item if isinstance(item, Mapping) else dict(enumerate(item))
         nested = torch_loaders.sample_of(item) if isinstance(item, Mapping) else item[0]
-        # A loader collates tuples into lists.
         if isinstance(nested, Mapping | tuple) or (is_loader and isinstance(nested, list)):
-            inputs = nested if isinstance(nested, Mapping) else dict(enumerate(nested))
-        inputs = {name: inputs[name] for name in names if name in inputs}
-        batched = is_loader and source.batch_sampler is not None
-        rows = zip(*inputs.values(), strict=True) if batched else [inputs.values()]
+            entries = nested if isinstance(nested, Mapping) else dict(enumerate(nested))
+        inputs = {name: entries[name] for name in names if name in entries}  # This drops the label.
+
+        # Each row has one sample's value of every input. A batch is split into several rows.
+        is_batch = is_loader and source.batch_sampler is not None
+        rows: Iterable[Iterable[Any]] = (
+            zip(*inputs.values(), strict=True) if is_batch else [inputs.values()]
+        )
         samples += [dict(zip(inputs, row, strict=True)) for row in rows]
+    # `of_samples` takes the names from the first sample, so an empty source gets an empty dict.
     return InputArrays.of_samples(samples or [{}], objects.to_array)
 
 
@@ -353,8 +413,9 @@ def _first(samples: Any) -> Any:
 
 
 def _is_numeric_array(samples: Any) -> bool:
+    """Return whether the samples are a PyTorch tensor or a NumPy array of numbers."""
     return hasattr(samples, "detach") or (
-        isinstance(samples, np.ndarray) and samples.dtype.kind in "buif"
+        isinstance(samples, np.ndarray) and samples.dtype.kind in _NUMERIC_KINDS
     )
 
 
@@ -382,6 +443,7 @@ def _without_labels(source: Any) -> Any:
         items = list(map(_input_of, torch_loaders.finite(source, type(source).__name__)))
         batched = getattr(source, "batch_sampler", None) is not None
         return [sample for batch in items for sample in batch] if batched else items
+    # Comparing class names recognizes a PyTorch dataset without importing PyTorch.
     is_torch = any(kind.__name__ == "Dataset" for kind in type(source).__mro__)
     if is_torch or torch_datasets.is_dataset(source):
         return [_input_of(source[index]) for index in range(len(source))]
@@ -392,6 +454,7 @@ def _input_of(item: Any) -> Any:
     """Return the model input of a dataset item or batch, such as x from (x, label)."""
     if isinstance(item, Mapping):
         return _without_labels(item)
+    # A list that starts with a scalar is a row of features, and not a list [x, label].
     if isinstance(item, tuple) or (isinstance(item, list) and not np.isscalar(item[0])):
         return item[0]
     return item
@@ -415,24 +478,42 @@ def _encode(encoder: ColumnEncoder, column: pa.ChunkedArray, decimal_mark: str) 
     The column keeps its training type: a categorical column stays categorical even if all its new
     values look like numbers.
     """
+    if encoder.categories is not None:
+        return _encode_categories(encoder, column, encoder.categories)
+    return _encode_numbers_or_dates(encoder, column, decimal_mark)
+
+
+def _encode_categories(
+    encoder: ColumnEncoder, column: pa.ChunkedArray, categories: Iterable[str]
+) -> np.ndarray:
+    """Encode a categorical column, and warn about values outside the training `categories`."""
+    text = parsing.to_strings(column)
+    if unseen := sorted(set(text.unique().to_pylist()) - {*categories, "", None}):
+        log.warning(
+            "column %s: unseen categories are encoded as zeros: %s",
+            encoder.name,
+            join_first(unseen),
+        )
+    return encoder.encode(text)
+
+
+def _encode_numbers_or_dates(
+    encoder: ColumnEncoder, column: pa.ChunkedArray, decimal_mark: str
+) -> np.ndarray:
+    """Parse a column if it has strings, check that it has its training type, and encode it."""
     import pyarrow as pa
 
     name = encoder.name
     expects_dates = encoder.origin is not None  # Only the encoder of a date column has an origin.
-    if encoder.categories is not None:
-        column = parsing.to_strings(column)
-        if unseen := sorted(set(column.unique().to_pylist()) - {*encoder.categories, "", None}):
-            log.warning(
-                "column %s: unseen categories are encoded as zeros: %s", name, join_first(unseen)
-            )
-        return encoder.encode(column)
-    if pa.types.is_dictionary(column.type):
+    if pa.types.is_dictionary(column.type):  # Arrow's dictionary encoding is undone first.
         column = column.cast(column.type.value_type)
     strings = (pa.string(), pa.large_string())
     if column.type in strings:
         text = parsing.to_strings(column)
         dates = parsing.parse_dates(text, encoder.date_format) if expects_dates else None
         column = parsing.parse_column(name, text, decimal_mark) if dates is None else dates
+
+    # A column that still has strings could not be parsed. One with only nulls may have any type.
     is_unparsed = column.type in strings or pa.types.is_nested(column.type)
     has_wrong_type = is_unparsed or pa.types.is_temporal(column.type) != expects_dates
     if has_wrong_type and len(column.drop_null()):

@@ -4,8 +4,7 @@ fedscale shuffles and batches samples itself, so only the samples that a loader 
 their order.
 
 `plan_epoch` finds the indices that a loader visits, and `collate` loads them. Sources without
-indices go through `read_stream`. Dictionary items are read by their keys: `SAMPLES`, `TEXT_COLUMNS`
-and `LABELS` are the recognized names. `FlatInputs` is a tuple of a sample's several inputs.
+indices go through `read_stream`. `as_pair` splits an item or a batch into its inputs and labels.
 """
 
 from __future__ import annotations
@@ -22,12 +21,16 @@ from fedscale.data.custom._packing import FlatInputs
 from fedscale.data.custom.table import LABELS, SAMPLES, TEXT_COLUMNS, BadDataError, name_key
 
 Pair = tuple[Any, Any]
+"""A sample and its label, or a batch of each."""
 MASKS = ("mask", "masks")
-"""Recognized names of segmentation masks, if nothing has a name from `LABELS`."""
+"""The keys of segmentation masks, which serve as labels if an item has no key such as "label"."""
 MAX_STREAM_ITEMS, MAX_STREAM_BYTES = 2_000_000, 2**31
 """Limits beyond which an iterable without a length is assumed to be endless."""
 _INPUT_KEYS = ("pixel_values", *SAMPLES, *TEXT_COLUMNS)
-"""Recognized sample keys of a transformed row, which often still contains the original image."""
+"""The keys under which a dictionary may hold its sample, such as "x" or "text", by preference.
+
+"pixel_values" comes first, because a transformed row often still has the original "image" too.
+"""
 
 
 @dataclass(frozen=True)
@@ -74,15 +77,22 @@ def as_pair(item: Any) -> Pair | None:
     In a longer tuple, or a dictionary without a known sample key, all but the label are inputs.
     """
     if isinstance(item, tuple | list):
-        # A longer tuple of plain numbers is a row of features rather than an item.
+        # In (a, b, label), the first entry is a tensor or an array. If it is a plain number, the
+        # tuple is a row of features instead. `FlatInputs` is a tuple that marks several inputs.
         if len(item) > 2 and (hasattr(item[0], "detach") or np.ndim(item[0])):
             return FlatInputs(item[:-1]), item[-1]
         return (item[0], item[1]) if len(item) == 2 else None
+
+    # Both lookups give None unless the item is a dictionary with one of the known keys.
     sample = sample_of(item)
     label = _field(item, (*LABELS, *MASKS))
-    if sample is None and label is not None and len(item) > 2:
-        sample = {name: value for name, value in item.items() if value is not label}
-    return None if sample is None or label is None else (sample, label)
+    if label is None:
+        return None
+    if sample is not None:
+        return sample, label
+    if len(item) > 2:  # The item has several inputs, as in {"a": …, "b": …, "label": …}.
+        return {name: value for name, value in item.items() if value is not label}, label
+    return None
 
 
 def sample_of(item: Any) -> Any:
@@ -94,6 +104,7 @@ def _field(item: Any, names: Iterable[str]) -> Any:
     """Return a dictionary's value under the first of `names` that it has, or None."""
     if not isinstance(item, Mapping):
         return None
+    # `name_key` normalizes a key: "Fine Label" becomes "fine_label".
     fields = {name_key(str(name)): value for name, value in item.items()}
     return next((fields[name] for name in names if name in fields), None)
 
@@ -136,16 +147,16 @@ def finite(values: Iterable[Any], name: str) -> Iterator[Any]:
         length = len(values) if isinstance(values, Sized) else 0
     except (TypeError, NotImplementedError):  # a loader of a dataset without a length
         length = 0
-    # Only the items and bytes beyond the declared length count towards the limits.
+    # Only the values beyond the declared length count towards the limits.
     count = 0
     sample_bytes = 0
     for position, value in enumerate(values):
         if position >= length:
-            if pair := as_pair(value):
+            if pair := as_pair(value):  # A dataset or a loader yields (sample, label) pairs.
                 count += 1
                 sample, _ = pair
                 sample_bytes += getattr(sample, "nbytes", 0)
-            elif isinstance(value, list):  # a batch of indices
+            elif isinstance(value, list):  # A batch sampler yields lists of indices.
                 count += len(value)
             else:
                 count += 1
@@ -187,17 +198,23 @@ def plan_epoch(loader: Any) -> Epoch:
         batch_size = max(len(batch) for batch in first.batches)
         shuffled = first != second
         note = ""
-        if type(sampler) is BatchSampler and sampler.drop_last:
-            index_sampler = sampler.sampler  # It also yields the indices of the dropped batch.
-            if shuffled:  # each epoch drops other samples, so training would see all of them
+        drops_last_batch = type(sampler) is BatchSampler and sampler.drop_last
+        if drops_last_batch:
+            # The sampler inside the `BatchSampler` also yields the indices of the dropped batch.
+            index_sampler = sampler.sampler
+            if shuffled:
+                # Every epoch drops other samples, so training with this loader would see them all.
+                # Both epochs are therefore drawn again, without dropping any.
                 first = _draw(index_sampler)
                 second = _draw(index_sampler)
             elif dropped := len(_draw(index_sampler).indices) - len(first.indices):
+                # Every epoch drops the same samples, so they stay omitted.
                 note = f"the DataLoader omits its last {dropped:,} samples (drop_last=True)"
-    if shuffled or has_default_collate(loader):
-        return _sorted_epoch(first, second, batch_size, note)
-    # The result of a custom `collate_fn` may depend on the batches, so fixed ones are kept.
-    return Epoch(first.batches, note)
+    # The result of a custom `collate_fn` may depend on which samples share a batch, as with
+    # padding. If the batches are the same in every epoch, they are therefore kept.
+    if not shuffled and not has_default_collate(loader):
+        return Epoch(first.batches, note)
+    return _sorted_epoch(first, second, batch_size, note)
 
 
 def _sorted_epoch(first: Epoch, second: Epoch, batch_size: int, note: str) -> Epoch:
@@ -229,6 +246,7 @@ def collate(loader: Any, batches: list[list[Any]]) -> list[Any]:
             items += map(loader.collate_fn, raw)
         else:
             collated = loader.collate_fn(raw)
+            # A function such as `lambda batch: batch` returns the items, which need no splitting.
             items += raw if collated is raw else unbatch(collated)
     return items
 
@@ -244,7 +262,7 @@ def unbatch(batch: Any) -> list[Pair]:
         if pair is not None:
             inputs, labels = pair
             return list(zip(_unbatch_inputs(inputs, len(labels)), labels, strict=True))
-    except (TypeError, ValueError):
+    except (TypeError, ValueError):  # The labels have no length, or the lengths differ.
         pass
     raise BadDataError(
         "the DataLoader's batches are not (samples, labels) pairs with the batch dimension first; "
@@ -253,7 +271,11 @@ def unbatch(batch: Any) -> list[Pair]:
 
 
 def _unbatch_inputs(x: Any, count: int) -> Any:
-    """Split a batch with several inputs into `count` samples; return other batches unchanged."""
+    """Return the inputs of a batch of `count` samples as an iterable with one item per sample.
+
+    A batch with several inputs is transposed: {"a": [a0, a1], "b": [b0, b1]} becomes
+    [{"a": a0, "b": b0}, {"a": a1, "b": b1}], and likewise for tuples. Other batches are unchanged.
+    """
     if isinstance(x, Mapping):
         return [dict(zip(x, row, strict=True)) for row in zip(*x.values(), strict=True)]
     if isinstance(x, FlatInputs) or (isinstance(x, tuple | list) and are_columns(x, count)):
@@ -263,11 +285,18 @@ def _unbatch_inputs(x: Any, count: int) -> Any:
 
 def are_columns(values: Sequence[Any], count: int) -> bool:
     """Return whether `values` has an array of `count` samples per input, not one per sample."""
-    if not values or not all(getattr(value, "ndim", 0) and len(value) == count for value in values):
+    # A batch of 8 samples with the inputs a and b has the columns (a, b), each of length 8.
+    # In contrast, a list of 8 samples has one array per sample, of any length.
+    if not values:
         return False
-    # With 8 samples, two arrays of length 8 are two inputs. Eight such arrays could also be the
-    # samples themselves, so they count as inputs only if their numbers of axes differ.
-    return len(values) != count or len({value.ndim for value in values}) > 1
+    # A value without `ndim`, or with `ndim` 0, is not an array of samples.
+    if not all(getattr(value, "ndim", 0) and len(value) == count for value in values):
+        return False
+    if len(values) != count:
+        return True
+    # Eight arrays of length 8 could be either. Samples would all have the same number of axes, so
+    # the arrays count as columns only if those numbers differ.
+    return len({value.ndim for value in values}) > 1
 
 
 def read_stream(source: Any) -> list[Any]:
