@@ -1,12 +1,14 @@
 """State in titles, captions and tables how many samples the runs on a data subset used.
 
 A run uses a subset if `data.train_size` or `data.test_size` leaves out samples, which makes its
-score incomparable with published ones. In a `Subset`, `train.used` and `test.used` are the sample
-counts (0 if unknown), and `remedy` holds the settings that select the whole dataset. A summary
-table has one row per configuration.
+score incomparable with published ones. A `Subset` holds the dataset's name and the numbers of
+training and test samples that a run used.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
 
 import pandas as pd
 
@@ -25,29 +27,39 @@ def subsets(records: pd.DataFrame) -> list[Subset]:
 def _distinct(records: pd.DataFrame) -> list[Subset | None]:
     """Return the distinct subsets of the runs, with None for those that use the whole dataset."""
     runs = records.drop_duplicates("run_id") if "run_id" in records else records
-    settings = runs.filter([*SETTINGS]).astype(object)
+    settings = runs.filter([*SETTINGS]).astype(object)  # the settings that determine a subset
     if "warnings" in runs:
-        # A run that could not use the requested size gives the actual one in a warning. The other
-        # warnings are removed, so that they do not make equal subsets look different.
-        size_warning = r"data\.\w+_size=[^;]*"
-        settings["warnings"] = runs["warnings"].fillna("").map(str).astype(object)
-        settings["warnings"] = settings["warnings"].str.findall(size_warning).map("; ".join)
+        settings["warnings"] = _size_warnings(runs["warnings"])
     rows = settings.where(settings.notna(), None).drop_duplicates().to_dict("records")
     found = (subset_of({str(key): value for key, value in row.items()}) for row in rows)
     return list(dict.fromkeys(found))
 
 
+def _size_warnings(warnings: pd.Series) -> pd.Series:
+    """Reduce each run's warnings, which are separated by semicolons, to those about sample counts.
+
+    A run that could not use the requested size states the actual one in a warning that starts like
+    "data.train_size=505". Any other warning would only make equal subsets look different.
+    """
+    texts = warnings.fillna("").map(str).astype(object)
+    return texts.str.findall(r"data\.\w+_size=[^;]*").map("; ".join)
+
+
 def title(records: pd.DataFrame) -> str:
     """Return the part of a title that gives the sample counts of subsets, or ""."""
     found = _distinct(records)
+    used_subsets = [subset for subset in found if subset]
+    if not used_subsets:
+        return ""
+    # `counts` returns a text such as "2,000 training and 500 test samples".
     texts = (subset.counts(totals=False) if subset else "all samples" for subset in found)
     distinct_texts = list(dict.fromkeys(texts))
-    if len(distinct_texts) > 2:
-        # A title has no room to list more than two training set sizes, so it gives their range.
-        sizes = {subset.train.used for subset in found if subset and subset.train.used}
-        if len(sizes) > 2:
-            return f"subsets of {min(sizes):,} to {max(sizes):,} training samples"
-    return " or ".join(distinct_texts) if any(found) else ""
+    # A title has no room to list more than two training set sizes, so it gives their range. A
+    # count of 0 means that the size is unknown.
+    sizes = {subset.train.used for subset in used_subsets if subset.train.used}
+    if len(sizes) > 2:
+        return f"subsets of {min(sizes):,} to {max(sizes):,} training samples"
+    return " or ".join(distinct_texts)
 
 
 def caption(records: pd.DataFrame) -> str:
@@ -56,7 +68,8 @@ def caption(records: pd.DataFrame) -> str:
     texts = [f"{subset.counts()} of {subset.name}" for subset in found if subset]
     if not texts:
         return ""
-    start = "The runs use" if all(found) else "Some runs use"
+    some_use_whole_dataset = None in found
+    start = "Some runs use" if some_use_whole_dataset else "The runs use"
     listed = ", ".join(texts[:_MAX_LISTED])
     if len(texts) > _MAX_LISTED:
         listed += f" and {len(texts) - _MAX_LISTED:,} more"
@@ -75,7 +88,8 @@ def advice(records: pd.DataFrame) -> str:
     if not found:
         return ""
     if len(found) == 1:
-        return str(found[0])
+        return str(found[0])  # A subset's own text includes the advice.
+    # A remedy lists the settings that select the whole dataset, such as "data.train_size=0".
     settings = dict.fromkeys(word for subset in found for word in subset.remedy.split())
     return f"the runs use subsets; set {' '.join(settings)} to use the whole datasets"
 
@@ -83,14 +97,16 @@ def advice(records: pd.DataFrame) -> str:
 def with_counts(table: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     """Return a summary table with the `COLUMNS` added, if any of its `runs` uses a subset.
 
-    A cell is null if the row's runs use the whole dataset, or different subsets.
+    The table has one row per configuration. An added cell is null if the row's runs use the whole
+    dataset, or different subsets.
     """
     found = _distinct(runs)
     has_counts = COLUMNS[0] in table
     if not any(found) or table.empty or has_counts:
         return table
 
-    rows = [_sample_counts(found)] * len(table) if len(found) == 1 else _counts_by_row(table, runs)
+    is_uniform = len(found) == 1  # All runs use the same subset, so all rows get the same counts.
+    rows = [_sample_counts(found)] * len(table) if is_uniform else _counts_by_row(table, runs)
     added = pd.DataFrame(rows, index=table.index, columns=[*COLUMNS], dtype="Int64")
     return table.assign(**{name: added[name] for name in COLUMNS})
 
@@ -98,18 +114,24 @@ def with_counts(table: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
 def _counts_by_row(table: pd.DataFrame, runs: pd.DataFrame) -> list[list[int | None]]:
     """Return the sample counts of the runs that match each row of a summary table."""
     keys = [key for key in ("name", "case", *SETTINGS) if key in table]
-    # The table names a declared baseline by its label, and any other run by its method.
-    runs = runs.assign(name=runs["label"].where(runs["label"] != "", runs["method"]))
+    # The table's column "name" holds a run's label if it has one, and otherwise its method.
+    named_runs = runs.assign(name=runs["label"].where(runs["label"] != "", runs["method"]))
     # A row is identified by its (column, value) pairs. Rows with equal pairs are looked up once.
-    row_settings = [tuple(row.dropna().items()) for _, row in table[keys].iterrows()]
-    counts = {}
-    for settings in set(row_settings):
-        matching = runs
-        for key, value in settings:
-            if key in runs:
-                matching = matching[matching[key] == value]
-        counts[settings] = _sample_counts(_distinct(matching))
-    return [counts[settings] for settings in row_settings]
+    pairs_by_row = [tuple(row.dropna().items()) for _, row in table[keys].iterrows()]
+    counts = {
+        pairs: _sample_counts(_distinct(_runs_with(named_runs, pairs)))
+        for pairs in set(pairs_by_row)
+    }
+    return [counts[pairs] for pairs in pairs_by_row]
+
+
+def _runs_with(runs: pd.DataFrame, pairs: Iterable[tuple[Any, Any]]) -> pd.DataFrame:
+    """Return the runs that have all (column, value) `pairs`, ignoring columns that `runs` lacks."""
+    matching = runs
+    for key, value in pairs:
+        if key in runs:
+            matching = matching[matching[key] == value]
+    return matching
 
 
 def _sample_counts(found: list[Subset | None]) -> list[int | None]:
@@ -117,4 +139,4 @@ def _sample_counts(found: list[Subset | None]) -> list[int | None]:
     subset = found[0] if len(found) == 1 else None
     if not subset:
         return [None, None]
-    return [subset.train.used or None, subset.test.used or None]
+    return [subset.train.used or None, subset.test.used or None]  # A count of 0 means unknown.

@@ -1,20 +1,12 @@
 """Format summary tables for the terminal and for LaTeX.
 
 A summary `table` comes from `sweep_table` and has one row per configuration: its `name`, its swept
-settings, its number of completed `runs`, and each metric's mean and `*_std`. `reference` marks the
-baselines that the sweep declares. Options add columns with prefixes such as `tuned.` and `target.`.
-A score is a task's primary metric, such as accuracy. `tasks` has the score of each task as a
-`Measure`, which gives its column's `name` and its format.
+settings, its number of completed `runs`, and each metric's mean and `*_std`. A score is a task's
+primary metric, such as accuracy. Options add columns with prefixes such as `tuned.` and `target.`,
+and `table.attrs` holds the facts that concern the whole table.
 
-`table.attrs` describes the table as a whole. Its less obvious entries are:
-
-- "scores" and "noted": the columns of the tasks' primary metrics, and of any additional metrics;
-- "ranked_by": the objective that ranks the rows in place of the score, or None;
-- "tuned" and "objective": the settings that `--tune` chose, and the metric by which it chose them;
-- "compared" and "unpaired": the baseline, and the methods that share no seed with it;
-- "rising" and "unimproved": the rows that were still improving, and that tuning did not improve;
-- "last": the number of final evaluations that are averaged;
-- "round", "experiment", "subset", "sample" and "caveats": finished texts for the caption.
+`render` chooses and formats the columns, writes the caption, and returns a Rich table. `latex`
+converts such a Rich table to LaTeX.
 """
 
 from __future__ import annotations
@@ -72,26 +64,40 @@ def render(table: pd.DataFrame, title: str = "", width: int = 140) -> Table:
     Metrics that no run recorded are omitted. Narrow tables omit secondary columns as well.
     """
     names = [format_value(name) for name in table["name"]]
+    # A footnote says how a row's training effort differs from the baseline's. Its mark, a letter,
+    # follows the row's name.
     marks, footnotes = _footnotes.write(_footnotes.from_columns(table), names)
     method = _Column("method", list(map(_footnotes.marked, names, marks)))
-    shown_columns = [method, *_value_columns(table, width)]
+    shown = [method, *_value_columns(table, width)]
     caption = "\n".join([_caption(table), *footnotes])
-    shown = new_table(title, caption, [column.heading for column in shown_columns])
+    rich_table = new_table(title, caption, [column.heading for column in shown])
     if status_column := _not_completed(table):
-        shown_columns.append(status_column)
-        shown.add_column(status_column.heading)
-    # The reference rows come last, and a horizontal rule separates them from the swept ones.
+        shown.append(status_column)
+        rich_table.add_column(status_column.heading)
+    # `reference` marks the baselines that the sweep declares. Their rows come last, and a
+    # horizontal rule separates them from the swept ones.
     last_swept = int((~table["reference"]).sum()) - 1
     for index in range(len(table)):
-        cells = [column.cells[index] for column in shown_columns]
-        add_row(shown, *cells, end_section=index == last_swept)
-    return shown
+        cells = [column.cells[index] for column in shown]
+        add_row(rich_table, *cells, end_section=index == last_swept)
+    return rich_table
+
+
+def _task_scores(table: pd.DataFrame) -> list[Measure]:
+    """Return the score of each task in the table.
+
+    A `Measure` has the `name` of the score's column, its title and its format.
+    """
+    # `measures.score` takes a run's settings, and returns the `Measure` of its primary metric.
+    return [measures.score({"task.measures": name}) for name in table.attrs["scores"]]
 
 
 def _value_columns(table: pd.DataFrame, width: int) -> list[_Column]:
     """Return the columns that follow the method's name, from left to right."""
-    tasks = _tasks(table)
+    task_scores = _task_scores(table)
     rows = table.to_dict("records")
+    # A sweep may rank its rows by an objective, such as the loss, instead of by the score. The
+    # objective's `column` names that metric, and its `measure` formats it like a score.
     objective = table.attrs.get("ranked_by")
     objective_column = objective.column if objective else ""
     tuned = _tuning_columns(table)
@@ -101,19 +107,20 @@ def _value_columns(table: pd.DataFrame, width: int) -> list[_Column]:
     fits_costs = has_spare_room and width >= WIDE
 
     shown = [
-        _Column(legends.name(key), [format_cell(row[key]) for row in rows])
+        _Column(legends.name(key), [format_cell(row[key]) for row in rows])  # the swept settings
         for key in _setting_keys(table)
     ]
     shown += tuned
     shown.append(_Column("runs", [str(row["runs"]) for row in rows]))
-    shown += _score_columns(table, tasks, prefix="test " if tuned else "")
-    shown += _comparison_columns(table, tasks)
+    shown += _score_columns(table, task_scores, prefix="test " if tuned else "")
+    shown += _comparison_columns(table, task_scores)
     shown += to_target
+    # "noted" names the additional metrics that the runs recorded besides their scores.
     extra = [name for name in table.attrs["noted"] if name != objective_column]
     shown += _extra_columns(table, extra, count=3 if fits_costs else 1)
-    shown += _client_columns(table, tasks)
+    shown += _client_columns(table, task_scores)
     if _shows_local_scores(table):
-        shown += _local_score_columns(table, tasks, objective_column)
+        shown += _local_score_columns(table, task_scores, objective_column)
     if fits_consensus and table["consensus_error"].notna().any():
         errors = [_mean_std(row["consensus_error"], row["consensus_error_std"]) for row in rows]
         shown.append(_Column(_CONSENSUS, errors))
@@ -123,12 +130,14 @@ def _value_columns(table: pd.DataFrame, width: int) -> list[_Column]:
     return shown
 
 
-def _score_columns(table: pd.DataFrame, tasks: Sequence[Measure], prefix: str) -> list[_Column]:
+def _score_columns(
+    table: pd.DataFrame, task_scores: Sequence[Measure], prefix: str
+) -> list[_Column]:
     """Return the tasks' scores and the objective, with the best mean in bold."""
     objective = table.attrs.get("ranked_by")
     best = _best_means(table)
     shown = []
-    shown_scores = [*tasks, objective.measure] if objective else tasks
+    shown_scores = [*task_scores, objective.measure] if objective else task_scores
     for score in shown_scores:
         cells: list[str | Text] = []
         for row in table.to_dict("records"):
@@ -139,36 +148,36 @@ def _score_columns(table: pd.DataFrame, tasks: Sequence[Measure], prefix: str) -
 
 
 def _local_score_columns(
-    table: pd.DataFrame, tasks: Sequence[Measure], objective_column: str
+    table: pd.DataFrame, task_scores: Sequence[Measure], objective_column: str
 ) -> list[_Column]:
     """Return the scores on the clients' own data (`*_own`), except one shown as the objective."""
     rows = table.to_dict("records")
     shown = []
-    for score in tasks:
+    for score in task_scores:
         if objective_column != f"{score.name}_own_mean":
             cells = [_score(row, f"{score.name}_own", score) for row in rows]
             shown.append(_Column(f"local {scores.title(score)}", cells))
     return shown
 
 
-def _comparison_columns(table: pd.DataFrame, tasks: Sequence[Measure]) -> list[_Column]:
+def _comparison_columns(table: pd.DataFrame, task_scores: Sequence[Measure]) -> list[_Column]:
     """Return the differences from the baseline and the verdicts of `--until`, if there are any."""
     objective = table.attrs.get("ranked_by")
     shown = []
     if table["difference"].notna().any():
         cells = []
         for row in table.to_dict("records"):
-            unit = objective.measure if objective else _task_of(row, tasks)
-            cells.append(_difference(row["difference"], row["difference_ci"], unit))
+            compared = objective.measure if objective else _recorded_score(row, task_scores)
+            cells.append(_difference(row["difference"], row["difference_ci"], compared))
         shown.append(_Column("difference", cells))
-    if "verdict" in table.columns:
+    if "verdict" in table.columns:  # `--until` adds seeds until each comparison has a verdict.
         shown.append(_Column("verdict", table["verdict"].tolist()))
     return shown
 
 
-def _task_of(row: Mapping[Any, Any], tasks: Sequence[Measure]) -> Measure:
-    """Return the score that a row recorded, or the first of `tasks` if it recorded none."""
-    return next((score for score in tasks if pd.notna(row[score.name])), tasks[0])
+def _recorded_score(row: Mapping[Any, Any], task_scores: Sequence[Measure]) -> Measure:
+    """Return the score that a row recorded, or the first of `task_scores` if it recorded none."""
+    return next((score for score in task_scores if pd.notna(row[score.name])), task_scores[0])
 
 
 def _not_completed(table: pd.DataFrame) -> _Column | None:
@@ -183,19 +192,18 @@ def _not_completed(table: pd.DataFrame) -> _Column | None:
     return _Column("not completed", cells)
 
 
-def _tasks(table: pd.DataFrame) -> list[Measure]:
-    """Return the score of each task in the table."""
-    # `measures.score` takes a run's settings, and returns the `Measure` of its primary metric.
-    return [measures.score({"task.measures": name}) for name in table.attrs["scores"]]
-
-
 def _setting_keys(table: pd.DataFrame) -> list[str]:
     """Return the names of the swept settings' columns, which are those with no other meaning."""
     others = {"name", "method", "reference", "stored", "verdict"}
-    others |= {*columns(_tasks(table)), *table.attrs["noted"]}  # metrics, costs and run counts
-    keys = [name for name in table.columns if others.isdisjoint((name, name.removesuffix("_std")))]
+    others |= set(columns(_task_scores(table)))  # the standard metrics, costs and run counts
+    others |= set(table.attrs["noted"])  # the additional metrics
     option_prefixes = ("tuned.", "target.", "clients.", "objective.", "subset.", "effort.")
-    return [key for key in keys if not key.startswith(option_prefixes)]
+
+    def is_setting(name: str) -> bool:
+        has_other_meaning = name in others or name.removesuffix("_std") in others
+        return not (has_other_meaning or name.startswith(option_prefixes))
+
+    return [name for name in table.columns if is_setting(name)]
 
 
 def _best_means(table: pd.DataFrame) -> dict[str, float]:
@@ -205,8 +213,10 @@ def _best_means(table: pd.DataFrame) -> dict[str, float]:
     if not eligible["runs"].any():
         eligible = table
     if objective := table.attrs.get("ranked_by"):
-        # `ranking` multiplies the objective by its `sign`, 1 or -1, so that higher is better.
-        return {_objective.VALUE: objective.sign * _objective.ranking(eligible).max()}
+        # `ranking` returns the objective's column (`VALUE`) times its `sign`, which is -1 if lower
+        # is better. Multiplying the maximum by the sign again restores the original value.
+        best_ranking = _objective.ranking(eligible).max()
+        return {_objective.VALUE: objective.sign * best_ranking}
     return {name: eligible[name].max() for name in table.attrs["scores"]}
 
 
@@ -214,6 +224,7 @@ def _tuning_columns(table: pd.DataFrame) -> list[_Column]:
     """Return the hyperparameters that `--tune` chose, and their scores on the validation set."""
     if "tuned" not in table.attrs:
         return []
+    # "tuned" lists the tuned settings, and "objective" is the metric by which they were chosen.
     chosen = [_chosen_values(row, table.attrs["tuned"]) for row in table.to_dict("records")]
     validation = [
         "–" if pd.isna(value) else scores.format_named(table.attrs["objective"], value)
@@ -223,7 +234,10 @@ def _tuning_columns(table: pd.DataFrame) -> list[_Column]:
 
 
 def _chosen_values(row: Mapping[Any, Any], keys: Sequence[str]) -> str:
-    """Return a text such as "local.lr=0.1 (edge), server.lr=1", or a dash for an untuned row."""
+    """Return a text such as "local.lr=0.1 (edge), server.lr=1", or a dash for an untuned row.
+
+    "(edge)" marks a value near the end of the searched range.
+    """
     parts = []
     for key in keys:
         if value := format_value(row[f"tuned.{key}"]):
@@ -233,9 +247,10 @@ def _chosen_values(row: Mapping[Any, Any], keys: Sequence[str]) -> str:
 
 
 def _extra_columns(table: pd.DataFrame, names: list[str], count: int) -> list[_Column]:
-    """Return a backdoor's success rate and the last `count` other metrics.
+    """Return the columns for the additional metrics `names`.
 
-    The columns of the `metric` component come last in `names`.
+    A backdoor attack's success rate is always shown. Of the others, only the last `count` are,
+    because the metrics that the user requested through the `metric` component come last.
     """
     rows = table.to_dict("records")
     rate = measures.KNOWN[measures.ATTACK_SUCCESS_RATE]
@@ -255,6 +270,7 @@ def _target_columns(table: pd.DataFrame) -> list[_Column]:
     cells = []
     counts = table[["target.rounds", "target.reached", "runs"]]
     for rounds, reached, runs in counts.itertuples(index=False):
+        # If only some seeds reached the target, the cell says how many, as in "12 (2 of 3)".
         seeds = f" ({reached} of {runs})" if reached < runs else ""
         cells.append(format_cell(rounds) + seeds)
     sent = [_bytes(count) for count in table["target.bytes"]]
@@ -267,7 +283,7 @@ def _client_keys(table: pd.DataFrame) -> list[str]:
     return [key for key in _CLIENT_COLUMNS if values[f"clients.{key}"].notna().any()]
 
 
-def _client_columns(table: pd.DataFrame, tasks: Sequence[Measure]) -> list[_Column]:
+def _client_columns(table: pd.DataFrame, task_scores: Sequence[Measure]) -> list[_Column]:
     """Return the columns that `data.local_test` adds."""
 
     def cell(row: Mapping[Any, Any], key: str) -> str:
@@ -276,7 +292,7 @@ def _client_columns(table: pd.DataFrame, tasks: Sequence[Measure]) -> list[_Colu
             return "–"
         if key == "beat_local_only":  # a fraction of the clients
             return f"{100 * value:.0f} %"
-        return scores.format_score(_task_of(row, tasks), value)
+        return scores.format_score(_recorded_score(row, task_scores), value)
 
     rows = table.to_dict("records")
     shown = []
@@ -288,8 +304,9 @@ def _client_columns(table: pd.DataFrame, tasks: Sequence[Measure]) -> list[_Colu
 
 def _shows_local_scores(table: pd.DataFrame) -> bool:
     """Return whether the scores on the clients' own data get columns besides the main score."""
-    if not table.attrs.get("shows_local", True):
+    if not table.attrs.get("shows_local", True):  # No row has such a score.
         return False
+    # With `data.local_test`, the main score already comes from each client's own test samples.
     is_per_client = table.attrs.get("split", "test").startswith("per-client")
     main_score_is_local = is_per_client and bool(_client_keys(table))
     return not main_score_is_local
@@ -303,7 +320,7 @@ def _option_notes(table: pd.DataFrame) -> list[str]:
             f"Ranking and differences use {objective.column}; "
             f"{'higher' if objective.sign > 0 else 'lower'} is better."
         )
-    if "stored" in table:
+    if "stored" in table:  # Some rows came with a benchmark, and "caveats" has sentences on them.
         notes.append(
             "Stored: the benchmark's results for the same seeds, not trained in this sweep."
         )
@@ -314,9 +331,11 @@ def _option_notes(table: pd.DataFrame) -> list[str]:
             f"{table.attrs['objective']} on held-out training data, with separate seeds; (edge) "
             "marks a value near the end of its range."
         )
+        # "unimproved" names the rows that tuning did not improve.
         notes += unimproved_note(map(format_value, table.attrs.get("unimproved", ())))
     if (target := table.attrs.get("target")) is not None:
-        title = scores.title(measures.score({"task.measures": table.attrs["scores"][0]}))
+        first_score = measures.score({"task.measures": table.attrs["scores"][0]})
+        title = scores.title(first_score)
         notes.append(
             f"To target: up to the first evaluation with {title} of at least {target:g}, averaged "
             "over the seeds that reach it; bytes are summed over clients."
@@ -329,7 +348,7 @@ def new_table(title: str, caption: str, headings: Sequence[str]) -> Table:
 
     Numeric columns are right-aligned.
     """
-    shown = Table(
+    table = Table(
         title=Text(title, "table.title") if title else None,
         caption=Text(caption, "table.caption"),
         title_justify="left",
@@ -337,10 +356,10 @@ def new_table(title: str, caption: str, headings: Sequence[str]) -> Table:
     )
     for heading in headings:
         is_name = heading in ("method", "claim")
-        shown.add_column(Text(heading), justify="left" if is_name else "right", no_wrap=is_name)
+        table.add_column(Text(heading), justify="left" if is_name else "right", no_wrap=is_name)
         if not is_name:  # Wrap long headings and values instead of cutting them off.
-            shown.columns[-1].overflow = "fold"
-    return shown
+            table.columns[-1].overflow = "fold"
+    return table
 
 
 def add_row(table: Table, *cells: str | Text, end_section: bool = False) -> None:
@@ -350,16 +369,19 @@ def add_row(table: Table, *cells: str | Text, end_section: bool = False) -> None
 
 
 def _caption(table: pd.DataFrame) -> str:
+    """Return the caption, for which `table.attrs` has several ready-made phrases and sentences."""
     split = table.attrs.get("split", "test")
     # The caption says "the same test set" unless a data setting was swept.
     same = "" if any(str(name).startswith("data.") for name in table.columns) else "same "
+    # If "last" exceeds 1, "round" is a phrase such as "mean of the last 3 evaluations". A short run
+    # may have fewer evaluations than that.
     evaluation = table.attrs.get("round", "final evaluation")
     if table.attrs.get("last", 1) > 1:
         evaluation = evaluation.replace("evaluations", "evaluations (at most)")
     sentences = [f"Mean ± standard deviation over seeds; {evaluation} on the {same}{split} set."]
     if experiment := ", ".join(table.attrs.get("experiment", ())):
         sentences.append(f"Experiment: {experiment}.")
-    if subset := table.attrs.get("subset"):
+    if subset := table.attrs.get("subset"):  # This says that only a part of the dataset was used.
         sentences.append(subset)
     sentences += _option_notes(table)
     sentences += _difference_notes(table)
@@ -377,12 +399,14 @@ def _caption(table: pd.DataFrame) -> str:
         sentences.append(
             f"Local: weighted by each client's label distribution, or on its own {split} samples."
         )
-    return " ".join([*sentences, table.attrs.get("sample", "")]).strip()
+    # "sample" is a sentence if only some of the clients were evaluated, and otherwise "".
+    sentences.append(table.attrs.get("sample", ""))
+    return " ".join(sentences).strip()
 
 
 def _difference_notes(table: pd.DataFrame) -> list[str]:
     """Return the caption's sentences on the paired differences and their intervals."""
-    is_sequential = "verdict" in table.columns
+    is_sequential = "verdict" in table.columns  # The sweep used `--until`.
     notes = []
     if table["difference"].notna().any():
         count = table.attrs.get("comparisons", 1)
@@ -410,10 +434,11 @@ def latex(table: Table) -> str:
     cells_by_column = [
         [_latex_cell(cell) for cell in (column.header, *column.cells)] for column in table.columns
     ]
-    head, *rows = zip(*cells_by_column, strict=True)
+    head, *rows = zip(*cells_by_column, strict=True)  # This transposes the columns into rows.
     alignment = "".join("r" if column.justify == "right" else "l" for column in table.columns)
-    first, *footnotes = _text(table.caption or "").split("\n")
-    parts = (_latex_cell(table.title or ""), _latex_cell(first))
+    first_line, *footnotes = _text(table.caption or "").split("\n")
+    # LaTeX has no separate title, so its caption is "TITLE. FIRST LINE".
+    parts = (_latex_cell(table.title or ""), _latex_cell(first_line))
     caption = ". ".join(filter(None, parts)).removesuffix(".")
     lines = [_latex_row(head), r"    \midrule"]
     for number, (cells, row) in enumerate(zip(rows, table.rows, strict=True), start=1):
@@ -454,6 +479,7 @@ def _number(value: float) -> str:
         return "0"
     if not 1e-4 <= abs(value) < 1e6:
         return f"{value:.2e}"
+    # For example, 12.34 has the exponent 1, so one decimal gives three significant digits.
     exponent = int(np.floor(np.log10(abs(value))))
     return f"{value:.{max(0, 2 - exponent)}f}"
 
@@ -465,7 +491,7 @@ def _mean_std(mean: float, std: float, decimals: int | None = None) -> str:
     shown = _number(mean) if decimals is None else f"{mean:.{decimals}f}"
     if not np.isfinite(std):
         return shown
-    if "e" in shown:
+    if "e" in shown:  # The mean is in scientific notation.
         return f"{shown} ± {std:.0e}"
     shown_decimals = len(shown.partition(".")[2])
     return f"{shown} ± {std:.{shown_decimals}f}"

@@ -1,13 +1,9 @@
 """Compute the values of a table's cells, and write the table and its caption.
 
-This is the table of `fedscale.compare`. `grid.cells` maps a (row, column) pair, each a tuple of
-setting values, to the runs of one configuration. A `Value` is a quantity such as the accuracy, and
-a `Sample` holds its values in one cell, by seed. Each quantity gets all of the grid's columns.
-`grid.sweeps` has the loaded results, and the methods of `grid` give the printed names of settings.
-
-A run's `row` is its record in the `runs` table, and its `selection` is the result of tuning. Stored
-baselines are results that come with a benchmark and were not trained in this sweep. A sweep is
-adaptive if `--until` added seeds until its comparisons were decided.
+This is the table of `fedscale.compare`. An `Arrangement` (the grid) has already sorted the runs
+into rows and columns by their settings, and gives the printed names of those settings. `Summary`
+computes each requested quantity (a `Value`, such as the accuracy) for every cell of the grid. The
+printed table repeats the grid's columns once per quantity.
 """
 
 from __future__ import annotations
@@ -39,7 +35,10 @@ from fedscale.report._export.typesetting import Cell, TextTable
 from fedscale.report._export.values import Value
 
 Samples = dict[tuple[Position, Position], Sample]
-"""One quantity's values by row and column."""
+"""One quantity's values by (row, column). A `Sample` holds the values of one cell, by seed.
+
+A `Position` identifies a row or column of the grid by its settings' values, as in ("fedprox", 0.1).
+"""
 _ARROWS = {"max": " ↑", "min": " ↓", None: ""}
 _SETUP = {
     "data.name": "{}",
@@ -51,17 +50,94 @@ _SETUP = {
 
 
 class _Column(NamedTuple):
-    """One quantity under one combination of the column keys' values."""
+    """A column of the printed table: one quantity, for the grid's column at `position`."""
 
     value: Value
     position: Position
     by_row: dict[Position, Sample]
 
 
+def _why_missing(value: Value, runs: Sequence[Run], num_values: int) -> str:
+    """Return why only `num_values` of a cell's runs have a value, as `Sample.missing` holds it.
+
+    The result is "" if no value is missing, and "–" if some are missing for no known reason.
+    """
+    for run in runs:
+        if run.row["status"] in ("diverged", "failed"):
+            return run.row["status"]
+    if num_values == sum(run.is_completed for run in runs):
+        return ""
+    if num_values > 0:
+        return "–"
+    # No run has a value: all have missed the target, or the method does not record this quantity.
+    return "not reached" if value.column in values.TO_TARGET else ""
+
+
+def _is_named(row: Position, name: str, mark: str) -> bool:
+    """Return whether `name`, such as "fedprox,0.1", lists a row's settings, ignoring `mark`."""
+    words = name.split(",")
+    settings = [
+        setting.removesuffix(mark) if isinstance(setting, str) else setting
+        for setting in row
+        if setting is not None
+    ]
+    # `matches` compares a setting's value with a word that the user typed.
+    is_equal = len(settings) == len(words) and all(map(matches, settings, words))
+    return is_equal or settings == [name]  # A label may contain commas.
+
+
+def _style(value: Value, unit: float) -> Style:
+    """Return how a quantity's cells are written."""
+    decimals = None
+    if value.percent:
+        decimals = 1
+    elif value.is_score:
+        decimals = 3
+    return Style(
+        best=value.best,
+        decimals=decimals,
+        unit=unit,
+        # Costs are often equal across seeds and methods. They therefore omit "± 0", and the best
+        # value is not bold if most rows have it.
+        zero_spread=not value.is_cost,
+        bold_ties=not value.is_cost,
+        factor=value.factor,
+    )
+
+
+def _overridden(runs: Sequence[Run], shown: Sequence[str]) -> list[str]:
+    """Return the untuned settings, other than `shown`, in which runs deviate from a benchmark."""
+    # "overridden" lists the keys that a run changed, and `selection.chosen` has the tuned ones.
+    changed = {
+        key
+        for run in runs
+        for key in run.settings.get("overridden", "").split()
+        if not (run.selection and key in run.selection.chosen)
+    }
+    return sorted(changed - {*shown})
+
+
+def _is_set_alike(runs: Sequence[Run], key: str) -> bool:
+    """Return whether all runs give the setting `key` the same value, other than 0 or ""."""
+    return bool(runs[0].settings.get(key)) and len({run.settings.get(key) for run in runs}) == 1
+
+
+def _common_benchmark(runs: Sequence[Run]) -> str:
+    """Return the name of the benchmark to which all runs belong, or "" if there is none."""
+    # Only runs on a benchmark have the setting "overridden". In other runs, "benchmark" names the
+    # scale (a preset size of experiment) instead.
+    if not all("overridden" in run.settings for run in runs):
+        return ""
+    names = {run.settings["benchmark"] for run in runs}
+    return names.pop() if len(names) == 1 else ""
+
+
 @dataclass(frozen=True)
 class Summary:
     """The quantities `values` for each cell of an arrangement; see `fedscale.compare`."""
 
+    # `grid.cells` maps each (row, column) to the runs of one configuration, and `grid.sweeps` holds
+    # the loaded results. `grid.row_keys` and `grid.column_keys` name the settings in a `Position`.
     grid: Arrangement
     values: Sequence[Value]
     last: int = 1  # A run's final value is the mean of this many last evaluations.
@@ -71,7 +147,8 @@ class Summary:
     def samples(self, value: Value) -> Samples:
         """Return each cell's values of a quantity, by seed."""
         samples: Samples = {}
-        # In a table of per-client scores, a run appears once per client; otherwise this is None.
+        # In a table of per-client scores, a run appears once per client, and `run.client` names
+        # that client. In any other table, `run.client` is None.
         for client in dict.fromkeys(run.client for run in self.grid.sweeps.runs):
             samples |= self._client_samples(value, client)
         return {position: samples[position] for position in self.grid.cells}
@@ -79,6 +156,7 @@ class Summary:
     def _client_samples(self, value: Value, client: str | None) -> Samples:
         """Return the values of one client's cells, or with None, those of whole runs."""
         rounds = self.grid.sweeps.rounds_of(client, value.column)
+        # `finals`, `curves` and `worst` are all indexed by run ID.
         finals = values.final_values(value, rounds, self._runs, self.last, self.target).to_dict()
         curves: dict[str, _rising.Curve] = {}
         if value.is_score:
@@ -86,8 +164,9 @@ class Summary:
         worst = self._worst_clients(value)
         samples = {}
         for position, runs in self.grid.cells.items():
-            if runs[0].client != client:
+            if runs[0].client != client:  # All runs of a cell belong to the same client.
                 continue
+            # `run.row` is the run's record in the `runs` table.
             run_ids = {run.row["seed"]: run.row["run_id"] for run in runs if run.is_completed}
             by_seed = {
                 seed: finals[run_id]
@@ -104,9 +183,10 @@ class Summary:
         return samples
 
     def _worst_clients(self, value: Value) -> dict[Hashable, float]:
-        """Return each run's lowest client score if `value` is the mean score, for `--until`.
+        """Return each run's lowest client score by run ID, or {} if these are not needed.
 
-        The confidence intervals of an adaptive sweep infer a score's resolution from these.
+        They are needed only for the mean score of a sweep that used `--until`. Its confidence
+        intervals use them to infer the score's resolution, the smallest step in which it changes.
         """
         if not self._is_adaptive:
             return {}
@@ -120,6 +200,7 @@ class Summary:
 
     @property
     def _is_adaptive(self) -> bool:
+        """Whether the sweep used `--until`, which adds seeds until its comparisons are decided."""
         return self.grid.sweeps.adaptive_comparisons > 0
 
     @cached_property
@@ -133,10 +214,12 @@ class Summary:
         columns = []
         for value in self.values:
             samples = self.samples(value)
-            for column in self.grid.columns:
-                by_row = {row: samples[row, other] for row, other in samples if other == column}
+            for position in self.grid.columns:
+                by_row = {
+                    row: sample for (row, column), sample in samples.items() if column == position
+                }
                 if any(sample.by_seed or sample.missing for sample in by_row.values()):
-                    columns.append(_Column(value, column, by_row))
+                    columns.append(_Column(value, position, by_row))
         if not columns:
             names = ", ".join(value.name for value in self.values)
             raise ConfigError(f"value {names}: these runs did not record it; choose another value")
@@ -144,7 +227,7 @@ class Summary:
 
     @cached_property
     def seeds(self) -> int:
-        """The most common number of completed seeds in a cell."""
+        """The most common number of completed seeds in a cell; a tie goes to the larger one."""
         frequency = Counter(
             sum(run.is_completed for run in runs) for runs in self.grid.cells.values()
         )
@@ -156,7 +239,9 @@ class Summary:
         """The row that `versus` names by its values, separated by commas."""
         if not self.versus:
             return None
-        # A method that the user trained takes priority over a stored one, whose name has a mark.
+        # A benchmark comes with stored results, whose method names end in the mark `STORED`. The
+        # first pass compares names as they are, so it prefers a method that the user trained. The
+        # second pass ignores the mark.
         for mark in ("", STORED):
             for row in self.grid.rows:
                 if _is_named(row, self.versus, mark):
@@ -172,9 +257,11 @@ class Summary:
 
     @cached_property
     def _comparisons(self) -> int:
-        """The number of paired differences, which are given for the first quantity.
+        """The number of comparisons for which the confidence intervals are corrected.
 
-        `--until` stopped in view of all of its comparisons, so those count even if fewer are shown.
+        In each column of the first quantity, every other row is compared with the baseline. If
+        `--until` made more comparisons than the table shows, all of those count, because they
+        decided when the sweep stopped.
         """
         shown = sum(
             len(column.by_row) - 1
@@ -190,21 +277,21 @@ class Summary:
         Rows are compared within each column, and a row's notes are then merged into one.
         """
         grid = self.grid
-        # `best` has one entry per tuning trial.
+        # A tuned run has a `selection`, whose list `best` has one entry per tuning trial.
         trials = {run.row["run_id"]: len(run.selection.best) for run in grid.runs if run.selection}
         efforts = _effort.measure(grid.sweeps.rounds, self._runs, trials)
         shown_keys = [*grid.row_keys, *grid.column_keys]
         # The notes by row, and then by the title of the column.
         by_row: dict[Position, dict[str, _footnotes.Note]] = {row: {} for row in grid.rows}
-        for column in grid.columns:
+        for position in grid.columns:
             efforts_by_row = {
                 row: [efforts[run.row["run_id"]] for run in runs if run.is_completed]
-                for (row, other), runs in grid.cells.items()
-                if other == column
+                for (row, column), runs in grid.cells.items()
+                if column == position
             }
             notes = _footnotes.compare(efforts_by_row, self._baseline, self._row_title, shown_keys)
             for row, note in notes.items():
-                by_row[row][grid.title(grid.column_keys, column)] = note
+                by_row[row][grid.title(grid.column_keys, position)] = note
         return [_footnotes.across_columns(by_row[row]) for row in grid.rows]
 
     def _row_title(self, row: Position) -> str:
@@ -213,6 +300,7 @@ class Summary:
     def heading(self, value: Value, amounts: Sequence[float]) -> tuple[float, str]:
         """Return the unit in which to show a quantity's `amounts`, and its title with that unit."""
         unit, symbol = value.unit(amounts)
+        # `label` returns the user's own label for the quantity, or else the given title.
         return unit, self.grid.label(value.name, capitalize(value.title)) + symbol
 
     def _shared_heading(self, value: Value) -> tuple[float, str]:
@@ -230,40 +318,51 @@ class Summary:
         """The table as it is printed."""
         grid = self.grid
         headings = []
-        columns = []
+        cells_by_column = []
         for column in self._columns:
-            value = column.value
-            unit, title = self._shared_heading(value)
+            unit, title = self._shared_heading(column.value)
             terms = map(grid.term, grid.column_keys, column.position)  # such as "α = 0.1"
-            headings.append((title + _ARROWS[value.best], *terms))
-            columns.append(
-                format_column(
-                    column.by_row,
-                    _style(value, unit),
-                    self.seeds,
-                    baseline=self._baseline if value is self.values[0] else None,
-                    comparisons=self._comparisons,
-                    is_adaptive=self._is_adaptive,
-                )
-            )
+            headings.append((title + _ARROWS[column.value.best], *terms))
+            cells_by_column.append(self._value_cells(column, unit))
+
         marks, footnotes = _footnotes.write(self._notes, [*map(self._row_title, grid.rows)])
         rows = []
         for row, mark in zip(grid.rows, marks, strict=True):
-            # The footnote's mark follows the last of the row's names.
-            *names, last_name = map(grid.value_title, grid.row_keys, row)
-            cells = [column.get(row, Cell("–")) for column in columns]
-            rows.append([*map(Cell, names), Cell(_footnotes.marked(last_name, mark)), *cells])
-        # The stubs are the headings of the columns that name the rows.
-        stubs = [grid.key_title(key, heading=True) for key in grid.row_keys]
+            name_cells = self._name_cells(row, mark)
+            value_cells = [cells.get(row, Cell("–")) for cells in cells_by_column]
+            rows.append([*name_cells, *value_cells])
+
+        name_headings = [grid.key_title(key, heading=True) for key in grid.row_keys]
         caption = [*self.about_runs(), *self._about_cells([cell for row in rows for cell in row])]
-        return TextTable(stubs, headings, rows, " ".join(caption), footnotes)
+        return TextTable(name_headings, headings, rows, " ".join(caption), footnotes)
+
+    def _value_cells(self, column: _Column, unit: float) -> dict[Position, Cell]:
+        """Return a column's cells by row. Only the first quantity is compared with the baseline."""
+        is_first_quantity = column.value is self.values[0]
+        return format_column(
+            column.by_row,
+            _style(column.value, unit),
+            self.seeds,
+            baseline=self._baseline if is_first_quantity else None,
+            comparisons=self._comparisons,
+            is_adaptive=self._is_adaptive,
+        )
+
+    def _name_cells(self, row: Position, mark: str) -> list[Cell]:
+        """Return the cells that name a row, one per setting; a footnote's `mark` ends the last."""
+        *names, last_name = map(self.grid.value_title, self.grid.row_keys, row)
+        return [*map(Cell, names), Cell(_footnotes.marked(last_name, mark))]
 
     def about_runs(self, final: bool = True) -> Iterator[str]:
-        """Yield a caption's sentences on the experiment; `final` says that it shows last values."""
+        """Yield a caption's sentences on the experiment.
+
+        `final` says whether the table or figure shows the runs' final values, as opposed to curves.
+        """
         grid = self.grid
         runs = grid.runs
         if experiment := self._describe_experiment():
             yield f"{experiment}."
+        # This is a phrase such as "Final evaluation" or "Mean of the last 3 evaluations".
         evaluation = _finals.reported_round(grid.sweeps.rounds, self.last).capitalize()
         seeds = (
             f"mean ± standard deviation over {self.seeds} seeds" if self.seeds > 1 else "one seed"
@@ -276,7 +375,7 @@ class Summary:
             yield from _clients.caption(grid.sweeps, self.values)
         for note in (_subsets.caption(self._runs), scores.client_sample_note(grid.sweeps.rounds)):
             if note:
-                yield markup.plain(note)
+                yield markup.plain(note)  # `plain` returns one line of literal text.
         tuned = [run.selection is not None for run in runs]
         if any(tuned):
             subject = "Hyperparameters" if all(tuned) else "Some rows' hyperparameters"
@@ -287,7 +386,7 @@ class Summary:
         if unequal := grid.unequal_conditions():
             more = " and other settings" if len(unequal) > 4 else ""
             yield markup.plain(f"The compared runs differ in {', '.join(unequal[:4])}{more}.")
-        if any(run.is_stored for run in runs):
+        if any(run.is_stored for run in runs):  # Some results came with a benchmark.
             yield STORED_NOTE
             yield from grid.sweeps.stored_notes()
             yield from _caveats.sentences(run.settings["benchmark"] for run in runs)
@@ -299,7 +398,7 @@ class Summary:
         setup = [
             pattern.format(grid.value_title(key, runs[0].settings[key]))
             for key, pattern in _SETUP.items()
-            if runs[0].settings.get(key) and len({run.settings.get(key) for run in runs}) == 1
+            if _is_set_alike(runs, key)
         ]
         if "method" not in (*grid.row_keys, *grid.column_keys):
             methods = dict.fromkeys(run.settings["method"] for run in runs)
@@ -307,13 +406,9 @@ class Summary:
         settings = pd.DataFrame([run.settings for run in runs])
         # These phrases describe the model, the graph or sampling, and the budget.
         setup += _experiment.phrases(settings, lambda name: grid.value_title("", name))
-        # Only runs on a benchmark have the setting `overridden`; the others have a scale's name.
-        benchmarks = {
-            run.settings["benchmark"] if "overridden" in run.settings else "" for run in runs
-        }
         text = ", ".join(setup)
-        if len(benchmarks) == 1 and all(benchmarks):
-            return f"Benchmark {markup.plain(benchmarks.pop())}: {text}"
+        if benchmark := _common_benchmark(runs):
+            return f"Benchmark {markup.plain(benchmark)}: {text}"
         return text
 
     def _about_cells(self, cells: Sequence[Cell]) -> Iterator[str]:
@@ -333,7 +428,7 @@ class Summary:
                 f"{self._row_title(self._baseline)}, with its 95 % confidence "
                 f"interval{corrected}."
             )
-        if "(n=" in suffixes:
+        if "(n=" in suffixes:  # Such a cell states its own number of seeds.
             yield "n: the seeds with a value. A cell is not ranked if a finished seed has none."
         if RISING in suffixes:
             yield f"{RISING} Still rising at the last round."
@@ -356,6 +451,7 @@ class Summary:
             [number(column.by_row.get(row, Sample({}))) for column in self._columns]
             for row in grid.rows
         ]
+        # The first level of the column index, named "value", holds the quantity's name.
         columns = [(column.value.name, *column.position) for column in self._columns]
         return pd.DataFrame(
             data,
@@ -364,9 +460,13 @@ class Summary:
         )
 
     def _frame_label(self, key: str, entry: object) -> object:
-        """Return the label of an index entry. The level "value" keeps its quantities' names."""
-        is_name = isinstance(entry, str) and key != "value"
-        return markup.to_text(self.grid.value_title(key, entry)) if is_name else entry
+        """Return the label of an entry in the index level `key`, such as "FedAvg" for "fedavg".
+
+        Numbers and the quantities' names, which form the level "value", stay as they are.
+        """
+        if key == "value" or not isinstance(entry, str):
+            return entry
+        return markup.to_text(self.grid.value_title(key, entry))
 
     def flat_frame(self) -> pd.DataFrame:
         """Return the table for a CSV file: each column's mean, standard deviation and seeds.
@@ -378,6 +478,7 @@ class Summary:
         for index, column in enumerate(self._columns):
             settings = zip(self.grid.column_keys, column.position, strict=True)
             condition = "".join(f" {key}={setting}" for key, setting in settings)
+            # The resulting names look like "accuracy_std data.alpha=0.1".
             for suffix, frame in frames.items():
                 columns[column.value.name + suffix + condition] = frame.iloc[:, index]
         notes = [
@@ -385,59 +486,3 @@ class Summary:
             for note in self._notes
         ]
         return pd.DataFrame(columns).reset_index().assign(**_footnotes.as_columns(notes))
-
-
-def _is_named(row: Position, name: str, mark: str) -> bool:
-    """Return whether `name`, such as "fedprox,0.1", lists a row's settings, ignoring `mark`."""
-    words = name.split(",")
-    settings = [
-        setting.removesuffix(mark) if isinstance(setting, str) else setting
-        for setting in row
-        if setting is not None
-    ]
-    is_equal = len(settings) == len(words) and all(map(matches, settings, words))
-    return is_equal or settings == [name]  # A label may contain commas.
-
-
-def _why_missing(value: Value, runs: Sequence[Run], num_values: int) -> str:
-    """Return why only `num_values` of a cell's runs have a value, as `Sample.missing` holds it.
-
-    The result is "" if no value is missing, and "–" if some are missing for no known reason.
-    """
-    for run in runs:
-        if run.row["status"] in ("diverged", "failed"):
-            return run.row["status"]
-    if num_values == sum(run.is_completed for run in runs):
-        return ""
-    if num_values > 0:
-        return "–"
-    # No run has a value: all have missed the target, or the method does not record this quantity.
-    return "not reached" if value.column in values.TO_TARGET else ""
-
-
-def _style(value: Value, unit: float) -> Style:
-    """Return how a quantity's cells are written. Costs are often equal across seeds and methods."""
-    decimals = None
-    if value.percent:
-        decimals = 1
-    elif value.is_score:
-        decimals = 3
-    return Style(
-        best=value.best,
-        decimals=decimals,
-        unit=unit,
-        zero_spread=not value.is_cost,
-        bold_ties=not value.is_cost,
-        factor=value.factor,
-    )
-
-
-def _overridden(runs: Sequence[Run], shown: Sequence[str]) -> list[str]:
-    """Return the untuned settings, other than `shown`, in which runs deviate from a benchmark."""
-    changed = {
-        key
-        for run in runs
-        for key in run.settings.get("overridden", "").split()
-        if not (run.selection and key in run.selection.chosen)
-    }
-    return sorted(changed - {*shown})

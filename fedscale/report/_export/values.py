@@ -1,10 +1,9 @@
 """The quantities that a table or figure can show, and their values for each run.
 
 These are the `values` of `fedscale.compare`. A quantity is a score (a version of the task's primary
-metric, such as `accuracy_mean`), a cost, or any other numeric column. `rounds` is the table from
-`fedscale.load`, with one row per run and round. Its dotted columns, such as `local.lr`, hold the
-run's settings. A sweep's objective is the column by which it ranks its runs, as "COLUMN",
-"COLUMN:min" or "COLUMN:max".
+metric, such as `accuracy_mean`), a cost, or any other numeric column of the results. `parse` turns
+the name that a user gave into a `Value`. `final_values` then computes one number per run for a
+table, and `by_round` one number per round for a curve.
 """
 
 from __future__ import annotations
@@ -33,6 +32,7 @@ _PER_ROUND = {
     "merge_seconds": "aggregation",
     "measure_seconds": "evaluation",
 }
+# `_finals.TOTAL` is the prefix "total_", which names a counter's sum over the rounds.
 _COSTS = {
     **{name: f"{title} per client and round" for name, title in COUNTERS.items()},
     **{_finals.TOTAL + name: f"total {title}" for name, title in COUNTERS.items()},
@@ -45,7 +45,10 @@ _COSTS = {
 }
 """The titles of the quantities for which less is better."""
 _SCORE_TITLES = {"mean": "{}", **_objective._TITLES}
-"""Patterns for the title of a score, by the suffix of its column."""
+"""Patterns for the title of a score, by the suffix of its column.
+
+For example, "min" has the pattern "lowest client {}", in which {} stands for the metric's title.
+"""
 
 
 @dataclass(frozen=True)
@@ -55,7 +58,7 @@ class Value:
     name: str
     """The name under which the user asked for it."""
     column: str
-    """Its column in `rounds`, or a name in `_COSTS`."""
+    """Its column in the per-round results, or a name in `_COSTS`."""
     title: str
     best: str | None
     """Whether its "max" or its "min" is best, or None if that is unknown."""
@@ -74,10 +77,12 @@ class Value:
 
     def unit(self, amounts: Sequence[float]) -> tuple[float, str]:
         """Return the unit in which to write `amounts`, and its symbol for a heading."""
-        if not (self.is_cost and "bytes" in self.column):
+        counts_bytes = self.is_cost and "bytes" in self.column
+        if not counts_bytes:
             return 1.0, " (%)" if self.percent else ""
         positive = [amount for amount in amounts if amount > 0] or [0]
-        # Take the largest amount's unit, unless the smallest would be written as less than 0.1.
+        # The largest amount decides the unit, unless the smallest would then be written as less
+        # than 0.1. For example, 2 GB and 500 MB are written in GB, but 2 GB and 5 MB in MB.
         size = min(max(positive), 10 * min(positive))
         for unit, symbol in ((1e9, " (GB)"), (1e6, " (MB)"), (1e3, " (kB)")):
             if size >= unit:
@@ -88,7 +93,9 @@ class Value:
 def parse(text: str, rounds: pd.DataFrame, objectives: Sequence[str] = ()) -> Value:
     """Return the quantity "NAME", "NAME:min" or "NAME:max".
 
-    `objectives` are those that the sweeps stored, which declare their columns' directions.
+    `rounds` is the table from `fedscale.load`, with one row per run and round. `objectives` are the
+    texts by which the sweeps ranked their runs, such as "loss:min". They tell whether less or more
+    is better for their columns.
 
     Raises:
         ConfigError: No completed run recorded it.
@@ -98,35 +105,45 @@ def parse(text: str, rounds: pd.DataFrame, objectives: Sequence[str] = ()) -> Va
         raise ConfigError(f"value {text}: unknown direction; write {name}:min or {name}:max")
     primary_metrics = scores.primary_metrics(rounds)
     column = _find_column(name, rounds, [metric.name for metric in primary_metrics])
-
-    # The generic title and direction are refined for costs and scores.
-    known = measures.KNOWN.get(column)
-    title = known.title if known else column.replace("_", " ")
-    value = Value(
-        name, column, title, best=measures.direction(column), percent=scores.is_percent(column)
-    )
-    if column in _COSTS:
-        value = replace(value, title=_COSTS[column], best="min")
-    is_spread = column.endswith(("_std", "_ci"))
-    for metric in primary_metrics:
-        if column in scores.columns_of(metric) and not is_spread:
-            pattern = _SCORE_TITLES.get(column.removeprefix(f"{metric.name}_"), title)
-            value = replace(value, title=pattern.format(metric.title), best="max", is_score=True)
-
+    value = _describe(name, column, primary_metrics)
     # The user's direction comes first, and then the one that an objective declares.
     return replace(value, best=mode or _declared_direction(column, objectives) or value.best)
+
+
+def _describe(name: str, column: str, primary_metrics: Sequence[measures.Measure]) -> Value:
+    """Return the quantity in `column`, with its title and its default direction."""
+    known = measures.KNOWN.get(column)  # a built-in metric, or None
+    plain_title = known.title if known else column.replace("_", " ")
+    plain = Value(
+        name,
+        column,
+        plain_title,
+        best=measures.direction(column),
+        percent=scores.is_percent(column),
+    )
+    # A primary metric has several columns, such as `accuracy_mean` and `accuracy_min`. All of them
+    # are scores, except for its standard deviation and confidence interval.
+    matching_metrics = [metric for metric in primary_metrics if column in scores.columns_of(metric)]
+    is_spread = column.endswith(("_std", "_ci"))
+    if matching_metrics and not is_spread:
+        metric = matching_metrics[-1]
+        suffix = column.removeprefix(f"{metric.name}_")
+        title = _SCORE_TITLES.get(suffix, plain_title).format(metric.title)
+        return replace(plain, title=title, best="max", is_score=True)
+    if column in _COSTS:
+        return replace(plain, title=_COSTS[column], best="min")
+    return plain
 
 
 def _find_column(name: str, rounds: pd.DataFrame, metric_names: Sequence[str]) -> str:
     """Return the column that a user means by `name`, or raise a ConfigError if no run has it."""
     # Users write "accuracy" for the column `accuracy_mean`, and likewise "accuracy_own".
-    short_names = {
-        f"{metric}{own}_mean": metric + own for metric in metric_names for own in ("", "_own")
-    }
-    column = f"{name}_mean" if name in short_names.values() else name
+    short_names = [metric + suffix for metric in metric_names for suffix in ("", "_own")]
+    column = f"{name}_mean" if name in short_names else name
     recorded = _recorded(rounds)
     if column not in recorded:
-        choices = [short_names.get(other, other) for other in recorded]
+        short_name_of = {f"{short}_mean": short for short in short_names}
+        choices = [short_name_of.get(other, other) for other in recorded]
         raise ConfigError(
             f"value {name}: no completed run recorded this; choose from {', '.join(choices)}"
         )
@@ -145,24 +162,28 @@ def _declared_direction(column: str, objectives: Sequence[str]) -> str:
 def _recorded(rounds: pd.DataFrame) -> list[str]:
     """Return the names of the quantities that the completed runs can show."""
     numbers = rounds[rounds["status"] == "completed"].select_dtypes("number")
-    # Settings and counts of rounds are not results, unless a custom metric has such a name.
-    skipped = {*RunConfig.model_fields, "round", "cycle"} - {*tables.extra_metrics(rounds)}
-    names = [str(name) for name in numbers.columns[numbers.notna().any()]]
-    names = [name for name in names if "." not in name and name not in skipped]
-    return [
-        *names,
-        *(_finals.TOTAL + name for name in COUNTERS if name in names),
-        "seconds",
-        *TO_TARGET,
-    ]
+    filled = [str(name) for name in numbers.columns[numbers.notna().any()]]
+    # The run's settings, such as `seed` and `local.lr`, and the numbering of its rounds are not
+    # results. A custom metric is one, even if it has the name of a field of `RunConfig`.
+    custom_metrics = set(tables.extra_metrics(rounds))
+    not_results = {*RunConfig.model_fields, "round", "cycle"} - custom_metrics
+    results = [name for name in filled if "." not in name and name not in not_results]
+    # The remaining quantities are not columns of `rounds`; `final_values` computes them.
+    totals = [_finals.TOTAL + name for name in COUNTERS if name in results]
+    return [*results, *totals, "seconds", *TO_TARGET]
 
 
 def final_values(
     value: Value, done: pd.DataFrame, runs: pd.DataFrame, last: int, target: float | None
 ) -> pd.Series:
-    """Return each run's value by run ID, given the rounds `done` of the completed runs.
+    """Return each run's final value, indexed by run ID.
 
-    A metric is averaged over the `last` evaluations, and a cost covers the whole run.
+    Args:
+        value: The quantity.
+        done: The per-round results of the completed runs.
+        runs: The runs' records, which hold their run times.
+        last: The number of last evaluations over which a metric is averaged. Costs ignore it.
+        target: The score that the quantities in `TO_TARGET` refer to, if the user gave one.
     """
     column = value.column
     if column == "seconds":
@@ -170,7 +191,8 @@ def final_values(
     if column in TO_TARGET:
         if target is None:
             raise ConfigError(f"value {column}: there is no target; add --target, such as 80")
-        return tables._costs_to_target(done, target)[TO_TARGET[column]].astype(float)
+        costs = tables._costs_to_target(done, target)  # one row per run that reached the target
+        return costs[TO_TARGET[column]].astype(float)
     return value.factor * _finals.final_values(done, [column], last)[column]
 
 

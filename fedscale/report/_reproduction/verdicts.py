@@ -1,12 +1,12 @@
 """Judge a paper's claims by the measured differences between its cells.
 
-An `Item` is one of a paper's tables or figures, and `item.published` holds the values that the
-paper gives for its cells. A `Claim` lists pairs of cells. A pair's lead is the first cell's
-advantage over the second, for each seed, and the claim is that every lead lies in the range
-`claim.between`, by default above 0. `RULE` states the whole test.
+An `Item` is one of a paper's tables or figures, and each of its cells is one experiment that was
+run with several seeds. A `Claim` lists pairs of cells, which it identifies by their positions in
+the item. A pair's lead is the first cell's advantage over the second, for each seed. The claim is
+that every lead lies in the range `claim.between`, by default above 0.
 
-A cell's position identifies it within the item. A cell `matches_paper` if it was run at the paper's
-scale, that is, with the paper's dataset, model and settings.
+`judge` first checks that range (the direction), and then whether the results also agree with the
+paper's numbers (the size). `RULE` states the whole test.
 """
 
 from __future__ import annotations
@@ -55,7 +55,8 @@ def judge(results: Results, item: Item, claim: Claim) -> Verdict:
     """Apply `RULE` to a claim."""
     cells = {position: results.experiments.cell(item, position) for position in claim.positions}
     first_cell = cells[claim.positions[0]]
-    measure = MEASURES[first_cell.measure]
+    measure = MEASURES[first_cell.measure]  # the compared quantity, such as the test accuracy
+    # A cell matches the paper if it was run at the paper's scale: its dataset, model and settings.
     matches_paper = all(cell.matches_paper for cell in cells.values())
     published = published_lead(item, claim, measure) if matches_paper else None
 
@@ -64,15 +65,17 @@ def judge(results: Results, item: Item, claim: Claim) -> Verdict:
         return Verdict("none: another dataset")
     if not matches_paper and not has_direction(claim):
         return Verdict(NEEDS_SCALE)
-    # `failure` returns "diverged", "failed" or "", so `max` finds any status that is not empty.
+    # `results.failure` returns "failed", "diverged" or "", and `max` prefers them in that order.
     if failure := max(map(results.failure, cells.values())):
         return Verdict(f"none: a run {failure}")  # The other seeds would look too good.
+    # Each cell's values form a series that is indexed by seed.
     values = {
         position: pd.Series(results.by_seed(cell), dtype=float) for position, cell in cells.items()
     }
     if any(seeds.empty for seeds in values.values()):
         return Verdict(NOT_RUN, published_lead=published)
-    # A cell with a threshold counts the cycles until that accuracy, and is NaN if it is never met.
+    # If the cells have a threshold, a value is the number of cycles (rounds) that a run needed to
+    # reach that accuracy, or NaN if it never did.
     if first_cell.threshold:
         if not matches_paper and all(seeds.isna().all() for seeds in values.values()):
             return Verdict("none: threshold not reached")
@@ -80,17 +83,16 @@ def judge(results: Results, item: Item, claim: Claim) -> Verdict:
         values = {position: seeds.fillna(never) for position, seeds in values.items()}
 
     # Judge the direction, and at the paper's scale also the size.
-    sign = 1 if measure.best == "max" else -1
+    sign = 1 if measure.best == "max" else -1  # A positive lead then always favours the first cell.
     leads = [
-        sign * differences.paired(values[ours], values[theirs]).dropna()
-        for ours, theirs in claim.pairs
+        sign * differences.paired(values[first], values[second]).dropna()
+        for first, second in claim.pairs
     ]
-    low, high = claim.between
-    # The weakest lead lies nearest to an end of the claimed range, or farthest outside it.
-    weakest = min(leads, key=lambda lead: min(lead.mean() - low, high - lead.mean()))
+    weakest = _weakest_lead(leads, claim.between)
     text = direction(leads, claim.between)
     if text == DIRECTION_HOLDS and matches_paper:
-        # These are the per-seed distances from the published cells and from the published lead.
+        # `item.published` has the paper's values of some cells. Each of those cells is compared
+        # with its value, seed by seed, and the weakest lead with the paper's smallest one.
         errors = [
             values[position] - item.published[position]
             for position in cells
@@ -100,6 +102,17 @@ def judge(results: Results, item: Item, claim: Claim) -> Verdict:
             errors.append(weakest - published)
         text = _judge_size(errors, measure.tolerance)
     return Verdict(text, lead=weakest.mean(), margin=_margin(weakest), published_lead=published)
+
+
+def _weakest_lead(leads: Sequence[pd.Series], between: tuple[float, float]) -> pd.Series:
+    """Return the lead that supports a claim least. For the default range, it is the smallest."""
+    low, high = between
+
+    def distance_inside(lead: pd.Series) -> float:
+        """Return the mean's distance from the range's nearer end; it is negative outside."""
+        return min(lead.mean() - low, high - lead.mean())
+
+    return min(leads, key=distance_inside)
 
 
 def has_direction(claim: Claim) -> bool:
@@ -118,7 +131,7 @@ def published_lead(item: Item, claim: Claim, measure: Measure) -> float | None:
         return None
     sign = 1 if measure.best == "max" else -1
     published = item.published
-    return min(sign * (published[ours] - published[theirs]) for ours, theirs in claim.pairs)
+    return min(sign * (published[first] - published[second]) for first, second in claim.pairs)
 
 
 def direction(leads: Sequence[pd.Series], between: tuple[float, float] = _POSITIVE) -> str:
@@ -126,7 +139,8 @@ def direction(leads: Sequence[pd.Series], between: tuple[float, float] = _POSITI
     low, high = between
     if _any_outside(leads, low, high):
         return FAILS
-    # Every interval has to agree (an intersection-union test), so none needs a correction.
+    # The claim holds only if every lead's interval lies inside the range. More pairs only make that
+    # harder, so these intervals need no Bonferroni correction (an intersection-union test).
     if all(low + _margin(lead) < lead.mean() < high - _margin(lead) for lead in leads):
         return DIRECTION_HOLDS
     return UNDECIDED
@@ -134,7 +148,9 @@ def direction(leads: Sequence[pd.Series], between: tuple[float, float] = _POSITI
 
 def _judge_size(errors: Sequence[pd.Series], tolerance: float | None) -> str:
     """Judge the distances from the published values, for a claim whose direction holds."""
-    if tolerance is None:  # The measure is not comparable, so published values cannot be confirmed.
+    if tolerance is None:
+        # Such a measure, for example a time, cannot be compared with the paper's numbers. If the
+        # paper gives any, only the direction is confirmed. If it gives none, nothing else remains.
         return DIRECTION_HOLDS if errors else HOLDS
     if all(abs(error.mean()) <= tolerance for error in errors):
         return HOLDS
