@@ -4,16 +4,13 @@ A model file is in safetensors format. Each trained parameter is stored with one
 model, and the tensor `clients` gives each client's row. Frozen parameters are stored once, under
 `fixed.NAME`. The metadata contains the run configuration and the input format, both as JSON.
 
-The code uses these terms:
+The input format is a dict that describes the training data (their shapes, classes and
+preprocessing), so that the model can be rebuilt without them. A `Run` and a file's metadata both
+store it under the name "samples".
 
-- The backbone is the component that defines the model, and a learner computes its forward pass. A
-  `ClientWorker` builds the learner, as it does in training.
-- A `Payload` is a dict of trained tensors with one row per client.
-- The input format is a dict from `engine.problems.describe_dataset`. A `Run`, a file's metadata and
-  the constructor of `Model` have it under the name "samples". Its "kinds" are the (dtype, shape) of
-  a sample in each domain, or source dataset. "classes" has each domain's number of classes, and
-  "names" the class names. "targets" is the shape of a target that is not a class label, and "unit"
-  and "scale" hold the statistics that standardize targets and features.
+`pack_models` turns a run into these tensors and metadata, and `save_model` writes them. To load a
+client's model, `_load_client` builds a learner, which is the object that computes the model's
+forward pass in training too. `Model` wraps it together with the client's tensors.
 """
 
 from __future__ import annotations
@@ -62,6 +59,18 @@ BATCH = 256
 """Batch size for inference."""
 
 
+def _image_format(learner: Any) -> dict[str, Any]:
+    """Return the image size and normalization of prompt tuning's frozen vision transformer.
+
+    The result is empty for any other model, because only those transformers have a `spec`.
+    """
+    model = getattr(learner, "model", learner)
+    spec = getattr(model, "spec", None)
+    if spec is None:
+        return {}
+    return {"image_size": spec.image_size, "mean": spec.mean, "std": spec.std}
+
+
 class Model(nn.Module):
     """One client's trained model together with its input preprocessing.
 
@@ -78,31 +87,33 @@ class Model(nn.Module):
     ) -> None:
         """Build the model from one client's tensors; `samples` describes the input format."""
         super().__init__()
+        input_format = samples
         self.backbone = run.backbone.display_name
         self.task = run.task
-        self.part = run.backbone  # the component, whereas `self.backbone` is only its name
+        # `part` is the component that defines the model, whereas `backbone` is only its name.
+        self.part = run.backbone
+        # The tensors of a payload have a leading client axis, whose length is 1 here.
         self.trained = {name: value[0] for name, value in payload.items()}
-        # Only the frozen vision transformers of prompt tuning have a `spec`.
-        spec = getattr(getattr(learner, "model", learner), "spec", None)
-        self.image_format: dict[str, Any] = {}
-        if spec is not None:
-            self.image_format = {"image_size": spec.image_size, "mean": spec.mean, "std": spec.std}
+        self.image_format: dict[str, Any] = _image_format(learner)
         self.pictures = self.image_format  # its name in earlier releases
         self.learner = learner
         self.names = list(payload)  # the names of the trained tensors
-        self._source = (run, samples)  # what is needed to rebuild the learner on another device
+        self._source = (run, input_format)  # These rebuild the learner on another device.
 
-        self.classes = tuple(samples.get("names", ()))
-        dtype, shape = samples["kinds"][0]
+        self.classes = tuple(input_format.get("names", ()))
+        # "kinds" has the dtype and shape of a sample for each source dataset of the run.
+        dtype, shape = input_format["kinds"][0]
         self.kind = np.dtype(dtype)
         self.shape = tuple(shape)
         # These are the original pixel values of black and white.
-        self.black_white = tuple(samples.get("black_white", (0.0, 1.0)))
-        self.scale = Scale.read(samples["scale"]) if samples.get("scale") else None
-        self.preprocessor = Preprocessor(samples)
-        self.unit = samples.get("unit")
+        self.black_white = tuple(input_format.get("black_white", (0.0, 1.0)))
+        # If training standardized the features, `scale` is the function that does the same.
+        self.scale = Scale.read(input_format["scale"]) if input_format.get("scale") else None
+        self.preprocessor = Preprocessor(input_format)
+        # `unit` has the statistics that standardized regression targets; it is None otherwise.
+        self.unit = input_format.get("unit")
 
-        # `one` builds an ordinary module with the client's weights, if the learner supports that.
+        # `one` returns an ordinary module with the client's weights, or None if it is unsupported.
         self.network: nn.Module | None = learner.one(payload)
         if self.network is None:
             # As buffers, the tensors follow `to`. A buffer's name cannot contain dots.
@@ -177,27 +188,35 @@ class Model(nn.Module):
         array = self.preprocessor(samples, self.part.encoded if self.part.texts else None)
         if self.scale is not None:
             array = self.scale(array)
-        parts = [array[start : start + BATCH] for start in range(0, len(array), BATCH)]
-        outputs = torch.cat([self._logits(part) for part in parts])
+        batches = [array[start : start + BATCH] for start in range(0, len(array), BATCH)]
+        outputs = torch.cat([self._logits(batch) for batch in batches])
         # Regression targets were standardized for training, which `in_unit` undoes.
         return outputs if self.unit is None else self.task.in_unit(outputs[:, 0], self.unit)
 
     def _logits(self, samples: np.ndarray) -> Tensor:
         """Run one batch through the client's own module or, if it has none, through the learner."""
-        if self.network is not None and isinstance(self.part, Language):
-            flat: Tensor = self.network(torch.tensor(samples, device=self._device))
-            return flat
-        if self.network is not None:
-            view = self.learner.view  # It preprocesses samples into the network's inputs.
-            device = self._device
-            wrapper = self.learner.network  # It adapts a module's inputs and outputs.
-            with wrapper.controlled_randomness(device, self.network.training):
-                x = view.ready(view.inputs(samples, device))
-                return wrapper.predict(self.network, x)
-        entries = {name: self.get_buffer(f"held{number}") for number, name in enumerate(self.names)}
-        learner = self._moved_learner()
-        logits: Tensor = learner.logits(Payload(entries), learner.inputs(samples))
-        return logits[0]  # The first axis runs over clients.
+        if self.network is None:
+            # The learner computes the logits from the client's tensors, which are in the buffers.
+            tensors = {
+                name: self.get_buffer(f"held{number}") for number, name in enumerate(self.names)
+            }
+            learner = self._moved_learner()
+            logits_by_client: Tensor = learner.logits(Payload(tensors), learner.inputs(samples))
+            return logits_by_client[0]
+
+        if isinstance(self.part, Language):  # A language model takes the token IDs as they are.
+            logits: Tensor = self.network(torch.tensor(samples, device=self._device))
+            return logits
+
+        # Any other module is called as in training. `view.inputs` converts the samples to a tensor,
+        # and `view.ready` resizes and normalizes images. `adapter` passes the tensor to the module
+        # and extracts the logits from its output.
+        view = self.learner.view
+        device = self._device
+        adapter = self.learner.network
+        with adapter.controlled_randomness(device, self.network.training):
+            x = view.ready(view.inputs(samples, device))
+            return adapter.predict(self.network, x)
 
 
 @with_float32_default
@@ -225,7 +244,8 @@ def load_model(
         >>> fs.load_model(run)(x[:5]).shape
         torch.Size([5, 4])
     """
-    return Model(*_load_client(source, client, backbone, device)).eval()
+    learner, payload, input_format, config = _load_client(source, client, backbone, device)
+    return Model(learner, payload, input_format, config).eval()
 
 
 def _client_number(client: int | str, input_format: Mapping[str, Any]) -> int:
@@ -266,9 +286,11 @@ def _load_client(
             f"client={client}: no such client; use an ID from 0 to {len(row_of_client) - 1}"
         )
 
-    # With None, the worker loads the pretrained weights; with {}, it needs none.
-    pretrained: Weights | None = {} if _has_all_weights(config, tensors) else None
-    worker = _worker(config, input_format, device, client_stats={}, weights=pretrained)
+    # Passing empty weights keeps the worker from loading pretrained ones that are not needed.
+    if _has_all_weights(config, tensors):
+        worker = _worker(config, input_format, device, client_stats={}, weights={})
+    else:
+        worker = _worker(config, input_format, device, client_stats={})
     row = row_of_client[client]
     payload = Payload()
     frozen = {}
@@ -296,6 +318,7 @@ def _has_all_weights(config: RunConfig, tensors: Mapping[str, np.ndarray]) -> bo
     if isinstance(backbone, Language) and backbone.train == "lora":
         # The language model below the adapters is frozen, and the file may leave it out.
         return any(name.startswith("fixed.") for name in tensors)
+    # A model that is an ordinary PyTorch module is saved whole, unless only prompts were trained.
     return isinstance(backbone, ModuleBackbone) and backbone.train != "prompts"
 
 
@@ -323,7 +346,7 @@ def export_adapter(source: Run | str | Path, folder: str | Path, client: int | s
         fedscale.part.ConfigError: backbone.name=linear: only the LoRA adapters and prompts ...
     """
     learner, payload, _, run = _load_client(source, client, None, "cpu")
-    # `prompts.held` is the number of prompts that a client stores.
+    # `offers` lists a component's capabilities, and `held` is the number of prompts per client.
     has_adapter = "lora" in run.backbone.offers or (run.prompts and run.prompts.held)
     if not (isinstance(run.backbone, Language) and has_adapter):
         raise ConfigError(
@@ -403,45 +426,53 @@ def pack_models(
     If `client` is given, the other clients' models may be left out.
     """
     algorithm = run.config.algorithm
-    store = PopulationPayload.of(run.payload).store
-    # An algorithm that evaluates separately builds each client's model in its `eval_model` hook.
+    store = PopulationPayload.of(run.payload).store  # the final state of all clients
+    # `reader` turns the clients' state into the models with which they were evaluated. If an
+    # algorithm evaluates separately, it builds those models itself, in its `eval_model` hook.
     if algorithm is not None and algorithm._evaluates_separately:
         worker, reader = _evaluated_modules(run, store)
     else:
         worker = _worker(run.config, run.samples, "cpu", run.client_stats)
         reader = ModelReader(worker.context, store)
-    # `individual` means that a hook may treat equal clients differently. `eval_model` (`model_of`)
-    # takes one client at a time, but a custom `eval_parameters` must see all of them.
-    needs_all = reader.individual and not reader.model_of
-    if client is None or needs_all or client not in reader.store.clients:
-        models, model_index = reader.distinct_models()
+
+    # `reader.individual` means that a user's hook computes the models. `eval_model`, which the
+    # reader holds as `model_of`, takes one client at a time. The other such hook,
+    # `eval_parameters`, takes groups of clients and must see all of them.
+    hook_needs_all_clients = reader.individual and not reader.model_of
+    if client is None or hook_needs_all_clients or client not in reader.store.clients:
+        models, row_of_client = reader.distinct_models()
     else:
         models = reader.models(np.array([client]))
-        model_index = np.zeros(client + 1, np.int64)  # only this client's entry will be read
+        # The only model is in row 0. The array is just long enough to be indexed by `client`.
+        row_of_client = np.zeros(client + 1, np.int64)
     tensors = {name: np.ascontiguousarray(value) for name, value in models.items()}
-    for name, value in worker.learner.fixed().items():
+    for name, value in worker.learner.fixed().items():  # the frozen parameters
         tensors[f"fixed.{name}"] = value.cpu().contiguous().numpy()
     metadata = {"config": run.config.json_text(), "samples": json.dumps(run.samples)}
-    return {**tensors, "clients": model_index}, metadata
+    return {**tensors, "clients": row_of_client}, metadata
 
 
 def _evaluated_modules(run: Run, store: ClientStore) -> tuple[ClientWorker, ModelReader]:
-    """Load a run's data, so that its algorithm's `eval_model` can be called for any client."""
+    """Return a worker, and a reader that gets each client's model from the `eval_model` hook.
+
+    The hook may use the client's samples, so the worker loads the run's real data.
+    """
     config = run.config
     worker = ClientWorker(0, "cpu")
-    problem = load_problem(config)
-    worker.setup(config, problem, store.clients, *partition_data(config, problem.dataset))
+    problem = load_problem(config)  # the dataset and the pretrained weights
+    partition, client_stats = partition_data(config, problem.dataset)
+    worker.setup(config, problem, store.clients, partition, client_stats)
     worker.probe(dense=False)  # This prepares the initial model.
-    runner = worker.algorithm
+    runner = worker.algorithm  # It calls the algorithm's hooks.
     assert runner is not None
-    # `evaluate` returns a client's module from `eval_model`, and a record of the hook's activity.
-    evaluate = runner.evaluation(
-        int(run.summary["round"]), lambda client: store.read(np.array([client]))
-    )
+    last_round = int(run.summary["round"])
+    evaluate = runner.evaluation(last_round, read=lambda client: store.read(np.array([client])))
 
     def model_of(client: int) -> dict[str, np.ndarray]:
         try:
-            return runner.models.complete(evaluate(client)[0], "its module")
+            module = evaluate(client)[0]  # The second result records what else the hook did.
+            # `complete` copies the module's state to arrays; `name` is for its error messages.
+            return runner.models.complete(module, name="its module")
         except UnsupportedValueError:
             raise ConfigError(
                 f"client={client}: the module from eval_model has another architecture than the "
@@ -461,8 +492,8 @@ def _worker(
 ) -> ClientWorker:
     """Create a worker that rebuilds a run's model without loading the training data.
 
-    Two made-up samples per data domain stand in for the dataset. `weights` holds the backbone's
-    pretrained weights, which are loaded here if it is None.
+    The worker builds its `learner` as it does in training, but from a made-up dataset. `weights`
+    holds the backbone's pretrained weights, which are loaded here unless they are given.
     """
     dataset = _stand_in_dataset(config, input_format)
     try:
@@ -473,45 +504,61 @@ def _worker(
     except WeightsUnavailableError as error:
         raise ConfigError(str(error)) from None
     worker = ClientWorker(0, device)
-    problem = Problem(dataset, weights, input_format["grey"], model_files)
-    no_samples = Partition([], np.zeros(config.data.clients + 1))
+    problem = Problem(dataset, weights, grey=input_format["grey"], model_files=model_files)
+    no_samples = Partition(indices=[], offsets=np.zeros(config.data.clients + 1))
     worker.setup(config, problem, range(config.data.clients), no_samples, client_stats)
     return worker
 
 
 def _stand_in_dataset(config: RunConfig, input_format: Any) -> Dataset:
-    """Return a dataset in the run's input format, with two made-up samples per domain."""
+    """Return a dataset in the run's input format, with two made-up samples per domain.
+
+    A domain is one of the source datasets from which a run's data may be combined.
+    """
     inputs = [_stand_ins(dtype, shape, input_format) for dtype, shape in input_format["kinds"]]
     count = 2 * len(inputs)
+    # If the task's targets are not class labels, "targets" is the shape of one of them.
     targets = None
     if "targets" in input_format and config.task._target_type != "multiclass":
         targets = np.resize([0.0, 1.0], (count, *input_format["targets"])).astype(np.float32)
-    domains = np.repeat(np.arange(len(inputs)), 2)
-    split = Split(tuple(inputs), np.zeros(count, np.int64), domains, targets=targets)
-    classes = tuple(input_format["classes"])
-    words = input_format.get("vocabulary", 0)
-    dataset = Dataset("samples", ("",) * len(classes), classes, split, split, vocabulary=words)
-    dataset = replace(dataset, preprocessing=input_format.get("preprocessing", ""))
+    domain_of_sample = np.repeat(np.arange(len(inputs)), 2)
+    split = Split(
+        tuple(inputs), labels=np.zeros(count, np.int64), domains=domain_of_sample, targets=targets
+    )
+    class_counts = tuple(input_format["classes"])  # the number of classes in each domain
+    dataset = Dataset(
+        name="samples",
+        domains=("",) * len(class_counts),  # The domains need no names.
+        classes=class_counts,
+        train=split,
+        test=split,
+        vocabulary=input_format.get("vocabulary", 0),
+        preprocessing=input_format.get("preprocessing", ""),
+    )
     if "mean_image" in input_format:
         dataset = replace(dataset, _mean_image=np.array(input_format["mean_image"], np.float32))
     return dataset
 
 
-def _stand_ins(kind: str, shape: Sequence[int], input_format: Any) -> np.ndarray:
-    """Return two samples of a dataset's format that are valid for most models.
-
-    Integers are 1 and 0 in turn: a length is positive, and a sequence is never all padding.
-    """
-
-    def values(kind: str, shape: Sequence[int]) -> np.ndarray:
-        if kind.startswith("f"):  # floating point
-            return np.random.default_rng(0).normal(size=(2, *shape)).astype(kind)
-        return np.stack([np.resize([1, 0], shape)] * 2).astype(kind)
-
-    # A layout packs the inputs of a model that has several into one array.
+def _stand_ins(dtype: str, shape: Sequence[int], input_format: Any) -> np.ndarray:
+    """Return two samples of a dataset's format that are valid for most models."""
+    # If the model has several inputs, a layout lists them and packs them into one array.
     if layout := InputLayout.read(input_format.get("preprocessing", "")):
-        return layout.pack({name: values(dtype, size) for name, dtype, size in layout.entries})
-    return values(kind, shape)
+        inputs = {
+            name: _made_up_pair(input_dtype, input_shape)
+            for name, input_dtype, input_shape in layout.entries
+        }
+        return layout.pack(inputs)
+    return _made_up_pair(dtype, shape)
+
+
+def _made_up_pair(dtype: str, shape: Sequence[int]) -> np.ndarray:
+    """Return an array of shape (2, *shape) with values that most models accept."""
+    if dtype.startswith("f"):  # floating point
+        return np.random.default_rng(0).normal(size=(2, *shape)).astype(dtype)
+    # Integers are 1, 0, 1, 0, … An input that is a length is thus positive, and a sequence of
+    # tokens is never all padding.
+    return np.stack([np.resize([1, 0], shape)] * 2).astype(dtype)
 
 
 def _read_model_file(path: Path) -> tuple[dict[str, np.ndarray], dict[str, str]]:
@@ -534,21 +581,16 @@ def _read_model_file(path: Path) -> tuple[dict[str, np.ndarray], dict[str, str]]
 
 def _inference_config(settings: dict[str, Any], backbone: Any, input_format: Any) -> RunConfig:
     """Build a minimal run configuration from the model and task settings of a saved file."""
+    # `restore_component` rebuilds a component from its saved settings. `backbone` is the user's
+    # definition of a custom model, or None.
     values = {"backbone": recorded.restore_component("backbone", settings["backbone"], backbone)}
     for slot in settings.keys() & {"prompts", "lora"}:
         values[slot] = recorded.restore_component(slot, settings[slot])
+    # The head's weights come from the file, so it does not matter how the run computed them.
     values["head"] = Trained(normalise=settings["head"]["normalise"])
-    task = settings.get("task", {"name": "classes"})
-    # Only a custom task has a "code" hash. Inference does not need its loss, so a built-in task
-    # stands in: "classes" is classification, and "numbers" is regression.
-    if task.get("code"):
-        if len(input_format.get("targets", ())) == 2:  # each target is a mask (height, width)
-            task = {"name": "segmentation", "ignore_index": task.get("ignore_index", 255)}
-        elif input_format.get("unit") is None:  # Only regression standardizes its targets.
-            task = {"name": "classes"}
-        else:
-            task = {"name": "numbers"}
-    # A configuration must have data, an aggregation rule and a protocol; inference uses none.
+    task = _built_in_task(settings.get("task", {"name": "classes"}), input_format)
+    # A configuration must have data, an aggregation rule and a protocol. Inference uses none of
+    # them, so these are placeholders.
     base = {
         "merge": Mean(),
         "regime": Server(),
@@ -558,3 +600,18 @@ def _inference_config(settings: dict[str, Any], backbone: Any, input_format: Any
         "precision": settings["precision"],
     }
     return build(base, values)
+
+
+def _built_in_task(task: dict[str, Any], input_format: Any) -> dict[str, Any]:
+    """Return a saved task's settings or, for a custom task, those of a matching built-in one.
+
+    Inference does not need a custom task's loss, so its code does not have to be available.
+    """
+    is_custom = bool(task.get("code"))  # the hash of a custom task's code
+    if not is_custom:
+        return task
+    if len(input_format.get("targets", ())) == 2:  # Each target is a mask (height, width).
+        return {"name": "segmentation", "ignore_index": task.get("ignore_index", 255)}
+    if input_format.get("unit") is not None:  # Only regression standardizes its targets.
+        return {"name": "numbers"}  # the stored name of regression
+    return {"name": "classes"}  # the stored name of classification

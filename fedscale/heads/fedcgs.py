@@ -13,7 +13,10 @@ from torch import Tensor
 from fedscale.heads.analytic import solve
 
 ABSENT_CLASS_OFFSET = -math.log(1e300)
-"""Logit offset that keeps a class without samples from being predicted."""
+"""Logit offset that keeps a class without samples from being predicted.
+
+Adding it to a logit divides the class's odds by 1e300.
+"""
 
 
 def fit_head(sums: Tensor, counts: Tensor, gram: Tensor, gamma: float) -> tuple[Tensor, Tensor]:
@@ -49,21 +52,29 @@ def fit_head(sums: Tensor, counts: Tensor, gram: Tensor, gamma: float) -> tuple[
             "FedCGS needs more than 1 training sample to estimate the feature covariance, but got "
             f"{float(total):g}; add training data"
         )
+
+    # For n feature vectors h with mean m and sum s, the Gram matrix is Σ h hᵀ. Their covariance is
+    # Σ (h − m)(h − m)ᵀ / (n − 1), and that sum expands to gram − m sᵀ − s mᵀ + n m mᵀ.
     feature_sum = sums.sum(dim=1)
     mean = feature_sum / total
     cross = torch.outer(mean, feature_sum)
     S = (gram - cross - cross.T + total * torch.outer(mean, mean)) / (total - 1)
     S = S + gamma * torch.eye(d, dtype=torch.float64, device=S.device)
-    # If the mean far exceeds the standard deviation, computing S suffers from cancellation.
-    uncentred_diagonal = gram.diagonal() / (total - 1) + gamma
+
+    # The classifier is computed for the P classes that have samples.
     present = counts > 0
-    means = sums[:, present] / counts[present]
+    class_means = sums[:, present] / counts[present]  # (d, P)
+    # `solve` returns S⁻¹ · class_means, (d, P). To decide whether S is singular, it estimates the
+    # rounding error of S from the diagonal before the subtraction above and the number of samples.
+    uncentred_diagonal = gram.diagonal() / (total - 1) + gamma
     present_weight = solve(
-        S, means, uncentred_diagonal, lam=gamma, name="the covariance S", samples=float(total)
+        S, class_means, uncentred_diagonal, lam=gamma, name="the covariance S", samples=float(total)
     )
     log_prior = (counts[present] / total).log()
-    largest_class = int(counts[present].argmax())
-    present_bias = -0.5 * (means * present_weight).sum(dim=0) + log_prior
+    present_bias = -0.5 * (class_means * present_weight).sum(dim=0) + log_prior  # (P,)
+
+    # All K classes first get the values for an absent class, and the present ones then their own.
+    largest_class = int(counts[present].argmax())  # an index among the P present classes
     weight = present_weight[:, largest_class, None].repeat(1, K)
     bias = (present_bias[largest_class] + ABSENT_CLASS_OFFSET).repeat(K)
     weight[:, present] = present_weight

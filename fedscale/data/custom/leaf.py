@@ -2,12 +2,9 @@
 
     {"users": ["a", …], "user_data": {"a": {"x": [sample, …], "y": [label, …]}, …}}
 
-Each LEAF user becomes a client. `read` first gives each file a split (an `Assignment`), either by
-the path pattern in `data.layout` (a `Layout`) or by `_guess`. `_read_users` then turns each split's
-files into a `RawSplit`, whose samples are numbers, next-character windows, texts or images.
-
-A `revision` is the number of the latest fix to the readers that changes how these files are read,
-or 0. It keeps the results of earlier releases from being reused.
+Each LEAF user becomes a client. `read` first assigns each file to the training or the test split.
+`_read_users` then turns each split's files into a `RawSplit`, which holds the samples, labels and
+client IDs. The samples are numbers, windows for next-character prediction, texts or images.
 """
 
 from __future__ import annotations
@@ -50,8 +47,12 @@ from fedscale.data.custom.values import pad_tokens
 FEMNIST_PIXELS = 28 * 28
 """Values per FEMNIST sample. LEAF stores each image as a flat list of floats in [0, 1]."""
 _KEYS = ("users", "user_data", "num_samples", "hierarchies")
+"""The top-level keys that LEAF's format defines."""
 _STAGES = ("rem_user_data", "sampled_data", "all_data")
-"""The folders in which LEAF's scripts leave copies of the unsplit samples, latest first."""
+"""The output folders of the stages of LEAF's preprocessing scripts, latest stage first.
+
+Each holds a copy of the samples before they are split into training and test sets.
+"""
 _SOURCES = ("raw_data", "raw", "intermediate", "meta", *_STAGES)
 """The folders of LEAF's scripts whose files need no warning if they are not read."""
 _MARKS = {"<BOS>", "<EOS>", "<PAD>"}
@@ -61,17 +62,20 @@ _MARKS = {"<BOS>", "<EOS>", "<PAD>"}
 def is_leaf(path: str) -> bool:
     """Return whether a JSON file appears to be in the format of the LEAF federated benchmark."""
     with open(path, "rb") as stream:
-        # Without zero bytes, UTF-16 matches too.
+        # Removing the zero bytes lets the patterns below match UTF-16 text too.
         start = stream.read(delimited.SNIFF_LENGTH).replace(b"\0", b"")
-    # A long list of users may push "user_data" beyond the start, so LEAF's first key counts too.
-    keys = rb'"user_data"\s*:\s*\{|^[^[{]*\{[^[{]*"(users|num_samples|hierarchies)"\s*:\s*\['
-    return bool(re.search(keys, start))
+    user_data = rb'"user_data"\s*:\s*\{'
+    # A long list of users may push "user_data" beyond the bytes that were read. The file therefore
+    # also counts if it is an object whose first nested value is one of LEAF's lists.
+    leading_list = rb'^[^[{]*\{[^[{]*"(users|num_samples|hierarchies)"\s*:\s*\['
+    return bool(re.search(user_data + b"|" + leading_list, start))
 
 
 def is_dataset(files: Sequence[File], beside_images: bool) -> bool:
     """Return whether a folder's JSON files are a LEAF dataset.
 
-    Beside images, such as LEAF's raw data, a list of users is not enough evidence.
+    If the folder also has images, a JSON file in LEAF's format is not enough evidence. Its path
+    must then also name a split or one of the `_STAGES`.
     """
     if not beside_images:
         return any(is_leaf(file.path) for file in files)
@@ -80,12 +84,13 @@ def is_dataset(files: Sequence[File], beside_images: bool) -> bool:
 
 
 def _folders(file: File) -> set[str]:
+    """Return the folders in a file's relative path, such as {"data", "train"}."""
     return set(file.name.split("/")[:-1])
 
 
 def _split_of(file: File) -> str:
     """Return the split in a path such as data/train/a.json or all_data_train_9.json, or ""."""
-    words = split_words(file.name)
+    words = split_words(file.name)  # the words such as "train" and "test", from left to right
     return words[-1].split if words else ""
 
 
@@ -95,8 +100,11 @@ def read(
     """Read the JSON files of a LEAF dataset as training and test splits.
 
     Unless the paths name both splits, the last stage of LEAF's scripts forms the training split.
-    `beside` are all files of the dataset's folder, among them the images that samples may name.
-    A `layout` states the files' splits.
+
+    Args:
+        files: the JSON files.
+        beside: all files of the dataset's folder, among them the images that samples may name.
+        layout: the user's path pattern from `data.layout`, which states the files' splits.
 
     Raises:
         BadDataError: a file is not valid JSON in LEAF's format.
@@ -108,72 +116,116 @@ def read(
     }
     if layout and layout.has(CLIENT):
         raise BadDataError(f"LEAF files name their own clients; remove {CLIENT} from data.layout")
+    # Each file gets its split from the layout, or from `_guess` if there is none. The argument
+    # "tables" makes the JSON files follow the same rules as tabular files.
     assignment = assign_roles(files, "tables", layout, lambda: _guess(files))
     train_entries, test_entries = assignment.splits()
     train_files = [entry.file for entry in train_entries]
     test_files = [entry.file for entry in test_entries]
-    train, test = _read_users(train_files, images, hold_out=not test_files)
     if test_files:
+        train, _ = _read_users(train_files, images, hold_out=False)
         test, _ = _read_users(test_files, images, hold_out=False)
+        return _with_source(train, assignment, beside, has_images=bool(images)), test
+    train, held_out = _read_users(train_files, images, hold_out=True)
+    return _with_source(train, assignment, beside, has_images=bool(images)), held_out
 
+
+def _with_source(
+    train: RawSplit, assignment: Assignment, beside: Sequence[File], has_images: bool
+) -> RawSplit:
+    """Return the training split with a record of how the dataset's folder was read."""
     # A split's `files` are those that need no warning about being unread.
     intermediate_files = paths_of(file for file in beside if _folders(file) & set(_SOURCES))
-    revision = LAYOUT_REVISION if images else assignment.revision
-    train = assignment.describe(train)  # The split now records how its files were assigned.
-    return replace(train, revision=revision, files=train.files | intermediate_files), test
+    # A revision is the number of the latest fix to the readers that affects these files, or 0. It
+    # changes the dataset's hash, so that results from before the fix are not reused. The fix
+    # `LAYOUT_REVISION` affects every LEAF folder that has images.
+    revision = LAYOUT_REVISION if has_images else assignment.revision
+    described = assignment.describe(train)  # This adds the path pattern that the files follow.
+    return replace(described, revision=revision, files=described.files | intermediate_files)
 
 
 def _guess(files: Sequence[File]) -> Assignment:
-    """Assign the files to splits, each with a pattern in which * replaces its numbers."""
+    """Assign the files to the training and test splits by their paths."""
     train, test, revision = _choose_files(files)
-    by_path = {file.path: file for file in files}  # `split_files` shortens the names.
+    # The chosen files may have lost the folder train/ or test/ from their names, but the patterns
+    # need the full names.
+    originals = {file.path: file for file in files}
     entries = []
-    for split, members in ((TRAINS[0], train), (TESTS[0], test or [])):
-        for file in (by_path[member.path] for member in members):
-            words = split_words(file.name) if test else []
-            # The pattern is the path around its last split word. `literal` makes special
-            # characters wildcards. For example, all_data_0_train_9.json gives the pattern
-            # all_data_*_{split}_*.json.
-            parts = [words[-1].before, words[-1].after] if words else [file.name]
-            pattern = SPLIT.join(re.sub(r"\d+", "*", literal(part)) for part in parts)
+    # The first items of `TRAINS` and `TESTS` are the standard names "train" and "test".
+    for split, members in ((TRAINS[0], train), (TESTS[0], test)):
+        for member in members:
+            file = originals[member.path]
+            pattern = _path_pattern(file.name, marks_split=bool(test))
             entries.append(Entry(file, split, client="", label="", pattern=pattern))
     return Assignment(entries, revision=revision)
 
 
-def _choose_files(files: Sequence[File]) -> tuple[list[File], list[File] | None, int]:
-    """Return the training files, the test files if there are any, and the choice's `revision`."""
-    train, test = split_files(files)  # by top-level names such as train/ and test.json
-    by_split: dict[str, list[File]] = {}
-    for file in files:
-        by_split.setdefault(_split_of(file), []).append(file)
-    # Without train/ and test/ folders, a word anywhere in the paths may name the splits.
-    train_name, test_name, _ = choose_splits(by_split)
-    if test is None and train_name and test_name:
-        return by_split[train_name], by_split[test_name], REVISION
+def _path_pattern(name: str, marks_split: bool) -> str:
+    """Return a value of `data.layout` that matches a file's relative path.
+
+    Numbers become *. With `marks_split`, the last word that names a split becomes {split}. For
+    example, all_data_0_train_9.json gives all_data_*_{split}_*.json.
+    """
+
+    def with_wildcards(text: str) -> str:
+        # `literal` puts * in place of the characters that have a meaning in patterns.
+        return re.sub(r"\d+", "*", literal(text))
+
+    if marks_split and (words := split_words(name)):
+        last_word = words[-1]
+        return with_wildcards(last_word.before) + SPLIT + with_wildcards(last_word.after)
+    return with_wildcards(name)
+
+
+def _choose_files(files: Sequence[File]) -> tuple[list[File], list[File], int]:
+    """Return the training files, the test files (possibly none) and a revision.
+
+    The revision is the number of the fix to the readers that affects this choice, or 0.
+    """
+    # 1. Top-level names such as train/ and test.json give the splits.
+    train, test = split_files(files)
     if test:
         return train, test, 0
 
-    # LEAF's scripts leave the output of each stage behind, so only the latest one is read.
-    latest = train
-    for stage in (*TRAINS, *_STAGES):
-        if in_stage := [file for file in train if stage in _folders(file)]:
-            latest = in_stage
-            break
-    revision = LAYOUT_REVISION if len(latest) < len(train) else 0
-    return latest, test, revision
+    # 2. A word anywhere in the paths gives the splits, as in data/all_data_test_9.json.
+    by_split: dict[str, list[File]] = {}
+    for file in files:
+        by_split.setdefault(_split_of(file), []).append(file)
+    train_name, test_name, _ = choose_splits(by_split)  # A name is "" if that split is absent.
+    if train_name and test_name:
+        return by_split[train_name], by_split[test_name], REVISION
+
+    # 3. There is no test split. Several stages may hold the same samples, so only one is read.
+    latest = _latest_stage(train)
+    leaves_out_files = len(latest) < len(train)
+    return latest, [], LAYOUT_REVISION if leaves_out_files else 0
+
+
+def _latest_stage(files: list[File]) -> list[File]:
+    """Return the files of the latest stage of LEAF's scripts, or all files if there is no stage."""
+    for stage in (*TRAINS, *_STAGES):  # A training folder comes from the very last stage.
+        if in_stage := [file for file in files if stage in _folders(file)]:
+            return in_stage
+    return files
 
 
 def _read_users(
     files: Sequence[File], images: Mapping[str, File], hold_out: bool
 ) -> tuple[RawSplit, RawSplit | None]:
-    """Read one split's files. With `hold_out`, next-character samples also yield a test split."""
-    samples: list[Any] = []  # An element is one text sample, or an array of numeric samples.
+    """Read one split's files, and return that split and a held-out test split or None.
+
+    Only next-character samples yield a test split, and only with `hold_out`. `images` has the
+    folder's image files by their base names.
+    """
+    # `labels` and `clients` have one element per sample. An element of `samples` is either one
+    # sample that consists of strings, or an array of one or more numeric samples.
+    samples: list[Any] = []
     labels: list[Any] = []
     clients: list[Any] = []
     ignored: list[str] = []
     for file in files:
         name = os.path.basename(file.path)
-        text = delimited.read_text(file.path)[0]
+        text, _ = delimited.read_text(file.path)
         content = _parse_file(text, name)
         ignored += _ignored_keys(content)
         for user in content["users"]:
@@ -181,8 +233,8 @@ def _read_users(
             _check_record(record, user, name)
             ignored += [f"{key} of the users" for key in record if key not in ("x", "y")]
             if record["x"]:
-                numeric = not isinstance(_first_value(record["x"]), str)
-                samples += _sequences(record["x"], user) if numeric else record["x"]
+                has_strings = isinstance(_first_value(record["x"]), str)
+                samples += record["x"] if has_strings else _sequences(record["x"], user)
                 labels += record["y"]
                 clients += [user] * len(record["y"])
 
@@ -194,8 +246,16 @@ def _read_users(
         split, test = _next_character.read(zip(clients, samples, labels, strict=True), hold_out)
     else:
         split = _from_strings(samples, labels, np.array(clients), images)
-    split = split.with_notes(ignored_note("keys", dict.fromkeys(ignored)))
+    warning = ignored_note("keys", dict.fromkeys(ignored))  # It lists each ignored key once.
+    split = split.with_notes(warning)
     return replace(split, files=split.files | paths_of(files)), test
+
+
+def _has_fields(value: Any, **types: type) -> bool:
+    """Return whether `value` is a JSON object whose keys have the given types."""
+    return isinstance(value, Mapping) and all(
+        isinstance(value.get(key), kind) for key, kind in types.items()
+    )
 
 
 def _parse_file(text: str, file_name: str) -> Any:
@@ -212,6 +272,15 @@ def _parse_file(text: str, file_name: str) -> Any:
             "'user_data' with each user's samples"
         )
     return content
+
+
+def _ignored_keys(content: Mapping[str, Any]) -> list[str]:
+    """Return the unknown keys of a LEAF file that hold data, and its unlisted users."""
+    listed = set(map(str, content["users"]))
+    data_keys = [key for key, value in content.items() if isinstance(value, list | dict)]
+    unknown_keys = [key for key in data_keys if key not in _KEYS]
+    unlisted = [f"{user} (not in users)" for user in content["user_data"] if user not in listed]
+    return unknown_keys + unlisted
 
 
 def _check_record(record: Any, user: object, file_name: str) -> None:
@@ -235,6 +304,72 @@ def _first_value(value: Any) -> Any:
     return value
 
 
+def _sequences(samples: Any, user: str) -> list[np.ndarray]:
+    """Convert the samples of one LEAF user (client) to a list of numeric arrays.
+
+    The first axis of each array runs over samples. The list holds one array with all samples or, if
+    they differ in length, one array per sample.
+    """
+    try:
+        arrays = [np.asarray(samples)]
+    except ValueError:  # The samples differ in length.
+        arrays = [np.asarray([sample]) for sample in samples if isinstance(sample, list)]
+    is_numeric = all(array.dtype.kind in "iuf" for array in arrays)
+    # Any other number of arrays means that samples were skipped above for not being lists.
+    has_expected_count = len(arrays) in (1, len(samples))
+    # An array with a single axis means that the samples are bare numbers.
+    are_lists = len(arrays) > 0 and arrays[0].ndim >= 2
+    if not (are_lists and is_numeric and has_expected_count):
+        raise BadDataError(
+            f"user {user}: the samples are neither lists of numbers nor texts; give all samples "
+            "one of these forms"
+        )
+    with np.errstate(over="ignore"):  # infinite values are rejected later
+        return [array.astype(np.float32) if array.dtype.kind == "f" else array for array in arrays]
+
+
+def _to_split(samples: list[np.ndarray], labels: list[Any], clients: list[Any]) -> RawSplit:
+    """Join the users' numeric samples. Flattened FEMNIST images become 28 × 28 bytes again."""
+    if not samples:
+        raise BadDataError(
+            "the dataset has no samples; check that user_data in the LEAF files has non-empty x "
+            "and y lists"
+        )
+    shapes = {array.shape[1:] for array in samples}
+    note = ""
+    are_tokens = False
+    if len(shapes) == 1:
+        items = np.concatenate(samples)
+    elif all(array.dtype.kind in "iu" and array.ndim == 2 for array in samples):
+        # Integer sequences of different lengths are token IDs. The note reports their padding.
+        items, note = pad_tokens([row for array in samples for row in array])
+        are_tokens = True
+    else:
+        raise BadDataError(
+            f"the samples differ in shape: {join_first([str(s) for s in sorted(shapes)])}; give "
+            "the samples of all users the same shape"
+        )
+    if items.dtype.kind == "f":
+        items = items.astype(np.float32, copy=False)
+    if items.shape[1:] == (FEMNIST_PIXELS,) and items.min() >= 0:
+        maximum = items.max()
+        are_fractions = maximum <= 1
+        are_bytes = items.dtype.kind in "iu" and maximum <= 255
+        if are_fractions or are_bytes:
+            items = np.rint(items * 255 if are_fractions else items).astype(np.uint8)
+            items = items.reshape(-1, 28, 28)
+    return RawSplit(items, _targets(labels), np.array(clients), note, tokens=are_tokens)
+
+
+def _targets(labels: list[Any]) -> np.ndarray:
+    try:
+        return np.array(labels)
+    except ValueError:
+        raise BadDataError(
+            "the labels differ in shape; use one label per sample in the y lists of the LEAF files"
+        ) from None
+
+
 def _check_strings(values: Sequence[Any]) -> None:
     if not all(isinstance(value, str) for value in values):
         raise BadDataError(
@@ -242,11 +377,32 @@ def _check_strings(values: Sequence[Any]) -> None:
         )
 
 
+def _words(sample: Any) -> list[str]:
+    """Return the strings in a sample of one or several sequences of words."""
+    parts = sample if isinstance(sample, list) else [sample]
+    sequences = [part if isinstance(part, list) else [part] for part in parts]
+    return [str(word) for sequence in sequences for word in sequence]
+
+
+def _is_tweet(sample: Any) -> bool:
+    """Return whether a sample has Sent140's fields: ID, date, query, user and tweet.
+
+    LEAF's scripts append the original split as a sixth field. Without it, a sample is recognized by
+    the query "NO_QUERY", which Sent140's original training set has throughout.
+    """
+    if not isinstance(sample, list) or len(sample) < 5:
+        return False
+    if len(sample) == 5:
+        query = sample[2]
+        return bool(query == "NO_QUERY")
+    return len(sample) == 6 and sample[5] in ("training", "test")
+
+
 def _from_strings(
     samples: list[Any], labels: list[Any], clients: np.ndarray, images: Mapping[str, File]
 ) -> RawSplit:
     """Read texts, or the names of image files as in LEAF's CelebA."""
-    if isinstance(labels[0], Mapping):  # Reddit: the targets are the next words.
+    if isinstance(labels[0], Mapping):  # In LEAF's Reddit data, a label holds the next words.
         texts = [
             " ".join(word for word in _words(sample) if word not in _MARKS) for sample in samples
         ]
@@ -258,7 +414,7 @@ def _from_strings(
     note = ""
     if all(map(_is_tweet, samples)):
         samples = [sample[4] for sample in samples]
-        note = Info("each sample's fifth field is its text")
+        note = Info("each sample's fifth field is its text")  # An `Info` is not a warning.
     elif any(isinstance(sample, list) for sample in samples):
         raise BadDataError(
             f"the samples are lists of strings, such as {str(samples[0])[:60]}; make each sample "
@@ -274,96 +430,6 @@ def _from_strings(
             "data.name to a folder that contains both"
         )
     files = [images[os.path.basename(name)] for name in samples]
+    # The images are decoded later. The two functions give the path and the name of image n.
     encoded = EncodedImages(len(files), lambda n: files[n].path, lambda n: files[n].name)
     return RawSplit(encoded, _targets(labels), clients, files=paths_of(files))
-
-
-def _is_tweet(sample: Any) -> bool:
-    """Return whether a sample has Sent140's fields: ID, date, query, user and tweet.
-
-    LEAF's scripts append the original split as a sixth field. Without it, a sample is recognized by
-    the query "NO_QUERY", which Sent140's original training set has throughout.
-    """
-    if not isinstance(sample, list) or len(sample) < 5:
-        return False
-    return sample[5:] in (["training"], ["test"]) or (len(sample) == 5 and sample[2] == "NO_QUERY")
-
-
-def _words(sample: Any) -> list[str]:
-    """Return the strings in a sample of one or several sequences of words."""
-    parts = sample if isinstance(sample, list) else [sample]
-    sequences = [part if isinstance(part, list) else [part] for part in parts]
-    return [str(word) for sequence in sequences for word in sequence]
-
-
-def _ignored_keys(content: Mapping[str, Any]) -> list[str]:
-    """Return the unknown keys of a LEAF file that hold data, and its unlisted users."""
-    listed = set(map(str, content["users"]))
-    keys = [key for key, value in content.items() if isinstance(value, list | dict)]
-    users = [f"{user} (not in users)" for user in content["user_data"] if user not in listed]
-    return [key for key in keys if key not in _KEYS] + users
-
-
-def _to_split(samples: list[np.ndarray], labels: list[Any], clients: list[Any]) -> RawSplit:
-    """Join the users' numeric samples. Flattened FEMNIST images become 28 × 28 bytes again."""
-    if not samples:
-        raise BadDataError(
-            "the dataset has no samples; check that user_data in the LEAF files has non-empty x "
-            "and y lists"
-        )
-    shapes = {array.shape[1:] for array in samples}
-    note = ""
-    if len(shapes) == 1:
-        items = np.concatenate(samples)
-    elif all(array.dtype.kind in "iu" and array.ndim == 2 for array in samples):
-        items, note = pad_tokens([row for array in samples for row in array])
-    else:
-        raise BadDataError(
-            f"the samples differ in shape: {join_first([str(s) for s in sorted(shapes)])}; give "
-            "the samples of all users the same shape"
-        )
-    if items.dtype.kind == "f":
-        items = items.astype(np.float32, copy=False)
-    if items.shape[1:] == (FEMNIST_PIXELS,) and items.min() >= 0:
-        maximum = items.max()
-        if maximum <= 1 or (items.dtype.kind in "iu" and maximum <= 255):
-            items = np.rint(items * 255 if maximum <= 1 else items).astype(np.uint8)
-            items = items.reshape(-1, 28, 28)
-    # Only padded token sequences have a note.
-    return RawSplit(items, _targets(labels), np.array(clients), note, tokens=bool(note))
-
-
-def _targets(labels: list[Any]) -> np.ndarray:
-    try:
-        return np.array(labels)
-    except ValueError:
-        raise BadDataError(
-            "the labels differ in shape; use one label per sample in the y lists of the LEAF files"
-        ) from None
-
-
-def _has_fields(value: Any, **types: type) -> bool:
-    """Return whether `value` is a JSON object whose keys have the given types."""
-    return isinstance(value, Mapping) and all(
-        isinstance(value.get(key), kind) for key, kind in types.items()
-    )
-
-
-def _sequences(samples: Any, user: str) -> list[np.ndarray]:
-    """Convert the samples of one LEAF user (client) to a list of numeric arrays.
-
-    The list holds one stacked array, or one array per sample if the samples differ in length.
-    """
-    try:
-        rows = [np.asarray(samples)]
-    except ValueError:  # The samples differ in length.
-        rows = [np.asarray([sample]) for sample in samples if isinstance(sample, list)]
-    is_numeric = all(array.dtype.kind in "iuf" for array in rows)
-    is_complete = len(rows) in (1, len(samples))
-    if not rows or not is_numeric or rows[0].ndim < 2 or not is_complete:
-        raise BadDataError(
-            f"user {user}: the samples are neither lists of numbers nor texts; give all samples "
-            "one of these forms"
-        )
-    with np.errstate(over="ignore"):  # infinite values are rejected later
-        return [array.astype(np.float32) if array.dtype.kind == "f" else array for array in rows]

@@ -25,17 +25,30 @@ from torch.overrides import TorchFunctionMode
 from fedscale.models.full import _fourier, _onednn
 
 MAX_POSITIONS_PER_CHANNEL = 2
-"""A convolution runs as a matrix product up to this many output positions per output channel."""
+"""A convolution runs as a matrix product if the batch has few output positions.
+
+The limit on batch size × output height × output width is this number times the output channels.
+"""
 FEW_CHANNELS = 4
 """A convolution of up to this many input channels is faster in the channels-last layout."""
 VECTOR_CHANNELS = 8
-"""With fewer output channels than fill a vector register, only the backward pass is faster."""
+"""The number of channels that fill a vector register.
+
+If a convolution has fewer output channels, the channels-last layout speeds up only its backward
+pass.
+"""
 
 
 class Factors(NamedTuple):
-    """One use of the weight `name`, whose gradient is (gradient of `outputs`)ᵀ · `inputs`.
+    """The record of one use of a weight, from which the caller computes the weight's gradient.
 
-    Both are matrices with a leading client axis.
+    For a layer y = x · Wᵀ, the gradient of W is (gradient of y)ᵀ · x.
+
+    Attributes:
+        name: the name of the weight W.
+        inputs: x, of shape (clients, rows, in_features).
+        outputs: the place of y in autograd's graph. `torch.autograd.grad` accepts it in place of y,
+            whose shape is (clients, rows, out_features).
     """
 
     name: str
@@ -46,15 +59,18 @@ class Factors(NamedTuple):
 class Kernels(TorchFunctionMode):
     """Replaces operators during a forward pass, and collects the factors of the weights' gradients.
 
-    A linear layer's weight may have a leading client axis. The batch then consists of equally many
-    samples of each client in turn. Autograd still sees every other use of a weight.
+    A linear layer's weight may have a leading client axis, to train several clients in one pass.
+    The batch then holds the first client's samples, then equally many of the second, and so on.
+
+    If the model also uses a weight in an operator that is not replaced, autograd computes that part
+    of its gradient as usual.
     """
 
     def __init__(self, weights: Mapping[str, Tensor], channels_last: bool) -> None:
         """Watch for the trainable `weights`; other tensors keep PyTorch's operators.
 
-        With `channels_last`, activations have that layout from the first convolution, or one with a
-        large kernel, to the next pooling layer. `view` then acts as `reshape`.
+        With `channels_last`, a convolution with few input channels or with a large kernel switches
+        the activations to the channels-last layout. The next max pooling layer switches them back.
         """
         super().__init__()
         self.channels_last = channels_last
@@ -74,10 +90,16 @@ class Kernels(TorchFunctionMode):
         return func(*args, **kwargs)
 
     def _product(self, x: Tensor, weight: Tensor, bias: Tensor | None, clients: int) -> Tensor:
-        """Return x · weightᵀ + bias as (clients, rows, outputs), and record the factors."""
+        """Return x · weightᵀ + bias as (clients, rows, out_features), and record the factors.
+
+        `x` has the shape (..., in_features). Its leading axes are flattened into rows, which are
+        divided equally among the clients.
+        """
+        in_features = x.shape[-1]
         # Detaching the weight keeps autograd from computing the gradient that the factors replace.
-        matrix = weight.detach().view(clients, -1, x.shape[-1]).mT  # (clients, inputs, outputs)
-        x = x.reshape(clients, -1, x.shape[-1])
+        # `matrix` has the shape (clients, in_features, out_features).
+        matrix = weight.detach().view(clients, -1, in_features).mT
+        x = x.reshape(clients, -1, in_features)
         # The result's gradient is one of the factors, so the result must be in autograd's graph.
         # Without a trainable bias, a zero that requires a gradient ensures this.
         if bias is None or not bias.requires_grad:
@@ -110,27 +132,29 @@ class Kernels(TorchFunctionMode):
         groups: int = 1,
     ) -> Tensor | None:
         """Convolve with the first of four methods that suits the layer, or return None."""
-        # 1. The channels-first layout avoids a faulty oneDNN kernel for narrow, strided 1 × 1
-        # convolutions.
+        # 1. oneDNN's channels-last kernel for strided 1 × 1 convolutions with few input channels
+        # corrupts memory, so such a layer gets its input in the channels-first layout.
         if self.channels_last and _onednn.needs_channels_first(weight, stride):
             images = _onednn.to_channels_first(input)
             return F.conv2d(images, weight, bias, stride, padding, dilation, groups)
 
         # 2. A layer with few input channels, usually the first, switches to channels-last.
         if self.channels_last and input.ndim == 4 and input.shape[1] <= FEW_CHANNELS:
-            if len(weight) < VECTOR_CHANNELS and not torch.is_grad_enabled():
+            out_channels = len(weight)
+            if out_channels < VECTOR_CHANNELS and not torch.is_grad_enabled():
                 return None  # With so few output channels, only a backward pass would gain.
             images = to_channels_last(input)
             return F.conv2d(images, weight, bias, stride, padding, dilation, groups)
 
-        # The remaining methods need an ungrouped convolution and, in training, a trainable weight.
+        # Methods 3 and 4 need an ungrouped convolution of a batch and, in training, a trainable
+        # weight. They also need each option as a pair (height, width), as `nn.Conv2d` passes it.
         if torch.is_grad_enabled() and id(weight) not in self.names:
             return None
         if groups != 1 or input.ndim != 4 or not weight.is_contiguous():
             return None
         options = stride, padding, dilation
         if not all(isinstance(option, tuple) and len(option) == 2 for option in options):
-            return None  # They also need each option as (height, width), as `nn.Conv2d` passes it.
+            return None
 
         # 3. A large kernel may be faster in the Fourier domain.
         if stride == dilation == (1, 1):
@@ -141,28 +165,33 @@ class Kernels(TorchFunctionMode):
         # 4. On small feature maps, oneDNN spends most of its time reordering the weights. The
         # convolution then runs as a linear layer that is applied to every patch of the images.
         kernel_size = weight.shape[2:]
+        # Each of these arguments is a pair, so `map` gives the output's size along both axes.
         height, width = map(_output_size, input.shape[2:], kernel_size, stride, padding, dilation)
-        positions = len(input) * height * width
-        if not 0 < positions <= MAX_POSITIONS_PER_CHANNEL * len(weight):
+        batch_size = len(input)
+        positions = batch_size * height * width
+        out_channels = len(weight)
+        if not 0 < positions <= MAX_POSITIONS_PER_CHANNEL * out_channels:
             return None
+        # `patches` has the shape (batch_size, height · width, in_channels · kernel area).
         patches = F.unfold(input, kernel_size, dilation=dilation, padding=padding, stride=stride).mT
-        result = self._product(patches, weight, bias, clients=1)
-        result = result.view(len(input), height, width, -1)
-        return result.permute(0, 3, 1, 2).contiguous()
+        result = self._product(patches, weight, bias, clients=1)  # (1, positions, out_channels)
+        result = result.view(batch_size, height, width, -1)
+        return result.permute(0, 3, 1, 2).contiguous()  # (batch_size, out_channels, height, width)
 
     def _large_kernel(
         self, x: Tensor, weight: Tensor, bias: Tensor | None, padding: tuple[int, int]
     ) -> Tensor | None:
-        """Convolve a layer that gains from the Fourier domain; return None for any other layer.
+        """Convolve a layer that can be faster in the Fourier domain; return None for other layers.
 
-        A batch that is too small to gain uses PyTorch's convolution.
+        If only this batch is too small for that, PyTorch's convolution computes the result.
         """
         if {x.dtype, weight.dtype} != {torch.float32} or torch.is_autocast_enabled("cpu"):
             return None
+        # This is the smallest batch size at which the Fourier domain is faster for this layer.
         min_batch = _fourier.min_batch(x.shape[1:], weight.shape, padding)
         if min_batch == math.inf:  # No batch is large enough.
             return None
-        # oneDNN (`mkldnn`) is off while FLOPs are counted, which needs the ordinary convolution.
+        # The code that counts FLOPs turns oneDNN (`mkldnn`) off. It needs the ordinary convolution.
         if len(x) >= min_batch and torch.backends.mkldnn.enabled:
             result = _fourier.conv2d(x, weight, bias, padding)
         else:
@@ -171,7 +200,7 @@ class Kernels(TorchFunctionMode):
         return _convert(result, layout)
 
     def _view(self, input: Tensor, *shape: Any) -> Tensor | None:
-        """Copy channels-last activations, which cannot be flattened in place."""
+        """Replace `view` by `reshape`, since `view` cannot flatten channels-last activations."""
         if input.is_contiguous():
             return None
         return input.reshape(*shape)
@@ -182,6 +211,7 @@ class Kernels(TorchFunctionMode):
             return None
         if not input.requires_grad and _halves_images(input, *args, **kwargs):
             # PyTorch's kernel would also find the indices, which only the backward pass needs.
+            # Instead, take the maximum of each pair of rows, and then of each pair of columns.
             rows = torch.maximum(input[:, :, 0::2], input[:, :, 1::2])
             return torch.maximum(rows[..., 0::2], rows[..., 1::2]).contiguous()
         pooled = F.max_pool2d(_convert(input, torch.channels_last), *args, **kwargs)
@@ -211,14 +241,19 @@ def _halves_images(
 def to_channels_last(images: Tensor) -> Tensor:
     """Copy a batch of images to the channels-last layout.
 
-    Unlike `contiguous`, this changes the strides of a single channel, and works under vmap.
+    Unlike `contiguous`, this also changes the strides of images that have a single channel, and it
+    works under vmap.
     """
     pixels = images.permute(0, 2, 3, 1).clone(memory_format=torch.contiguous_format)
     return pixels.permute(0, 3, 1, 2)
 
 
 def _convert(x: Tensor, layout: torch.memory_format) -> Tensor:
-    """Return `x` in a layout, and its gradient in the original one, as mixing them is slow."""
+    """Return `x` in the given memory layout.
+
+    A hook converts the gradient of `x` back to the layout that `x` had. Otherwise, the backward
+    pass of the preceding layer would mix the two layouts, which is slow.
+    """
     converted = x.contiguous(memory_format=layout)
     if converted is not x and x.requires_grad:
         original = torch.contiguous_format if x.is_contiguous() else torch.channels_last

@@ -46,7 +46,8 @@ TENSOR_RENAMES = (
 BLOCK_RENAMES = (
     (r"(layernorm_before|layer_norm1)", "norm1"),
     (r"(layernorm_after|layer_norm2)", "norm2"),
-    (r"(attention\.attention|self_attn|attention)\.(?P<kind>[qkv])(uery|ey|alue|_proj)", "{kind}"),
+    # "query" and "q_proj" become "q", and likewise for keys and values. `_fuse_qkv` joins them.
+    (r"(attention\.attention|self_attn|attention)\.(?P<qkv>[qkv])(uery|ey|alue|_proj)", "{qkv}"),
     (r"(attention\.output\.dense|self_attn\.out_proj|attention\.o_proj)", "attn.proj"),
     (r"(intermediate\.dense|mlp\.weights_in)", "mlp.fc1"),
     (r"(output\.dense|mlp\.weights_out)", "mlp.fc2"),
@@ -66,23 +67,13 @@ def describe_model(name: str, repo: str, config: Mapping[str, Any]) -> ModelSpec
     """
     kind = str(config.get("model_type", "none"))
     if kind not in VISION_MODEL_TYPES:
-        from fedscale.models.language import library
-
-        try:
-            language_spec = library.describe_model(name, repo, config)
-        except ValueError as error:
-            raise UnknownModelError(str(error)) from None
-        if language_spec is not None:
-            return language_spec
-        raise UnknownModelError(
-            f"model_type={kind} is not supported; use a language model, a model exported by timm, "
-            f"or one of these vision transformers: {', '.join(VISION_MODEL_TYPES)}"
-        )
+        return _describe_language_model(name, repo, config, kind)
     (mean, std), legacy = _normalization(repo, kind)
+    # CLIP's config.json describes the image encoder in the section "vision_config".
     arguments = timm_arguments(kind, config.get("vision_config", config))
     return VisionModelSpec(
         name=name,
-        make=partial(_build, arguments),
+        make=partial(_build, arguments),  # It builds the model, given the number of classes.
         learned=arguments["img_size"],  # the image size used in pretraining
         mean=mean,
         std=std,
@@ -93,6 +84,24 @@ def describe_model(name: str, repo: str, config: Mapping[str, Any]) -> ModelSpec
     )
 
 
+def _describe_language_model(
+    name: str, repo: str, config: Mapping[str, Any], kind: str
+) -> ModelSpec:
+    """Return a language model's specification, or raise UnknownModelError for any other model."""
+    from fedscale.models.language import library
+
+    try:
+        spec = library.describe_model(name, repo, config)
+    except ValueError as error:
+        raise UnknownModelError(str(error)) from None
+    if spec is None:
+        raise UnknownModelError(
+            f"model_type={kind} is not supported; use a language model, a model exported by timm, "
+            f"or one of these vision transformers: {', '.join(VISION_MODEL_TYPES)}"
+        )
+    return spec
+
+
 def _normalization(repo: str, kind: str) -> tuple[_MeanAndStd, _MeanAndStd | None]:
     """Return the (mean, std) with which a Hugging Face model normalizes its input images.
 
@@ -100,21 +109,24 @@ def _normalization(repo: str, kind: str) -> tuple[_MeanAndStd, _MeanAndStd | Non
     or None if they used the correct values.
     """
     names = "preprocessor_config.json", "processor_config.json"
-    files = hub.fetch_optional(repo, *names)
+    files = hub.fetch_optional(repo, *names)  # those of the two that the repository has
     # The first file describes only the image processor, and the second may contain it.
     standalone, combined = (hub.read_config(repo, name) if name in files else {} for name in names)
-    processor = combined.get("image_processor") or standalone  # the precedence in transformers
-    # `HALF` is 0.5 for every channel.
-    legacy_defaults = IMAGENET if kind.startswith(("dinov2", "deit")) else (HALF, HALF)
-    defaults = CLIP_NORMALIZATION if kind.startswith("clip") else legacy_defaults
-    current = _mean_and_std(processor, defaults)
+    # These defaults apply to all models but CLIP. `HALF` is 0.5 for every channel.
+    general_defaults = IMAGENET if kind.startswith(("dinov2", "deit")) else (HALF, HALF)
+
+    # As in transformers, the combined file takes precedence.
+    processor = combined.get("image_processor") or standalone
+    defaults = CLIP_NORMALIZATION if kind.startswith("clip") else general_defaults
+    correct = _mean_and_std(processor, defaults)
     if processor.get("do_normalize") is False:
-        current = (parse_channels(0), parse_channels(1))
+        correct = (parse_channels(0), parse_channels(1))  # mean 0 and std 1 in every channel
+
     # Older releases ignored the combined file, CLIP's defaults and `do_normalize`.
-    legacy = _mean_and_std(standalone, legacy_defaults)
-    if legacy == current:
-        return current, None
-    return current, legacy
+    legacy = _mean_and_std(standalone, general_defaults)
+    if legacy == correct:
+        return correct, None
+    return correct, legacy
 
 
 def _mean_and_std(processor: Mapping[str, Any], defaults: _MeanAndStd) -> _MeanAndStd:
@@ -170,17 +182,20 @@ def timm_arguments(kind: str, config: Mapping[str, Any]) -> dict[str, Any]:
         activation = "gelu_tanh"
     # DeiT's distillation token takes the place of one register token.
     registers = {"deit": 1, "dinov2_with_registers": config.get("num_register_tokens", 4)}
+    # timm computes the MLP's width as int(width * mlp_ratio). The extra 0.5 keeps a rounding error
+    # in that product from making the MLP one unit too narrow.
+    mlp_ratio = (mlp_width + 0.5) / width
     return {
         "img_size": config.get("image_size", 224),
         "patch_size": config["patch_size"],
         "embed_dim": width,
         "depth": config.get("num_hidden_layers", 12),
         "num_heads": config.get("num_attention_heads", 12),
-        "mlp_ratio": (mlp_width + 0.5) / width,  # timm rounds the product down
+        "mlp_ratio": mlp_ratio,
         "qkv_bias": config.get("qkv_bias", True),
         "init_values": 1.0 if is_dino else None,  # any number enables LayerScale
         "reg_tokens": registers.get(kind, 0),
-        "no_embed_class": kind == "dinov2_with_registers",
+        "no_embed_class": kind == "dinov2_with_registers",  # Only patches get position embeddings.
         "pre_norm": is_clip,
         "act_layer": activation,
         "eps": config["layer_norm_eps"],
@@ -208,11 +223,14 @@ def from_transformers(state: dict[str, Tensor]) -> dict[str, Tensor]:
         if not name.startswith(UNUSED_PREFIXES)
     }
     _fuse_qkv(renamed)
+    # timm expects the shapes (1, 1, width) for CLS and (1, tokens, width) for the positions.
     renamed["cls_token"] = renamed["cls_token"].view(1, 1, -1)
     if "pos_embed" in renamed:
-        renamed["pos_embed"] = renamed["pos_embed"].view(1, -1, renamed["cls_token"].shape[2])
+        width = renamed["cls_token"].shape[2]
+        renamed["pos_embed"] = renamed["pos_embed"].view(1, -1, width)
         if "embeddings.register_tokens" in vision:
-            # timm then has no position embedding for CLS, so that one is added to the token itself.
+            # timm builds this model with position embeddings for the patches only. The first saved
+            # embedding belongs to CLS, so it is added to that token once and for all.
             renamed["cls_token"] = renamed["cls_token"] + renamed["pos_embed"][:, :1]
             renamed["pos_embed"] = renamed["pos_embed"][:, 1:]
     return renamed
@@ -237,7 +255,7 @@ def _timm_name(name: str, renames: Sequence[tuple[str, str]] = TENSOR_RENAMES) -
     for pattern, template in renames:
         if match := re.match(pattern, name):
             rest = name[match.end() :]
-            if "block" in template:  # The rest names a layer inside the block.
+            if "block" in match.groupdict():  # The rest names a layer inside the block.
                 rest = _timm_name(rest, BLOCK_RENAMES)
             return template.format(**match.groupdict()) + rest
     return name
