@@ -8,10 +8,7 @@ the prefix of their keys. When a user defines a subclass, `legacy_members` handl
 - The class may have a field whose name fedscale has since given to a method or setting. See
   `_separate_custom_fields`.
 
-`LATER` maps the key of each setting added after the first release to the value that gives the
-previous behaviour. `ALWAYS_OMITTED` has those of its keys that run IDs omit even for custom
-components. `UNRESERVED` has the new hook names that an older custom class may use for its own
-purposes; fedscale calls these hooks by their earlier names.
+`is_neutral_addition` keeps the run IDs of earlier releases valid when a component gains a setting.
 """
 
 from __future__ import annotations
@@ -56,6 +53,7 @@ def legacy_members(cls: Definition) -> Definition:
     link_builtin_component(base)  # adds the earlier names of the members that the class defines
     existing_hook = vars(base).get("__pydantic_init_subclass__")
 
+    # Pydantic calls this hook for each new subclass, once that class's fields are known.
     def on_subclass(subclass: Any, **options: Any) -> None:
         if existing_hook is not None:
             existing_hook.__func__(subclass, **options)
@@ -66,7 +64,9 @@ def legacy_members(cls: Definition) -> Definition:
             _separate_custom_fields(subclass)
 
     base.__pydantic_init_subclass__ = classmethod(on_subclass)
-    if hasattr(base, "slot"):  # A component also answers to its attributes of older releases.
+    if hasattr(base, "slot"):
+        # Wrap `__getattr__` in `compat.calls.part_attribute`, which supplies the attributes that
+        # only the components of older releases had.
         base.__getattr__ = backward_compatible("calls.part_attribute")(base.__getattr__)
     return cls
 
@@ -79,33 +79,48 @@ def is_builtin_class(kind: type) -> bool:
 def is_neutral_addition(model: Any, name: str) -> bool:
     """Return whether the setting `name` can be left out of the run ID to keep old IDs valid.
 
-    This holds for a built-in setting that was added after release ad9028a and has the value that
-    reproduces that release's behaviour. It never holds for a field that a user's class declares.
+    This holds for a built-in setting that was added after the first release (ad9028a) and has the
+    value that reproduces that release's behaviour. It never holds for a field that a user's class
+    declares. `model` is a component or a `RunConfig`.
     """
     slot = getattr(type(model), "slot", "")
     key = f"{slot}.{name}" if slot else name
     value = vars(model)[name]
-    # The optional slots and "overridden" are later `RunConfig` fields, neutral when None.
-    is_addition = key in (*LATER, *OPTIONAL_SLOTS, "overridden")
-    if key in ALWAYS_OMITTED or not is_addition:
+    if key in ALWAYS_OMITTED:  # Run IDs omit these few settings by a separate rule.
         return False
-    owner = next(base for base in type(model).__mro__ if name in inspect.get_annotations(base))
-    return is_builtin_class(owner) and bool(value == LATER.get(key))
+    # `LATER` maps the key of each added setting to its neutral value. The optional slots and
+    # "overridden" are added fields of `RunConfig`, whose neutral value is None.
+    is_addition = key in (*LATER, *OPTIONAL_SLOTS, "overridden")
+    if not is_addition:
+        return False
+    neutral_value = LATER.get(key)
+    declarer = next(base for base in type(model).__mro__ if name in inspect.get_annotations(base))
+    return is_builtin_class(declarer) and bool(value == neutral_value)
 
 
 def _link_overrides(cls: Any) -> None:
-    """Make a custom class's overrides effective under both names, and warn about old ones."""
-    for name, earlier in earlier_names(cls):
-        if name not in UNRESERVED:  # The built-in class finds the override under either name.
+    """Make a custom class's overrides of renamed members work under either name.
+
+    There are two kinds of renamed members:
+
+    - For most, the built-in class already finds an override under either name, so it only remains
+      to warn that the earlier name is deprecated.
+    - The hooks in `UNRESERVED` have a current name, such as `finalize`, that an older custom class
+      may use for something else. fedscale therefore calls them by their earlier name, such as
+      `serve`, and a real override of `finalize` must be copied to `serve`.
+    """
+    for name, earlier in earlier_names(cls):  # the current and earlier name of each renamed member
+        if name not in UNRESERVED:
             if earlier in vars(cls):
                 warn_once(f"{cls.__name__}.{earlier} is now called {name}")
             continue
-        # fedscale calls this hook by its earlier name, so an override under the new name must be
-        # copied there, unless the class means something else by that name.
-        owner = next(base for base in cls.__mro__ if {name, earlier} & vars(base).keys())
-        has_earlier_name = earlier in vars(owner)  # Every built-in owner has both names.
-        is_setting = name in cls.model_fields
-        if has_earlier_name or is_setting:
+
+        # `owner` is the most derived class that defines either name. If it has the earlier one, as
+        # all built-in classes do, fedscale already calls the right member.
+        owner = next(base for base in cls.__mro__ if name in vars(base) or earlier in vars(base))
+        if earlier in vars(owner):
+            continue
+        if name in cls.model_fields:  # The class uses the name for a setting, not for the hook.
             continue
         if name in _COMMON_WORDS and _reads_own_attribute(cls, name):
             warn_once(
@@ -113,7 +128,8 @@ def _link_overrides(cls: Any) -> None:
                 f"rename it, or call it {earlier} if it should override the base class's"
             )
         else:
-            # `earlier_value` translates the renamed values of `target_type`, and keeps all others.
+            # `earlier_value` returns a method unchanged. It only translates the values of the
+            # attribute `target_type`, such as "multiclass" to the earlier "classes".
             setattr(cls, earlier, earlier_value(vars(owner)[name]))
 
 
@@ -125,7 +141,7 @@ def _reads_own_attribute(cls: type, name: str) -> bool:
     return any(
         first.argval == "self" and second.argval == name and second.opname.startswith("LOAD_")
         for base in custom
-        for code in code_objects(base, skip=name)
+        for code in code_objects(base, skip=name)  # the code of the class's other methods
         for first, second in pairwise(dis.get_instructions(code))
     )
 
@@ -143,9 +159,11 @@ class CustomField:
     def __get__(self, instance: Any, cls: Any) -> Any:
         if package_of(sys._getframe(1)) == PACKAGE:  # Frame 1 is the code that reads the name.
             member = _builtin_member(cls, self.name)
-            if member is _MISSING:  # The clash is with a later setting, not with a method.
+            if member is _MISSING:
+                # The clash is with a built-in setting that was added later. `LATER` has the value
+                # with which fedscale behaves as it did before that setting existed.
                 return LATER[f"{cls.slot}.{self.name}"]
-            return bind(member, instance, cls)
+            return bind(member, instance, cls)  # This binds a method, or evaluates a property.
         if instance is None or self.name not in vars(instance):
             raise AttributeError(self.name)  # pydantic would take a class attribute as the default
         return vars(instance)[self.name]
@@ -160,13 +178,17 @@ def _builtin_member(cls: type, name: str) -> Any:
         vars(base)[name] for base in cls.__mro__ if is_builtin_class(base) and name in vars(base)
     )
     member = next(members, _MISSING)
-    if isinstance(member, RenamedMember):  # a descriptor that holds the real member as `value`
-        return _MISSING if name in UNRESERVED else member.value
-    return member
+    if not isinstance(member, RenamedMember):
+        return member
+    if name in UNRESERVED:  # fedscale calls this hook by its earlier name, so `name` is free.
+        return _MISSING
+    return member.value  # A `RenamedMember` is a descriptor that wraps the real member.
 
 
 def _separate_custom_fields(cls: Any) -> None:
     """Install a `CustomField` for each field of the class that clashes with a built-in member."""
+    # `model_fields` includes inherited fields. Intersecting it with the class's own annotations
+    # leaves the fields that this class declares.
     for name in cls.model_fields.keys() & inspect.get_annotations(cls).keys():
         if _collides(cls, name):
             setattr(cls, name, CustomField(name))
@@ -189,7 +211,9 @@ def _collides(cls: Any, name: str) -> bool:
     is_later_setting = key in LATER and any(name in inspect.get_annotations(base) for base in bases)
     if not is_later_setting:
         return False
-    # A class that never reads the field can only mean to change the built-in default.
+    # If the class's methods read the field, it has a meaning of its own. Otherwise, the class can
+    # only mean to change the built-in default. The few settings in `ALWAYS_OMITTED` count as the
+    # built-in ones even if the class reads them.
     has_own_meaning = key not in ALWAYS_OMITTED and name in names_used(cls)
     return has_own_meaning or not _has_type_of(field, LATER[key])
 

@@ -4,10 +4,9 @@ For each kind of component, one key selects the class, as in `merge.name=ot` or
 `data.partition=iid`. When the class changes, settings that come from a common base class keep their
 values, and the others are dropped.
 
-A component class has a `slot` ("merge"), which is the prefix of its settings, a `selector`
-("name"), which is the setting that chooses the class, and a `key` ("ot"), which is that setting's
-value for a built-in class. Its `origin` is None unless the class is custom. Arguments named `kind`
-are component classes, and those named `base` are the base class of a slot.
+In `merge.name=ot`, "merge" is the component's `slot`, "name" is the slot's `selector`, and "ot" is
+the class's `key`. Arguments named `kind` are component classes, and those named `base` are the base
+class of a slot, such as `Merge`.
 """
 
 from __future__ import annotations
@@ -44,20 +43,23 @@ def documented_choices(base: type[Part]) -> dict[str, type[Part]]:
     A few differ from the names stored in results: "regression" is stored as "numbers", for example.
     """
     spellings = SPELLINGS.get(f"{base.slot}.{base.selector}", {})
-    documented = {stored: name for name, stored in spellings.items()}
-    return {documented.get(name, name): cls for name, cls in _choices(base)}
+    documented_name_of = {stored: documented for documented, stored in spellings.items()}
+    return {documented_name_of.get(stored, stored): cls for stored, cls in _choices(base)}
 
 
 @functools.cache
 def _choices(base: type[Part]) -> tuple[tuple[str, type[Part]], ...]:
-    assert methods.METHODS  # importing the table defines every built-in component
+    """Return (key, class) for all direct and indirect built-in subclasses of `base`, sorted."""
+    # Importing `methods` defines every built-in component, so that `__subclasses__` finds them all.
+    # This assertion keeps that import in use.
+    assert methods.METHODS
     classes = {}
     pending = [base]
     while pending:
         cls = pending.pop()
         pending += cls.__subclasses__()
         # Algorithms are imported on demand, so listing them would make the result depend on what
-        # was imported. Their `_lazy_names` lists them instead.
+        # was imported. Only they have the class method `_lazy_names`, which lists them instead.
         is_lazy = hasattr(cls, "_lazy_names")
         has_own_key = "key" in vars(cls) and cls.key
         if has_own_key and not is_lazy and cls.__module__.startswith("fedscale."):
@@ -88,7 +90,7 @@ def find_component_class(base: type[Part], name: Any) -> type[Part]:
         except ConfigError as error:
             raise ConfigError(f"{setting}: {error}") from None
     # Built-in algorithms are missing from `built_in`, because `class_for` imports them on demand.
-    lazy_names: list[str] = getattr(base, "_lazy_names", list)()  # [] for all other slots
+    lazy_names = _names_imported_on_demand(base)
     if name in lazy_names and (imported := base.class_for(name)):
         return imported
 
@@ -99,6 +101,11 @@ def find_component_class(base: type[Part], name: Any) -> type[Part]:
         f"{setting}: unknown name; {did_you_mean}use one of {', '.join(valid_names)}, or a custom "
         f"class as FILE.py:{base.__name__}"
     )
+
+
+def _names_imported_on_demand(base: Any) -> list[str]:
+    """Return the names of the built-in algorithms if `base` is their base class, or else []."""
+    return base._lazy_names() if hasattr(base, "_lazy_names") else []
 
 
 def make_component(kind: type[Part], values: Mapping[str, Any]) -> Any:
@@ -136,7 +143,8 @@ def _option(kind: type[Part], name: str, value: Any) -> Any:
 def _explain_unknown_setting(kind: type[Part], name: str) -> str:
     """Explain why a component rejects a setting, and suggest alternatives."""
     base = slot_base_class(kind)
-    chosen = f"{base.selector}={kind.origin.name if kind.origin else kind.key}"
+    # Only a custom class has an `origin`, which records where it was loaded from.
+    class_name = kind.origin.name if kind.origin else kind.key
     classes_with_it = [key for key, other in choices(base).items() if name in other.model_fields]
     # A class that wraps the user's function may have parameters that cannot be settings.
     if reason := unsettable_reason(kind, name):
@@ -145,7 +153,7 @@ def _explain_unknown_setting(kind: type[Part], name: str) -> str:
         keys = [f"{kind.slot}.{field}" for field in (base.selector, *kind.model_fields)]
         return f"unknown key; {suggest_keys(f'{kind.slot}.{name}', keys)}"
     return (
-        f"{kind.slot}.{chosen} has no such setting; "
+        f"{kind.slot}.{base.selector}={class_name} has no such setting; "
         f"it has {', '.join(kind.model_fields) or 'no settings'}; "
         f"{name} belongs to {kind.slot}.{base.selector}={' or '.join(classes_with_it)}"
     )
@@ -156,8 +164,13 @@ def suggest_keys(key: str, known: Sequence[str]) -> str:
     key = key.replace("learning_rate", "lr")
 
     def similarity(other: str) -> float:
-        pairs = (key, other), (key.rpartition(".")[2], other.rpartition(".")[2])
-        return sum(difflib.SequenceMatcher(None, a.lower(), b).ratio() for a, b in pairs)
+        # The parts after the last dot count once more, which helps if only the prefix is wrong.
+        whole_keys = (key, other)
+        last_parts = (key.rpartition(".")[2], other.rpartition(".")[2])
+        return sum(
+            difflib.SequenceMatcher(None, typed.lower(), valid).ratio()
+            for typed, valid in (whole_keys, last_parts)
+        )
 
     best, *rest = sorted(known, key=similarity, reverse=True)[:3]
     return f"did you mean {best}?" + (f" Other close keys: {', '.join(rest)}" if rest else "")
@@ -170,7 +183,8 @@ def iter_settings(part: Part) -> Iterator[tuple[str, Any]]:
     the fix), which gives its runs new IDs.
     """
     for name in type(part).model_fields:
-        # An option that is left to the default of the user's wrapped function has no value here.
+        # A component may wrap a user's function, whose parameters then become settings. One that
+        # is left at the function's own default has no value to yield.
         if not uses_function_default(part, name):
             yield name, vars(part)[name]
     if is_builtin_class(type(part)) and part.correction:
@@ -189,9 +203,10 @@ def inherited_settings(old: Part, kind: type[Part], new: Mapping[str, Any]) -> d
         new: the settings given for the new component.
     """
     # `derived` names the settings that are computed from others, and thus were not set explicitly.
+    explicit_names = old.model_fields_set.difference(old.derived)
     shared = {
         name: vars(old)[name]
-        for name in old.model_fields_set.difference(old.derived)
+        for name in explicit_names
         if name in kind.model_fields
         and declaring_class(type(old), name) is declaring_class(kind, name)
     }
@@ -226,8 +241,9 @@ def apply_overrides(old: Part, base: type[Part], typed: Mapping[str, Any]) -> Pa
     if base.selector in settings:
         kind = find_component_class(base, settings.pop(base.selector))
     for name, value in settings.items():
-        # A parameter of the user's function that cannot be set may share its name with a built-in
-        # setting. `make_component` would accept that name, although it is ambiguous.
+        # If the class wraps a user's function, some of its parameters cannot be settings. Such a
+        # parameter may be named like a built-in setting. `make_component` would then silently set
+        # the built-in one, so the name is rejected here.
         if unsettable_reason(kind, name):
             raise ConfigError(f"{base.slot}.{name}={value}: {_explain_unknown_setting(kind, name)}")
     return make_component(kind, {**inherited_settings(old, kind, settings), **settings})
@@ -253,11 +269,11 @@ def check_needs(parts: Sequence[Part]) -> None:
 
 def _required_settings(missing: Sequence[str], parts: Sequence[Part]) -> str:
     """Return the settings that provide all `missing` capabilities, as in "A or B and C"."""
-    remedies = dict.fromkeys(
-        remedy for capability in missing if (remedy := _remedy_for(capability, parts))
-    )
-    alternatives = {remedy: set(remedy.split(" or ")) for remedy in remedies}
-    # If one capability needs "A" and another "A or B", then "A or B" is redundant.
+    # A remedy is a text such as "A" or "A or B", whose alternatives each provide one capability.
+    remedies = [_remedy_for(capability, parts) for capability in missing]
+    alternatives = {remedy: set(remedy.split(" or ")) for remedy in remedies if remedy}
+    # If one capability needs "A" and another "A or B", then "A or B" is redundant. A remedy is
+    # therefore dropped if the alternatives of another one are a proper subset (<) of its own.
     needed = [
         remedy
         for remedy, own in alternatives.items()
@@ -288,10 +304,12 @@ def _remedy_for(capability: str, parts: Sequence[Part]) -> str:
         )
     # No setting of the current components helps, so look for other built-in classes that do.
     remedies = []
-    for base in map(slot_base_class, map(type, parts)):
+    for part in parts:
+        base = slot_base_class(type(part))
         for name, kind in choices(base).items():
             default = kind.model_construct()  # It has the default settings, without validation.
             if capability in default.offers or _setting_that_offers(default, capability):
+                # `spell_setting` writes "key=value" with the value's documented name.
                 remedies.append(spell_setting(f"{base.slot}.{base.selector}", name))
     return " or ".join(remedies)
 
@@ -341,6 +359,7 @@ def gpu_share(text: str) -> float:
             f"gpus_per_worker={text}: a worker cannot reserve this number of GPUs; use a fraction "
             "1/k (0.5, 0.25) or a whole number up to 10000"
         )
+    # `Decimal` tells a true 0 from a tiny number such as 1e-400, which `float` rounds to 0.
     if Decimal(text) == 0 or share >= 1:
         return share
     if share < 1e-3:
@@ -348,6 +367,7 @@ def gpu_share(text: str) -> float:
             f"gpus_per_worker={text}: this GPU fraction is too small; use 1/k with k up to 1000, "
             "or 0 to run on the CPU"
         )
-    # The tolerance reads 0.333 as 1/3. The result is rounded down to Ray's resolution of 1e-4.
+    # Round up to a whole number of workers. The tolerance makes 0.333 give 3 workers instead of 4.
     workers_per_gpu = math.ceil(1 / share - 1e-2)
+    # Ray counts GPUs in steps of 1e-4, so the fraction is rounded down to a multiple of that.
     return math.floor(1e4 / workers_per_gpu) / 1e4

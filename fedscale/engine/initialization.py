@@ -1,12 +1,12 @@
 """Initialize the clients' parameters and state, storing one copy of tensors common to all.
 
 Each component (`Part`) may create tensors in its `initial` hook. The backbone, which is the model,
-goes first. `InitialState.probe` calls the hooks on a few clients to see which results are equal for
-all, and `fill` calls the remaining hooks for every client. A `Payload` is a dict of tensors (the
-entries) and a `Block` a dict of arrays, each with one row per client or a single shared row.
+goes first. A hook receives a group of clients and returns a `Payload`: a dict of named tensors (the
+entries) with one row per client.
 
-Hooks normally get a chunk of the clients at a time. In the dense layout (`context.dense`), they get
-all of a worker's clients at once; a `DenseLayoutError` reports that a hook needs this.
+`InitialState.probe` calls the hooks on a few clients to see which results are equal for all, and
+`fill` calls the remaining hooks for every client. Hooks normally get a chunk of the clients at a
+time. In the dense layout (`context.dense`), they get all of a worker's clients at once.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class InitialState:
         private: the names of the tensors that those hooks return.
     """
 
-    shared: Block
+    shared: Block  # a dict of NumPy arrays, each with a single row
     individual: list[Part]
     private: list[str]
 
@@ -45,41 +45,50 @@ class InitialState:
     def probe(cls, context: RunContext) -> InitialState:
         """Initialize a few clients to determine which tensors start out equal for all clients."""
         try:
-            population = len(context.partition)
-            state = cls._probe(context, np.arange(min(2, population)))
-            has_custom_initial = any(has_custom_hook(part, "initial") for part in context.run.parts)
-            if has_custom_initial and not context.dense:
-                # Two clients cannot reveal a hook that singles out, say, the first three, so the
-                # probe is repeated with a whole chunk.
-                bytes_per_client = sum(value.nbytes for value in state.shared.values())
-                chunk_size = max(2, scheduling.chunk_size(bytes_per_client))
-                return cls._probe(context, np.arange(min(chunk_size, population)))
-            return state
+            return cls._probe_first_clients(context)
         except ComponentError:
-            if context.dense:  # The hook may have failed only because it needs all clients.
-                return cls._probe(context, context.ids)
-            raise
+            if not context.dense:
+                raise
+            # The hook may have failed only because it needs all of the worker's clients at once.
+            return cls._probe(context, context.ids)
+
+    @classmethod
+    def _probe_first_clients(cls, context: RunContext) -> InitialState:
+        """Probe two clients, and then a whole chunk of them if a custom hook requires it."""
+        population = len(context.partition)
+        state = cls._probe(context, np.arange(min(2, population)))
+        has_custom_initial = any(has_custom_hook(part, "initial") for part in context.run.parts)
+        if context.dense or not has_custom_initial:
+            return state
+        # Two clients cannot reveal a hook that singles out, say, the first three. The first probe
+        # has shown the size of a client's state, and thus how many clients fit in a chunk.
+        bytes_per_client = sum(value.nbytes for value in state.shared.values())
+        chunk_size = max(2, scheduling.chunk_size(bytes_per_client))
+        return cls._probe(context, np.arange(min(chunk_size, population)))
 
     @classmethod
     def _probe(cls, context: RunContext, ids: np.ndarray) -> InitialState:
         """Call the hooks on the clients `ids`, and note which may give each client other values."""
-        clients = context.view(ids, Payload())  # the argument of the hooks, without tensors so far
+        # `view` builds the argument of the hooks. Its `payload` collects the tensors they create.
+        clients = context.view(ids, Payload())
         individual: list[Part] = []
         private: list[str] = []
         warm_start = context._start  # the saved weights from which the run starts, or None
-        all_are_individual = context.dense or (warm_start and warm_start.is_per_client)
+        # Sharing ends at the first component whose tensors may differ by client, because later
+        # hooks can copy those tensors. Nothing at all is shared in the dense layout, or if each
+        # client starts from its own saved weights.
+        can_share = not (context.dense or (warm_start and warm_start.is_per_client))
         backbone_first = sorted(context.run.parts, key=lambda part: part.slot != "backbone")
         for part in backbone_first:
-            creates_tensors = type(part).initial is not Part.initial or part.slot == "backbone"
-            if not creates_tensors:
+            overrides_initial = type(part).initial is not Part.initial
+            if not (overrides_initial or part.slot == "backbone"):
                 continue
-            # A hook can copy earlier tensors, so it differs by client as soon as one of those does.
-            must_be_individual = individual or all_are_individual
-            entries = None if must_be_individual else _shared_entries(part, clients)
-            if entries is None:  # The values may differ by client.
+            entries = _shared_entries(part, clients) if can_share else None
+            if entries is None:  # There are no shared values, so each client needs its own call.
                 entries = _call_initial(part, clients)
                 individual.append(part)
                 private.extend(entries)
+                can_share = False
             clients.payload |= _with_saved_weights(context, part, ids, entries)
         shared = {name: value[:1].copy() for name, value in blocks.arrays(clients.payload).items()}
         return cls(shared, individual, private)
@@ -91,12 +100,14 @@ class InitialState:
             return
         common = {name: value for name, value in self.shared.items() if name not in self.private}
         for ids in context.chunks(context.ids, store.row_bytes):
+            # `blocks.tensors` repeats each common array for the clients of this chunk.
             clients = context.view(ids, blocks.tensors(common, context.device, len(ids)))
             for part in self.individual:
                 entries = _call_initial(part, clients)
                 clients.payload |= _with_saved_weights(context, part, ids, entries)
             block = blocks.arrays(clients.payload)
-            # The store needs no rows for a tensor whose values all equal those of client 0.
+            # A tensor whose rows all equal the shared value need not be stored per client, except
+            # in the dense layout.
             differing = {
                 name: block[name]
                 for name in self.private
@@ -109,18 +120,19 @@ def _with_saved_weights(
     context: RunContext, part: Part, ids: np.ndarray, entries: Payload
 ) -> Payload:
     """Replace the backbone's initial tensors in a warm start, before other components copy them."""
-    start = context._start
-    if start is None or part.slot != "backbone":
+    warm_start = context._start
+    if warm_start is None or part.slot != "backbone":
         return entries
     shapes = {name: tuple(rows.shape[1:]) for name, rows in entries.items() if is_model_entry(name)}
-    start.check(shapes)  # The saved weights must fit this run's model.
-    return entries | blocks.tensors(start.of(ids), context.device, len(ids))
+    warm_start.check(shapes)  # The saved weights must fit this run's model.
+    saved_weights = warm_start.of(ids)
+    return entries | blocks.tensors(saved_weights, context.device, len(ids))
 
 
 def _call_initial(part: Part, clients: Clients, guard: Guard = None) -> Payload:
     """Call a component's `initial` hook; with a `guard`, the hook receives `guard(clients)`."""
-    # `adds` limits the new names. "beside" allows only state beside the model, named `sent.*` or
-    # `kept.*`.
+    # The backbone may create tensors of any name. Other components may only add state beside the
+    # model, whose names start with `sent.` or `kept.`.
     adds: NewEntries = "any" if part.slot == "backbone" else "beside"
     return call_hook(part, "initial", clients, adds=adds, guard=guard)
 
@@ -131,18 +143,21 @@ def _shared_entries(part: Part, clients: Clients) -> Payload | None:
     Return None if the values may depend on the client, for example on its ID or data.
     """
     if part.slot == "backbone" and not has_custom_hook(part, "initial"):
-        entries = _call_initial(part, clients)
+        entries = _call_initial(part, clients)  # For a built-in hook, comparing the rows suffices.
     else:
+        # `AnonymousClients` raises an error if the hook asks for anything that identifies a client.
+        # Since this attempt may fail, it gets a shallow copy of `clients`.
         try:
-            # This attempt may fail, so it gets a shallow copy of `clients`.
             entries = _call_initial(part, replace(clients), guard=AnonymousClients)
         except Exception:
-            # The hook needs to know its clients. A real error recurs when the caller retries.
+            # An error with another cause recurs when the caller calls the hook without the guard.
             return None
     if all(bool((value == value[:1]).all()) for value in entries.values()):
         return entries
-    # The hook saw no IDs, so it has told the clients apart by their rows. That is wrong if it sees
-    # only some clients (`chunked`), unless its class declares that it can (`cohort_aware`).
+
+    # The rows differ. A custom hook saw no IDs, so it has told the clients apart by row number. If
+    # the clients come in chunks, each chunk would repeat the same rows, so the hook needs the dense
+    # layout. A class that sets `cohort_aware` declares that it handles chunks correctly.
     if clients.chunked and has_custom_hook(part, "initial") and not type(part).cohort_aware:
         raise DenseLayoutError(
             f"{part.as_setting} needs all clients in one call because its initial() method "

@@ -1,11 +1,11 @@
 """Store the model parameters and optimizer state of all clients without duplication.
 
-A tensor that is equal for all clients is stored once ("shared"). A client with its own value has a
-"private row", which is one row of a per-client array.
+A client's state consists of named tensors, which are called entries. An entry that is equal for all
+clients is stored once ("shared"). A client with its own value has a "private row", which is one row
+of a per-client array.
 
-An entry is one named tensor of a client's state (its payload). The private rows of an entry are in
-a `RowTable`, in memory or on disk, whose mask `present` marks the clients that have one. Tables are
-indexed by position within the store's range of clients, and everything else by client ID.
+`ClientStore` holds the shared values and the private rows, and `assemble` combines the two into
+full arrays. `PopulationPayload` presents the state of all clients as a dict of such arrays.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ import numpy as np
 from fedscale.records.row_tables import DiskTable, MemoryTable, RowTable, SpillFile, pad_rows
 
 Block = dict[str, np.ndarray]
-"""Payload entries as arrays with a leading client axis, whose length is 1 for shared entries."""
+"""Entries as arrays with a leading client axis, whose length is 1 for shared entries."""
 Rows = dict[str, tuple[np.ndarray, np.ndarray]]
 """Private state in transit or on disk: entry name → (sorted client IDs, one row per ID)."""
 
 SHARD_BYTES = 2**24
 """Private state is transferred and checkpointed in shards of about this size."""
 MEMORY_BUDGET = 2**28
-"""Bytes of private state that a store with a budget holds in memory; the rest goes to disk."""
+"""Bytes of private state that a store with `spill=True` holds in memory; the rest goes to disk."""
 
 
 def assemble(
@@ -52,9 +52,10 @@ def assemble(
         pieces = [rows[name] for rows in sources if name in rows]
         if not pieces:
             block[name] = shared[name]
-        # A piece is (client IDs, rows). If it has exactly these clients, no copy is needed.
-        elif len(pieces) == 1 and np.array_equal(pieces[0][0], ids):
-            block[name] = pieces[0][1]
+            continue
+        first_ids, first_values = pieces[0]
+        if len(pieces) == 1 and np.array_equal(first_ids, ids):
+            block[name] = first_values  # These are exactly the wanted rows, so no copy is needed.
         else:
             block[name] = _scatter(shared.get(name), ids, pieces)
     return block
@@ -71,15 +72,20 @@ def _scatter(
     placed = []  # (positions in `ids`, rows)
     missing = np.ones(len(ids), bool)
     for owners, values in pieces:
+        # Find each owner's position in `ids`. An owner that is absent gets the position of another
+        # ID. For example, ids [2, 5] and owners [3, 5, 9] give positions [1, 1, 1], and only the
+        # second owner is wanted.
         positions = np.searchsorted(ids, owners).clip(max=len(ids) - 1)
-        wanted = ids[positions] == owners  # False for the owners that are not in `ids`
+        wanted = ids[positions] == owners
+        # Indexing by the mask copies the rows, which is avoided if all of them are wanted.
         placed.append((positions[wanted], values if wanted.all() else values[wanted]))
         missing[positions[wanted]] = False
     if missing.any():
         fill = np.zeros_like(first_values[:1]) if default is None else default
         placed.append((np.flatnonzero(missing), fill))
     # Rows may differ in shape, so take the largest size along each axis.
-    shape = tuple(map(max, zip(*(values.shape[1:] for _, values in placed), strict=True)))
+    row_shapes = (values.shape[1:] for _, values in placed)
+    shape = tuple(map(max, zip(*row_shapes, strict=True)))
     result = np.empty((len(ids), *shape), first_values.dtype)
     for positions, values in placed:
         result[positions] = pad_rows(values, shape)
@@ -129,9 +135,12 @@ class ClientStore:
         """
         self.clients = clients
         self.shared: Block = {}
+        # A `RowTable` holds one entry's private rows, in memory or on disk. It is indexed by a
+        # client's position, which is its ID minus `clients.start`. Its mask `present` marks the
+        # positions that have a row.
         self.private: dict[str, RowTable] = {}
         self.dropped = False
-        self._file = SpillFile() if spill else None
+        self._file = SpillFile() if spill else None  # Without a file, all tables stay in memory.
         self._changed = np.zeros(len(clients), bool)
         self.share(shared or {})
 
@@ -149,6 +158,7 @@ class ClientStore:
         """Set the tensors in `block` for all clients, discarding their client-specific values."""
         for name, value in block.items():
             self._discard_rows(name)
+            # The array is copied only if it is not C-contiguous and writable already.
             self.shared[name] = np.require(value, requirements=["C", "W"])
 
     def remove(self, prefix: str) -> None:
@@ -173,31 +183,38 @@ class ClientStore:
                 self.shared[name] = np.zeros((1, *values.shape[1:]), values.dtype)
             if name not in self.private:
                 self.private[name] = self._new_table(values)
-            elif (
-                isinstance(table := self.private[name], MemoryTable)
-                and values[:1].nbytes > table.row_bytes
-            ):
-                self._spill_if_too_large(name, values)  # The table's rows are about to grow.
-            table = self.private[name]
-            # `_adopt` takes over the array without a copy, if it has a row for every client.
+            else:
+                table = self.private[name]
+                if isinstance(table, MemoryTable) and values[:1].nbytes > table.row_bytes:
+                    # The new rows are larger than the stored ones, so the table is about to grow.
+                    self._spill_if_too_large(name, values)
+            table = self.private[name]  # Spilling may have replaced the table.
+
+            positions = ids - self.clients.start
+            # `_adopt` takes over the array without a copy if it has a row for every client, and
+            # returns whether it did.
             is_adopted = name in owned and isinstance(table, MemoryTable) and table._adopt(values)
             if not is_adopted:
-                table.write(ids - self.clients.start, values)
-            self._changed[ids - self.clients.start] = True
+                table.write(positions, values)
+            self._changed[positions] = True
 
     def _new_table(self, values: np.ndarray) -> RowTable:
         """Return an empty table for rows like `values`, on disk if it would exceed the budget."""
-        bytes_per_client = sum(
+        row_bytes_in_memory = sum(
             table.row_bytes for table in self.private.values() if isinstance(table, MemoryTable)
         )
+        new_row_bytes = values[:1].nbytes
         clients = len(self.clients)
-        if self._file and (bytes_per_client + values[:1].nbytes) * clients > MEMORY_BUDGET:
+        # The budget must suffice even if every client gets a row in every table.
+        exceeds_budget = (row_bytes_in_memory + new_row_bytes) * clients > MEMORY_BUDGET
+        if self._file and exceeds_budget:
             return DiskTable(clients, values, self._file)
         return MemoryTable(clients, values)
 
     def _spill_if_too_large(self, name: str, values: np.ndarray) -> None:
         """Move a table to disk if rows of the size of `values` would exceed the memory budget."""
         table = self.private.pop(name)  # `_new_table` must not count the old rows as well.
+        # `_new_table` applies the budget. If it chooses memory, the old table is simply kept.
         replacement = self._new_table(values)
         if isinstance(replacement, DiskTable):
             for positions in split_into_shards(np.flatnonzero(table.present), table.row_bytes):
@@ -237,7 +254,8 @@ class ClientStore:
         If `names` is given, only those tensors are considered.
         """
         present = np.zeros(len(self.clients), bool)
-        for name in self.private.keys() & (self.private if names is None else names):
+        considered: Iterable[str] = self.private if names is None else names
+        for name in self.private.keys() & considered:
             present |= self.private[name].present
         return np.flatnonzero(present) + self.clients.start
 
@@ -303,10 +321,15 @@ class PopulationPayload(Mapping[str, np.ndarray]):
             return arrays
         clients = len(next(iter(arrays.values()), ()))
         # A stride of 0 marks a broadcast array, whose rows are equal without a comparison.
-        private = {k: v for k, v in arrays.items() if v.strides[0] and not (v == v[:1]).all()}
+        private = {
+            name: value
+            for name, value in arrays.items()
+            if value.strides[0] != 0 and not (value == value[:1]).all()
+        }
         shared = {name: value[:1].copy() for name, value in arrays.items()}
-        # The list's `copy` method serves as a function that returns the shards.
-        return cls(clients, shared, [as_rows(private, np.arange(clients))].copy)
+        shards = [as_rows(private, np.arange(clients))]  # One shard holds all private rows.
+        # The constructor takes a function that returns the shards, and `shards.copy` is one.
+        return cls(clients, shared, shards.copy)
 
     @cached_property
     def store(self) -> ClientStore:
@@ -322,13 +345,15 @@ class PopulationPayload(Mapping[str, np.ndarray]):
         The result maps names to arrays, and is a plain dict if it is small.
         """
         store = self.store
-        if store.row_bytes * self.clients <= MEMORY_BUDGET:
+        fits_in_memory = store.row_bytes * self.clients <= MEMORY_BUDGET
+        if fits_in_memory:  # Broadcast views are copied to ordinary, writable arrays.
             return {
                 name: np.require(value, requirements=["C", "W"]) for name, value in self.items()
             }
         if store.private:  # The large state stays in the store, which may keep it on disk.
             return self.from_store(store)
-        return dict(self)  # Every array is a broadcast view of one shared row.
+        # Every array is a broadcast view of one shared row, which takes no further memory.
+        return dict(self)
 
     def __getitem__(self, name: str) -> np.ndarray:
         return broadcast(self.store.read(np.arange(self.clients), [name]), self.clients)[name]
@@ -343,5 +368,7 @@ class PopulationPayload(Mapping[str, np.ndarray]):
         return len(self.shared)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Unlike a lambda, the list's `copy` method can be pickled.
-        return type(self), (self.clients, self.shared, list(self.shards()).copy)
+        # The constructor takes a function that returns the shards. Unlike a lambda, the list's
+        # `copy` method is such a function that can be pickled.
+        shards = list(self.shards())
+        return type(self), (self.clients, self.shared, shards.copy)

@@ -2,9 +2,7 @@
 
 This module defines their settings; `fedscale.timing` simulates the order of client updates.
 
-A protocol is the component in the slot `regime`. `key` is the value of `regime.name` that selects a
-class, and `_supports` lists the other slots that may act on its updates ("merge" stands for robust
-aggregation rules). `run.merge` is the aggregation rule, and `run.server` the server optimizer.
+A user selects a protocol by setting `regime.name` to the `key` of its class.
 
 These protocols have no natural rounds, so each defines how many updates count as one. A client
 update is the result of one client's local training. A server update applies one or more of them to
@@ -25,9 +23,26 @@ from fedscale.regimes.base import ClientsPerRound, Regime, require_plain_updates
 from fedscale.steps.waves import START
 
 
+def _replaces_mean(run: RunSettings) -> bool:
+    """Return whether the run's aggregation rule overrides `merge`, by default a weighted mean."""
+    return overrides_hook(run.merge, "merge")
+
+
+def _reorders_prompts(run: RunSettings) -> bool:
+    """Return whether aggregation changes the number or the order of the prompts."""
+    merge: Any = run.merge
+    if merge._resizes_prompts:
+        return True
+    # Aggregation by optimal transport ("ot") can start from a random sample of the neighbourhood's
+    # prompts, which loses their order.
+    return bool(merge.key == "ot" and merge.start == "sample")
+
+
 class Asynchronous(Regime):
     """The base of protocols in which the simulated clock decides the order of updates."""
 
+    # These are the kinds of components that may act on the protocol's updates, such as "attack" or
+    # "compression". "merge" stands for robust aggregation rules.
     _supports: ClassVar[Set[str]] = frozenset()
 
     def _delivers_updates(self, run: RunSettings) -> bool:
@@ -108,8 +123,9 @@ class AsyncServer(Asynchronous):
     def _models_in_flight(self, run: RunSettings) -> int:
         """Estimate how many older global models the clients that are still training started from.
 
-        An update is `running / buffer` server updates old on average. The estimate is three times
-        that, and at most one model per client.
+        While one client trains, about `running` client updates arrive, and every `buffer` of them
+        produce a new global model. An update is thus `running / buffer` models old on average. The
+        estimate is three times that, but at most one model per training client, and at least 1.
         """
         running = self.concurrent_clients(run)
         _, buffer = self.round_shape(run)
@@ -129,14 +145,14 @@ class AsyncServer(Asynchronous):
                     f"regime.{name}={count}: there are only {run.data.clients} clients; lower "
                     f"regime.{name} or increase data.clients"
                 )
-        # The component that initializes the trainable parameters; `prompts` may be None.
+        # The setting `init` belongs to the soft prompts if there are any, and else to the model.
         initializer = run.prompts or run.backbone
         if getattr(initializer, "init", "") == "per_client":
             raise ValueError(
                 f"{initializer.slot}.init=per_client: the asynchronous server ({self.as_setting}) "
                 f"needs one initial model for all clients; set {initializer.slot}.init=shared"
             )
-        # "products" averages the products B·A of LoRA's matrices.
+        # `run.merge` is the aggregation rule. The rule "products" averages LoRA's products B·A.
         if _reorders_prompts(run) or run.merge.key == "products":
             raise ValueError(
                 f"{run.merge.as_setting}: this aggregation rule cannot handle the stale updates of "
@@ -156,7 +172,8 @@ class FedBuff(AsyncServer):
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
         """Return the range of the server learning rate, unless a server optimizer declares it."""
-        return {"server.lr": "0.1..10:log"} if run.server is None else {}
+        has_server_optimizer = run.server is not None
+        return {} if has_server_optimizer else {"server.lr": "0.1..10:log"}
 
     def round_shape(self, run: RunSettings) -> tuple[int, int]:
         """Return (1, buffer size): each round has one server update, which uses a full buffer."""
@@ -193,8 +210,9 @@ class FedAsync(AsyncServer):
     def check(self, run: RunSettings) -> None:
         """Reject server optimizers and aggregation rules that replace the weighted mean."""
         super().check(run)
-        replaces_mean = overrides_hook(run.merge, "merge")
-        unsupported = run.merge if replaces_mean else run.server  # None if the run has neither
+        # The message names the aggregation rule if it is at fault, or else the server optimizer.
+        # `run.server` is None if the run has no server optimizer.
+        unsupported = run.merge if _replaces_mean(run) else run.server
         if unsupported:
             raise ValueError(
                 f"{unsupported.as_setting}: FedAsync ({self.as_setting}) averages one model at a "
@@ -222,7 +240,7 @@ class AsyncGossip(Asynchronous):
 
         Otherwise, the client pulls the models of all its neighbours and changes only its own.
         """
-        uses_mean = not overrides_hook(run.merge, "merge")
+        uses_mean = not _replaces_mean(run)
         return uses_mean if self.exchange == "auto" else self.exchange == "pair"
 
     def initial(self, clients: Clients) -> Payload:
@@ -230,8 +248,11 @@ class AsyncGossip(Asynchronous):
 
         Only pairwise gossip needs it, because partners change a client's model while it trains.
         """
-        # `under` prefixes the names of the trainable parameters; `START` keeps them on the client.
-        return clients.trained.under(START) if self.in_pairs(clients.run) else Payload()
+        if not self.in_pairs(clients.run):
+            return Payload()
+        # This returns each trainable parameter NAME as "kept.async_start.NAME". A tensor whose name
+        # starts with "kept." stays on its client.
+        return clients.trained.under(START)
 
     def check(self, run: RunSettings) -> None:
         """Reject directed graphs and aggregation rules that asynchronous gossip cannot support.
@@ -247,10 +268,3 @@ class AsyncGossip(Asynchronous):
                 f"{run.merge.as_setting} would reorder the prompts of a neighbour that is still "
                 "training them; use regime.exchange=pull"
             )
-
-
-def _reorders_prompts(run: RunSettings) -> bool:
-    """Return whether aggregation changes the number or the order of the prompts."""
-    merge: Any = run.merge
-    # Optimal transport ("ot") may start from a random sample of the neighbourhood's prompts.
-    return bool(merge._resizes_prompts or (merge.key == "ot" and merge.start == "sample"))

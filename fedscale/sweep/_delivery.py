@@ -36,15 +36,18 @@ class Delivery(threading.Thread):
     def __init__(
         self, connect: Callable[[], Tracker], history: History, failed: Callable[[Exception], None]
     ) -> None:
-        """Prepare the thread. `failed` is called with the first error of each series."""
+        """Prepare the thread. When errors start, `failed` is called once, with the first one."""
         super().__init__(daemon=True)
         self.connect = connect
         self.history = history
         self.failed = failed
         self.tracker: Tracker | None = None
         self.waiting: dict[str, object] = {}
-        """The runs to update, each with a marker that `add` replaces. A new marker shows that the
-        run has changed again while it was being sent."""
+        """The IDs of the runs to update, each with a marker object.
+
+        Every call of `add` gives its runs a new marker. If a run gets a new marker while it is
+        being sent, its results have changed and it must be sent again.
+        """
         self.open: dict[str, Receipt] = {}
         """What has been sent of each run that has begun and not ended."""
         self.ended: set[str] = set()
@@ -56,9 +59,11 @@ class Delivery(threading.Thread):
         self.is_needed = False
         """Whether the sweep has called `add`. Until then, the thread does not connect."""
         self.is_failing = False
+        """Whether the latest update met an error."""
         self.is_abandoned = False
         """Whether the sweep has stopped waiting for this thread."""
         self.last_success = time.monotonic()
+        """When a run was last sent. A sweep that is ending stops waiting if this is long ago."""
 
     def add(self, run_ids: Iterable[str]) -> None:
         """Note that the stored results of these runs may have changed.
@@ -72,7 +77,7 @@ class Delivery(threading.Thread):
     def close(self, run_ids: Iterable[str]) -> None:
         """Make the thread end after it has sent these runs; unfinished ones end as stopped."""
         self.add(run_id for run_id in run_ids if run_id not in self.ended)
-        self.last_success = time.monotonic()
+        self.last_success = time.monotonic()  # The sweep's timeout counts from now.
         self.closing.set()
 
     def run(self) -> None:
@@ -83,33 +88,36 @@ class Delivery(threading.Thread):
             pause = min(2 * pause, MAX_INTERVAL_S) if self.is_failing else INTERVAL_S
         # Runs that are still open must be sent once more, to end them as stopped.
         self.add(self.open)
-        for _ in range(2):  # A single error should not leave a run incomplete.
+        for _ in range(2):  # The second attempt keeps a single error from leaving a run incomplete.
             self._update(is_last=True)
 
     def _update(self, is_last: bool) -> None:
         """Send the waiting runs. Those that meet an error keep waiting."""
         with self.lock:
-            batch = dict(self.waiting)
-        must_connect = self.is_needed and self.tracker is None and not is_last
-        if self.is_abandoned or not (batch or must_connect):
+            markers = dict(self.waiting)
+        # Connecting can be slow, so it starts even before there is anything to send.
+        should_connect = self.is_needed and self.tracker is None and not is_last
+        has_work = bool(markers) or should_connect
+        if self.is_abandoned or not has_work:
             return
         try:
-            stored = self.history.stored(batch)  # The IDs of the runs that have results
-            self._remove(batch, batch.keys() - set(stored))  # These have no results yet.
+            with_results = self.history.stored(markers)  # a list of run IDs
+            without_results = markers.keys() - set(with_results)
+            self._remove(markers, without_results)
             if self.tracker is None:
                 self.tracker = self.connect()
         except Exception as error:
             self._report(error)
             return
-        self._send_runs(self.tracker, stored, batch, is_last)
+        self._send_runs(self.tracker, with_results, markers, is_last)
 
     def _send_runs(
-        self, tracker: Tracker, run_ids: list[str], batch: dict[str, object], is_last: bool
+        self, tracker: Tracker, run_ids: list[str], markers: dict[str, object], is_last: bool
     ) -> None:
-        """Send runs one by one, until the tracker seems to be down; `batch` has their markers."""
+        """Send runs one by one, until all are sent or the tracker seems to be down."""
         has_failed = False
         consecutive_errors = 0
-        # A run that always meets an error must not keep the others from being sent.
+        # Runs with fewer errors go first, so that one that always fails cannot block the others.
         for run_id in sorted(run_ids, key=lambda run_id: self.errors[run_id]):
             if self.is_abandoned or consecutive_errors == MAX_ERRORS:
                 break
@@ -124,48 +132,43 @@ class Delivery(threading.Thread):
                 consecutive_errors += 1
                 self._report(error)
             else:
-                self._remove(batch, [run_id])
+                self._remove(markers, [run_id])
                 self.last_success = time.monotonic()
                 consecutive_errors = 0
         self.is_failing = has_failed
 
     def _send(self, tracker: Tracker, run_id: str, is_last: bool) -> None:
         """Send one run's new evaluations, and its status if it has ended."""
-        sent = self.open.get(run_id)
-        last_sent_round = -1 if sent is None else sent.round
-        run = self.history.read(run_id, after=last_sent_round)  # with only the new evaluations
+        is_open = run_id in self.open
+        # The empty `Receipt()` has round -1, so all evaluations of a run that is not open are read.
+        previous_receipt = self.open.get(run_id, Receipt())
+        run = self.history.read(run_id, after=previous_receipt.round)
         if is_last and run.status == "running":
             run = replace(run, status=STOPPED)
-        has_ended = run.status != "running"
-        # `receipt` describes what the tracker will hold after this call. `Receipt()` means nothing.
-        receipt = sent or Receipt()
-        if run.evaluations:
-            receipt = _receipt(run, max(run.evaluations))
-        final_receipt = receipt._replace(status=run.status)
+        # `receipt` describes what the tracker will hold after this call.
+        receipt = _receipt(run, max(run.evaluations)) if run.evaluations else previous_receipt
 
-        if sent is None:  # This thread has not opened the run, so it asks what the tracker holds.
-            held = tracker.receipt(run_id)
-            is_up_to_date = has_ended and held == final_receipt
-            # A run that has started again is compared with the tracked one once it has caught up.
-            is_catching_up = run.status in ("running", STOPPED) and receipt.round < held.round
-            if is_up_to_date or is_catching_up:
+        if not is_open:
+            held = tracker.receipt(run_id)  # what the tracker has from earlier attempts or sweeps
+            if _has_nothing_to_send(run, receipt, held):
                 return
-            # A tracked run with other results is replaced; otherwise it is created or continued.
+            # If the hashes differ at the tracker's last round, the tracked run is replaced.
+            # Otherwise, it is created or continued.
             has_other_results = _receipt(run, held.round).digest != held.digest
             tracker.begin(run, has_other_results)
-        if sent is None or run.evaluations:
+        if run.evaluations or not is_open:
             tracker.log(run_id, run.evaluations, receipt)
         self.open[run_id] = receipt
-        if has_ended:
-            tracker.end(run, final_receipt)
+        if run.status != "running":
+            tracker.end(run, receipt._replace(status=run.status))
             del self.open[run_id]
             self.ended.add(run_id)
 
-    def _remove(self, batch: dict[str, object], run_ids: Iterable[str]) -> None:
-        """Stop waiting for these runs, unless they have changed since `batch` was taken."""
+    def _remove(self, markers: dict[str, object], run_ids: Iterable[str]) -> None:
+        """Take runs out of `waiting`, unless `add` has replaced their `markers` in the meantime."""
         with self.lock:
             for run_id in run_ids:
-                if self.waiting[run_id] is batch[run_id]:
+                if self.waiting[run_id] is markers[run_id]:
                     del self.waiting[run_id]
 
     def _report(self, error: Exception) -> None:
@@ -174,8 +177,21 @@ class Delivery(threading.Thread):
         self.is_failing = True
 
 
+def _has_nothing_to_send(run: StoredRun, receipt: Receipt, held: Receipt) -> bool:
+    """Return whether a run that is stored up to `receipt` adds nothing to what a tracker `held`."""
+    has_ended = run.status != "running"
+    is_up_to_date = has_ended and held == receipt._replace(status=run.status)
+    # A restarted run may be behind its tracked copy. The two can be compared only once the run has
+    # reached the tracker's last round again.
+    is_catching_up = run.status in ("running", STOPPED) and receipt.round < held.round
+    return is_up_to_date or is_catching_up
+
+
 def _receipt(run: StoredRun, round: int) -> Receipt:
-    """Return a run's receipt for `round`, with the status "running". Its hash ignores times."""
+    """Return a run's receipt for `round`, with the status "running".
+
+    The hash leaves out measured times (`WALL_CLOCK`), which differ even between equal runs.
+    """
     if round not in run.evaluations:
         return Receipt()
     evaluation = run.evaluations[round]

@@ -1,12 +1,14 @@
 """Observe which of the experiment's conditions, such as weight decay, an `Algorithm` applies.
 
-A condition counts as applied if an optimizer steps with the run's value, whoever has created that
-optimizer, or if a hook reads the setting from its `config`, as a manual update does.
+A condition is a training setting that all compared methods should follow. It is identified by its
+key, such as "optimizer.weight_decay". An algorithm with its own training loop may ignore one, so
+fedscale warns about the conditions that its hooks (methods such as `client_update`) never applied.
 
-To see these reads, `ConditionWatcher` gives the hooks (the algorithm's methods) their own copies of
-the `optimizer` and `local` components, and temporarily installs a descriptor for each setting on
-the components' base classes. A read adds the condition's key, such as "optimizer.weight_decay", to
-the set `effort.applied`. fedscale warns about the conditions that were never applied.
+A condition counts as applied in any of these cases:
+
+- A hook reads the setting from its `config`, as a manual update of the weights does.
+- A hook clips the gradients to the run's norm.
+- An optimizer steps with the run's value, whether fedscale or a hook has created it.
 """
 
 from __future__ import annotations
@@ -25,7 +27,10 @@ _SCHEDULE_SETTINGS = "decay", "warmup_rounds", "lr_schedule"
 
 
 class _WatchedSetting:
-    """A descriptor that reports when a setting is read from one of the `watched` components."""
+    """A descriptor that calls `report` when a setting is read from a `watched` component.
+
+    It is installed on the components' base class, under the setting's name.
+    """
 
     def __init__(self, name: str, watched: list[Any], report: Callable[[], None]) -> None:
         self.name = name
@@ -57,23 +62,26 @@ class ConditionWatcher:
     def __init__(self, run: Any) -> None:
         self.run = run
         self.active = active_conditions(run)
-        # `HookCaller` replaces this record before every call of a hook.
+        # The set `effort.applied` collects the keys of the applied conditions. `HookCaller` puts a
+        # new `Effort` here before every call of a hook.
         self.effort = Effort()
         # Hooks get copies, so that the engine's own use of a setting does not count.
         parts = {"optimizer": run.optimizer.model_copy(), "local": run.local.model_copy()}
         self.config = run.model_copy(update=parts)
+        # When the client's data is a single mini-batch, training takes one epoch over it.
         one_batch = run.local.model_copy(update={"epochs": 1, "steps": 0})
         self.batch_config = run.model_copy(update=parts | {"local": one_batch})
         self._settings = self._watched_settings()
 
     def _conditions_by_setting(self) -> dict[str, str]:
         """Map the key of each setting to watch to the condition that reading it applies."""
-        condition_of = {"local.lr": LEARNING_RATE}
+        condition_of = {"local.lr": LEARNING_RATE}  # The learning rate is watched in every run.
         for condition in self.active:
-            if condition == SCHEDULE:
+            if condition == SCHEDULE:  # This one condition covers three settings.
                 condition_of |= {f"local.{name}": condition for name in _SCHEDULE_SETTINGS}
             elif condition == "optimizer.name":
-                # Reading a setting of this particular optimizer, such as Adam's `beta1`, counts.
+                # The condition is the choice of an optimizer other than SGD. A hook applies it by
+                # reading a setting that not all optimizers have, such as Adam's `beta1`.
                 specific_settings = (
                     type(self.run.optimizer).model_fields.keys() - Optimizer.model_fields.keys()
                 )
@@ -101,7 +109,8 @@ class ConditionWatcher:
         """Watch the settings and gradient clipping in the `with` block."""
         with ExitStack() as undo:
             for base, descriptor in self._settings:
-                if descriptor.name not in vars(base):  # An enclosing block may have installed one.
+                # If `watching` blocks are nested, the outer one has installed the descriptor.
+                if descriptor.name not in vars(base):
                     setattr(base, descriptor.name, descriptor)
                     undo.callback(delattr, base, descriptor.name)
             if "optimizer.max_grad_norm" in self.active:
@@ -126,9 +135,11 @@ class ConditionWatcher:
         applied = self.effort.applied
         for group in optimizer.param_groups:
             for name in "weight_decay", "momentum":
-                # `vars` bypasses the descriptor, which would count this read as an application.
+                # Either optimizer may lack the setting, as Adam lacks `momentum`.
                 if group.get(name) == vars(configured).get(name):
                     applied.add(f"optimizer.{name}")
+        # `Adam` and `AdamW` are fedscale's components. In PyTorch, AdamW is a subclass of Adam that
+        # sets `decoupled_weight_decay`.
         if isinstance(optimizer, torch.optim.Adam) and type(configured) in (Adam, AdamW):
             # Adam and AdamW differ only in weight decay, so without it either one matches.
             is_decoupled = bool(optimizer.defaults.get("decoupled_weight_decay"))
