@@ -4,10 +4,7 @@ A current function with the decorator `@backward_compatible("calls.NAME")` passe
 adapter NAME, which also receives the undecorated function as `original`. Most public functions
 without that argument replace removed helpers, whose old names resolve to them.
 
-The "first release" is commit a9610d0. In the adapters that build a `RunConfig`, `changes` holds the
-user's overrides by dotted key, and `spare` is None or a list that collects the keys of overrides
-that the method does not use, which are otherwise errors. A "part" is a component of a run, such as
-its optimizer. Its `slot` is the prefix of its settings, and its `key` is the name that selects it.
+The "first release" is commit a9610d0.
 """
 
 from __future__ import annotations
@@ -49,7 +46,11 @@ def preset(
     Renamed setting keys are translated. A setting that release a9610d0 accepted for every method is
     dropped with a warning if `method` does not use it, so that older programs can share overrides
     between methods. The command line and sweeps still reject such settings.
+
+    The current `preset` raises an error for an override that the method does not use. If it is
+    given a list as `spare`, it appends the key of such an override to that list instead.
     """
+    # `changes` holds the user's overrides by dotted key, such as {"local.lr": 0.1}.
     changes = {**(overrides or {}), **more}
 
     def make(changes: Settings, spare: list[str] | None) -> RunConfig:
@@ -58,14 +59,17 @@ def preset(
     if any(map(_is_legacy_key, changes)):
         changes = _translate(changes, _provisional_run(make, changes))
     try:
-        # An override of a whole component, such as merge=…, cannot come from the first release.
+        # `UNIVERSAL_SETTINGS` is keyed by slots: the prefixes of settings, such as "merge". The
+        # first release could not override a whole slot, as in merge="ot".
         slots = settings.UNIVERSAL_SETTINGS.keys()
-        names_component = not changes.keys().isdisjoint(slots)
-        is_current_call = names_component or called_by_package()
+        overrides_whole_slot = not changes.keys().isdisjoint(slots)
+        is_current_call = overrides_whole_slot or called_by_package()
         return _build_leniently(make, changes, spare, strict=is_current_call)
     except ConfigError as error:
+        # The error names the translated keys, so notes relate them to what the user wrote.
         notes = _renaming_notes(overrides or {})
-        # `METHOD_NOTES` explains the method names whose meaning has changed.
+        # `METHOD_NOTES` explains the method names whose meaning has changed, such as "fedavg". It
+        # used to train prompts, so prompt settings suggest that the old method is meant.
         if method in settings.METHOD_NOTES and any(key.startswith("prompts.") for key in changes):
             notes.append(f"{method} is {settings.METHOD_NOTES[method]}")
         raise ConfigError(f"{error} ({'; '.join(notes)})" if notes else str(error)) from None
@@ -74,14 +78,16 @@ def preset(
 def _provisional_run(
     make: Callable[[Settings, list[str] | None], RunConfig], changes: Settings
 ) -> RunConfig:
-    """Build a run whose components show how to translate the overrides `changes`.
+    """Build an approximation of the requested run before its overrides have been translated.
 
-    It takes only the model's name from them or, if that is invalid alone, the data and task too.
+    The translation depends on the run's components, such as whether it has prompts. These follow
+    from the method and the model, so only the override that chooses the model is applied.
     """
-    model_choice = {key: changes[key] for key in ("backbone.name",) if key in changes}
+    model_choice = {"backbone.name": changes["backbone.name"]} if "backbone.name" in changes else {}
     try:
-        return make(model_choice, [])
+        return make(model_choice, [])  # With a `spare` list, unused overrides are not errors.
     except ConfigError:
+        # Some models, such as language models, are valid only with a suitable dataset and task.
         model_and_data = {
             key: value
             for key, value in changes.items()
@@ -92,6 +98,7 @@ def _provisional_run(
 
 def _renaming_notes(overrides: Settings) -> list[str]:
     """Return "OLD is now NEW" for each renamed key, except those that are still valid keys."""
+    # The `REUSED` keys, `server.name` and `server.lr`, have both an old and a current meaning.
     current_keys = {
         key: settings.current_key(key) for key in overrides if key not in settings.REUSED
     }
@@ -122,13 +129,17 @@ def _means_server_optimizer(changes: Settings, run: RunConfig) -> bool:
     """
     from fedscale.methods import METHODS
 
+    # `DISTILLATION` lists the old values of `server.name`, such as "dense". If the overrides name a
+    # server or the run has a server optimizer, the keys are old only with one of these values.
     name = changes.get("server.name", changes.get("server", "none"))
-    # Given a name or an existing server optimizer, only a distillation's name has the old meaning.
     if name != "none" or run.server is not None:
         return name not in settings.DISTILLATION
-    # Otherwise, `server.lr` keeps its old meaning for methods that distil or have one round.
+
+    # No server is named, so the method decides. The keys are old if it distils or is one-shot.
+    # Distillation is now an aggregation rule (`merge`), and a component's `key` is its name.
     if changes.get("merge.name", run.merge.key) in settings.DISTILLATION:
         return False
+    # A built-in method's `parts` are the components and settings that define it.
     method_definition = getattr(METHODS.get(run.method), "parts", {})
     is_one_shot = method_definition.get("rounds") == 1
     return not is_one_shot
@@ -139,7 +150,7 @@ def _translate(changes: Settings, run: RunConfig) -> dict[str, Any]:
 
     The translation depends on `run`, the configuration that the overrides will be applied to.
     """
-    # The `REUSED` keys, `server.name` and `server.lr`, have both an old and a current meaning.
+    # The `REUSED` keys, `server.name` and `server.lr`, are kept if they have their current meaning.
     untranslated = settings.REUSED if _means_server_optimizer(changes, run) else ()
     translated = settings.translate_keys(
         {key: changes[key] for key in changes if key not in untranslated}
@@ -153,43 +164,54 @@ def _translate(changes: Settings, run: RunConfig) -> dict[str, Any]:
 
 
 def _translate_prompts(translated: dict[str, Any], run: RunConfig) -> None:
-    """Translate in place `prompts.init`, which applied to any model, and `prompts.pool`."""
+    """Translate the overrides `prompts.init` and `prompts.pool` in place."""
     if run.prompts is None:
+        # `prompts.init` used to set the initialization of models without prompts too.
         if "prompts.init" in translated:
             translated["backbone.init"] = translated.pop("prompts.init")
-    elif "prompts.pool" in translated and "prompts.name" not in translated:
-        # The pool size selected the component, and 0 meant that all prompts are used.
-        if not int(translated["prompts.pool"]):
-            translated["prompts.name"] = "all"
-            del translated["prompts.pool"]
-        elif run.prompts.key != "batch_pool":
-            translated["prompts.name"] = "pool"
+        return
+    if "prompts.pool" not in translated or "prompts.name" in translated:
+        return
+    # The pool size used to choose the kind of prompts too, and 0 meant that all prompts are used.
+    if int(translated["prompts.pool"]) == 0:
+        translated["prompts.name"] = "all"
+        del translated["prompts.pool"]
+    elif run.prompts.key != "batch_pool":  # "batch_pool" is already a kind of pool, and is kept.
+        translated["prompts.name"] = "pool"
 
 
 def _translate_mu(translated: dict[str, Any], run: RunConfig) -> None:
     """Translate in place the proximal weight `local.mu`, which selected FedProx unless it was 0."""
-    accepts_mu = run.local is None or "mu" in type(run.local).model_fields
-    chooses_local_update = "local" in translated or "local.name" in translated
-    if "local.mu" not in translated or accepts_mu or chooses_local_update:
+    if "local.mu" not in translated:
         return
-    if float(translated["local.mu"]):
+    # `run.local` is the local update rule. It is None if the method does no local training.
+    if run.local is None:
+        return
+    rule_has_mu = "mu" in type(run.local).model_fields
+    user_chooses_rule = "local" in translated or "local.name" in translated
+    if rule_has_mu or user_chooses_rule:
+        return
+    if float(translated["local.mu"]) != 0:
+        # `local.on` says to which parameters the proximal term applies.
         translated |= {"local.name": "fedprox", "local.on": "prompts" if run.prompts else "all"}
     elif run.local.display_name == "train":  # Plain local training has no such setting.
         del translated["local.mu"]
 
 
 def _translate_mixed_optimizer(translated: dict[str, Any], run: RunConfig, given: Settings) -> None:
-    """Translate in place the overrides `given` for a run whose optimizer is "mixed".
+    """Correct `translated` in place if the run's optimizer is "mixed".
 
     That optimizer gives the clients different variants of SGD. It used to be written as
-    local.optimizer=sgd with local.devices=mixed.
+    local.optimizer=sgd with local.devices=mixed. `given` holds the overrides before translation.
     """
     if run.optimizer is None or run.optimizer.display_name != "mixed":
         return
     if given.get("local.devices") == "same":
+        # This switched the variants off, which left plain SGD unless another optimizer was named.
         translated.setdefault("optimizer.name", "sgd")
-    elif translated.get("optimizer.name") == "sgd" and "local.optimizer" in given:
-        del translated["optimizer.name"]  # The run stays "mixed".
+    elif "local.optimizer" in given and translated.get("optimizer.name") == "sgd":
+        # On its own, local.optimizer=sgd left the variants switched on, so the run stays "mixed".
+        del translated["optimizer.name"]
 
 
 def _build_leniently(
@@ -200,9 +222,13 @@ def _build_leniently(
 ) -> RunConfig:
     """Build a run configuration, dropping overrides that older programs pass but the method lacks.
 
-    `make` builds it from the overrides `changes`. Only settings that the first release accepted for
-    every method may be dropped. Their keys are appended to the list `spare`. If `spare` is None,
-    they cause a warning, or an error if `strict` is set.
+    Only settings that the first release accepted for every method may be dropped.
+
+    Args:
+        make: builds a configuration from overrides and a `spare` list, as `preset` does.
+        changes: the overrides.
+        spare: a list that receives the dropped keys. If it is None, a warning names them.
+        strict: whether to raise the error instead of dropping keys with a warning.
     """
     try:
         return make(changes, spare)
@@ -211,25 +237,30 @@ def _build_leniently(
             raise
         first_error = error
 
-    # Build it again with a list that collects the unused keys, to see whether they were the cause.
+    # A second attempt collects the unused keys in a list, to see whether they caused the error.
     unused_keys: list[str] = []
     try:
         run = make(changes, unused_keys)
     except ConfigError:
-        # A method without diagnostics rejects that setting even if it is given a `spare` list.
         if "diagnostics" not in changes:
             raise first_error from None
+        # A method without diagnostics rejects that setting instead of listing it as unused, so a
+        # third attempt leaves it out.
         unused_keys = ["diagnostics"]
-        run = make({key: v for key, v in changes.items() if key != "diagnostics"}, unused_keys)
-    if not all(settings.was_universal(key) for key in unused_keys):
+        other_changes = {key: value for key, value in changes.items() if key != "diagnostics"}
+        run = make(other_changes, unused_keys)
+    all_may_be_dropped = all(settings.was_universal(key) for key in unused_keys)
+    if not all_may_be_dropped:
         raise first_error from None
     if spare is not None:
         spare += unused_keys
         return run
 
-    # Ignoring a weights file would train another model. The first release did so only for the CNN.
-    is_file = changes.get("backbone.weights", "random") not in ("random", "pretrained")
-    if "backbone.weights" in unused_keys and is_file and run.backbone.key != "cnn":
+    # Dropping a weights file would train a different model than the user asked for. That is allowed
+    # only for the CNN, for which the first release ignored the file too.
+    names_weights_file = changes.get("backbone.weights", "random") not in ("random", "pretrained")
+    drops_weights_file = names_weights_file and "backbone.weights" in unused_keys
+    if drops_weights_file and run.backbone.key != "cnn":
         raise first_error from None
     warn_once(f"{run.method} has no use for {', '.join(unused_keys)}; ignoring these settings")
     return run
@@ -256,7 +287,7 @@ def run_config(original: Any, run: RunConfig, **values: Any) -> None:
 def from_json(original: Any, text: str, **own: Any) -> RunConfig:
     """Parse a JSON run configuration, converting it if the first release wrote it."""
     tree = settings.parse_config(text)
-    # `own` has custom components by slot; a call with any does not come from the first release.
+    # `own` holds custom components, such as merge=MyRule(). The first release had no such argument.
     if not own and settings.is_first_release(tree):
         return upgrade_configuration(tree)
     return original(text, **own)
@@ -266,15 +297,17 @@ def upgrade_configuration(tree: Settings) -> RunConfig:
     """Convert a nested dict of settings from the first release to the equivalent `RunConfig`."""
     from fedscale.config import preset
 
+    # The method and the scale are passed to `preset` separately, and the other two are dropped.
     skipped = ("method", "scale", "cpus_per_worker", "backbone.sha256")
-    flat = dict(settings.leaves(tree))
+    flat = dict(settings.leaves(tree))  # the settings by dotted key
     translated = settings.translate_keys(
         {key: value for key, value in flat.items() if key not in skipped}
     )
-    # These values switch off features that the current presets may enable.
+    # Unless the old settings say otherwise, three features that current presets may use are off.
     complete = {"data.eval_size": 0, "local.decay": 1.0, "local.steps": 0} | translated
     method = str(flat.get("method", "dfrost"))
     method = settings.METHODS.get(method, method)  # the current name of a renamed method
+    # With a `spare` list as its last argument, `preset` skips the settings that the method lacks.
     return preset(method, str(flat.get("scale", "paper")), complete, [])
 
 
@@ -285,6 +318,7 @@ def from_flat(values: Settings) -> RunConfig:
     """
     from fedscale.config import build
 
+    # The arguments are the initial components (none), the overrides and the `spare` list.
     return build({}, settings.translate_keys(values), [])
 
 
@@ -310,10 +344,11 @@ def part_attribute(original: Any, part: Any, name: str) -> Any:
     # SSD-FL's removed settings `rule` and `accept` are derived from its current ones.
     if (value := clusters.attribute(part, name)) is not None:
         return value
-    new_key = settings.current_key(f"{part.slot}.{name}")
-    if new_key != f"{part.slot}.{name}":
+    old_key = f"{part.slot}.{name}"  # For example, "local.momentum".
+    new_key = settings.current_key(old_key)
+    if new_key != old_key:
         raise AttributeError(
-            f"{part.slot}.{name} is now {new_key}; this setting was renamed, so use the new name"
+            f"{old_key} is now {new_key}; this setting was renamed, so use the new name"
         )
     return original(part, name)
 
@@ -340,31 +375,34 @@ def sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 
     In such old-style calls, `overrides` applies only to the "offline" dataset and model preset.
     """
-    if len(args) > 1 or "methods" in kwargs:  # Positional arguments then have the old order.
+    # The current signature has one positional argument, the methods. If there are more, or if the
+    # methods are given by keyword, the positional arguments are in the old order.
+    if len(args) > 1 or "methods" in kwargs:
         kwargs = {**dict(zip(SWEEP_PARAMETERS, args, strict=False)), **kwargs}
         args = ()
-    # Only old calls have these two arguments.
-    is_legacy = "space" in kwargs or "paper_overrides" in kwargs
-    # A call with `name`, `overrides` and only old argument names could be of either kind. It is
+
+    is_certainly_old = "space" in kwargs or "paper_overrides" in kwargs
+    # A call with `name`, `overrides` and only old argument names could be old or current. It is
     # treated as an old one, with a warning.
     has_only_old_names = not args and kwargs.keys() <= set(SWEEP_PARAMETERS)
-    looks_legacy = has_only_old_names and "name" in kwargs and "overrides" in kwargs
-    if not (is_legacy or looks_legacy):
+    may_be_old = has_only_old_names and "name" in kwargs and "overrides" in kwargs
+    is_current_call = not (is_certainly_old or may_be_old)
+    if is_current_call:
         original(self, *args, **kwargs)
         return
-    if not is_legacy:
+    if not is_certainly_old:
         warn_once(
             "Sweep(name=…, methods=…, overrides=…) applies the overrides at offline scale only; "
             "use offline= for that, or Sweep(METHODS, overrides=…) for every scale"
         )
+
     methods = args[0] if args else kwargs.pop("methods")
-    method_names = {
-        method
-        for method in (*methods, *kwargs.get("references", {}).values())
-        if type(method) is str
-    }
+    # `references` maps the labels of baselines to their methods.
+    all_methods = (*methods, *kwargs.get("references", {}).values())
+    method_names = {method for method in all_methods if type(method) is str}
     for method in method_names & settings.METHOD_NOTES.keys():
         warn_once(f"{method} is {settings.METHOD_NOTES[method]}")
+    # `space` is now called `grid`, and the overrides of a scale are passed under that scale's name.
     axes = {settings.current_key(key): axis for key, axis in kwargs.pop("space", {}).items()}
     scales = {"offline": kwargs.pop("overrides", {}), "paper": kwargs.pop("paper_overrides", {})}
     original(self, methods, grid=axes, **scales, **kwargs)
@@ -400,12 +438,14 @@ def conductance(original: Any, A: Any, order: Any = "auto", method: str = "auto"
     These pass an adjacency matrix or graph, and a `method` (auto, exact or sweep) instead of a node
     order.
     """
-    if not isinstance(order, str):
+    is_current_call = not isinstance(order, str)  # It passes an array of nodes as `order`.
+    if is_current_call:
         return original(A, order)
     from fedscale.regimes.ssdfl import _conductance
     from fedscale.regimes.ssdfl._fiedler import spectrum
 
-    method = method if order == "auto" else order  # An old call may pass it in place of `order`.
+    if order != "auto":  # An old call has passed the method as its second positional argument.
+        method = order
     A = _matrix(A)
     if method not in ("auto", "exact", "sweep"):
         raise ValueError(
@@ -417,6 +457,8 @@ def conductance(original: Any, A: Any, order: Any = "auto", method: str = "auto"
             "method='exact': exact conductance can be computed for at most 20 nodes, but the "
             f"graph has {A.shape[0]}; use method='sweep' for an approximation"
         )
+    # `spectrum(A).order` sorts the nodes by the Fiedler vector. The current function chooses the
+    # method itself, and also handles disconnected graphs.
     if method == "auto" or not _conductance.connected(A):
         return original(A, spectrum(A).order)
     if method == "exact":
@@ -454,7 +496,7 @@ def split(labels: Any, domains: Any, *, name: str, seed: int, **how: Any) -> lis
     from fedscale.config.settings import choices, make_component
     from fedscale.data.base import Data
 
-    scheme = choices(Data)[name]
+    scheme = choices(Data)[name]  # the class of the partition
     known = {key: value for key, value in how.items() if key in scheme.model_fields}
     return list(make_component(scheme, known).rows(labels, domains, seed))
 
@@ -468,6 +510,7 @@ def locked(folder: str) -> AbstractContextManager[None]:
     """Return a context manager that holds the write lock of a sweep's folder."""
     from fedscale.records import lock
 
+    # The second argument would be called if the lock were lost.
     return lock.hold_lock(folder, lambda: None)
 
 
@@ -510,12 +553,15 @@ def read_state(root: str, sweep: str, run_id: str | None = None) -> Any:
     """Read a checkpoint, as either `read(folder, run_id)` or `read(results, sweep, run_id)`."""
     from fedscale.records import checkpoint, files
 
-    if run_id is None:
+    if run_id is None:  # In the form with two arguments, they are the sweep's folder and a run ID.
         return checkpoint.read(root, sweep)
-    return checkpoint.read(files.join(root, sweep), run_id) if root else None
+    if not root:  # Without a results folder, nothing was saved.
+        return None
+    return checkpoint.read(files.join(root, sweep), run_id)
 
 
 def __getattr__(name: str) -> Any:
+    """Return the removed constant `KEYS`, or an object that has moved to another module."""
     if name == "KEYS":
         from fedscale.config import RunConfig
 
@@ -527,28 +573,35 @@ def load(original: Any, *args: Any, **kwargs: Any) -> Any:
     """Call `fedscale.load`, letting filters and the returned table use older column names."""
     from fedscale.compat.frames import Records
 
-    # `where`, the filter by column, is the third positional argument of `load`.
+    # `where` maps column names to the accepted values. It is `load`'s third positional argument.
     where = kwargs.get("where") or (args[2] if len(args) > 2 else None) or {}
-    # These columns may exist only under another name, so they are filtered after loading.
+    # The stored table may lack the columns of SSD-FL's removed settings and of the `server.*` keys
+    # in their old meaning. `Records` derives them, so their filters are applied after loading.
     deferred = {
         key: where[key] for key in (*clusters.REMOVED_KEYS, *settings.REUSED) if key in where
     }
-    translated_keys = {*settings.RENAMED, *settings.OLD_SELECTORS, *SPELLINGS}
-    if deferred or where.keys() & translated_keys:
-        where = settings.translate_keys(
-            {key: value for key, value in where.items() if key not in deferred}
-        )
-        # Results store some values under other names, such as "numbers" for "regression".
-        for key in where.keys() & SPELLINGS:
-            where[key] = [SPELLINGS[key].get(name, name) for name in _as_list(where[key])]
-        args = args[:2]
-        kwargs = {**kwargs, "where": where}
+    keys_to_translate = {*settings.RENAMED, *settings.OLD_SELECTORS, *SPELLINGS}
+    if deferred or where.keys() & keys_to_translate:
+        immediate = {key: value for key, value in where.items() if key not in deferred}
+        args = args[:2]  # The translated filter is passed by keyword.
+        kwargs = {**kwargs, "where": _translate_filter(immediate)}
     table = Records(original(*args, **kwargs))  # a DataFrame that also accepts old column names
     for key, value in deferred.items():
         column = table[key]
         wanted = _as_list(value)
+        # The value "none" also selects the rows in which the column is empty.
         table = table[column.isin(wanted) | (column.isna() & ("none" in wanted))]
     return table.reset_index(drop=True) if deferred else table
+
+
+def _translate_filter(where: Settings) -> dict[str, Any]:
+    """Return a filter of `load` with the column names and values that the results store."""
+    translated = settings.translate_keys(where)
+    # `SPELLINGS` has the values that are stored under another name, by key. For example,
+    # task.name=regression is stored as "numbers".
+    for key in translated.keys() & SPELLINGS:
+        translated[key] = [SPELLINGS[key].get(name, name) for name in _as_list(translated[key])]
+    return translated
 
 
 def _as_list(value: Any) -> list[Any]:

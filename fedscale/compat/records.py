@@ -3,9 +3,8 @@
 Reading leaves the files untouched. A sweep that resumes in such a folder migrates one run at a
 time, and writes the new copy before deleting the old one.
 
-A sweep's results are Parquet tables, of which `runs` has one row per run. The first release wrote
-them to TABLE/run_id=ID/. A run now starts in the subfolder `LIVE`, and is later merged into a
-"pack", whose files hold several runs.
+A sweep's results are Parquet tables, of which `runs` has one row per run. The function `runs`
+translates that table as it is read, and `upgrade` migrates the files themselves.
 
 The functions that take `original` are adapters: `@backward_compatible` calls them in place of the
 decorated function, which it passes as `original`.
@@ -44,63 +43,66 @@ from fedscale.records.tables import concatenate_tables, read_file
 if TYPE_CHECKING:
     from fedscale.config import RunConfig
 
-ENTRIES = {
-    "stats.": "sent.stats.",
-    "kept.steps": "kept.moments.0.steps",
-    "kept.moment.0.": "kept.moments.0.{}.",
-    "kept.moment.1.": "kept.moments.0.v.",
-}
-"""Old → current prefix of checkpoint tensors. `{}` is "m" for Adam and "b" otherwise."""
-
 
 def runs(original: Any, *args: Any) -> tuple[pa.Table, set[str]]:
     """Read the table of stored runs, updating column and method names written by older releases."""
-    rows, packed = original(*args)
-    names = rows.column_names
-    # The `REUSED` keys, such as `server.lr`, meant distillation in the first release and mean the
-    # server optimizer now. Their columns are set aside, because `_merge_old_column` drops them.
-    server_columns = {key: rows[key] for key in settings.REUSED if key in names}
+    rows, packed_run_ids = original(*args)
+    # `RENAMED` maps old setting keys to current ones. The `REUSED` keys, such as `server.lr`, are
+    # also valid today, so only the other keys prove that the table has old rows.
     retired_keys = settings.RENAMED.keys() - settings.REUSED
-    has_old_columns = not retired_keys.isdisjoint(names)
-    # Rows of several releases may be mixed. The "config" column, a JSON text, tells them apart.
-    may_mix_releases = "config" in names and has_old_columns
+    has_retired_columns = not retired_keys.isdisjoint(rows.column_names)
+    # The `REUSED` keys configured distillation in the first release, and configure the server
+    # optimizer now. Their columns are set aside, because `_merge_old_column` drops them.
+    server_columns = {key: rows[key] for key in settings.REUSED if key in rows.column_names}
+    # `OLD_SELECTORS` has the old keys that chose a component's class, such as `server.name`.
+    old_keys = (*settings.RENAMED, *settings.OLD_SELECTORS)
+    old_columns = [key for key in old_keys if key in rows.column_names]
+    if not has_retired_columns:  # The `server.*` columns then have only their current meaning.
+        old_columns = [key for key in old_columns if key not in server_columns]
 
-    is_first_release = pa.scalar(value=False)
-    if may_mix_releases:
+    # Rows of several releases may be mixed. The "config" column, a JSON text, tells them apart.
+    if has_retired_columns and "config" in rows.column_names:
         is_first_release = pa.array(
             [settings.is_first_release(settings.parse_config(t.as_py())) for t in rows["config"]]
         )
-        for old_name, new_name in settings.METHODS.items():
-            matching = pc.and_(is_first_release, pc.equal(rows["method"], old_name))
-            if pc.any(matching).as_py():
-                warn_once(
-                    f"the method stored as {old_name} in these results is now called {new_name}"
-                )
-                rows = _set_column(rows, "method", pc.if_else(matching, new_name, rows["method"]))
-    for old_key in (*settings.RENAMED, *settings.OLD_SELECTORS):
-        has_only_current_meaning = old_key in server_columns and not has_old_columns
-        if old_key in names and not has_only_current_meaning:
+        rows = _rename_methods(rows, is_first_release)
+        for old_key in old_columns:
             rows = _merge_old_column(rows, old_key, is_first_release)
-    if may_mix_releases:
         rows = _restore_server_columns(rows, server_columns, is_first_release)
-    return clusters.columns(rows), packed
+    else:
+        # No row is known to come from the first release, so the old columns' values are discarded.
+        for old_key in old_columns:
+            rows = _merge_old_column(rows, old_key, is_first_release=pa.scalar(value=False))
+    # `clusters.columns` replaces the columns of SSD-FL's removed settings with `regime.clustering`.
+    return clusters.columns(rows), packed_run_ids
+
+
+def _rename_methods(rows: pa.Table, is_first_release: Any) -> pa.Table:
+    """Give the methods their current names in the rows that the mask `is_first_release` selects."""
+    for old_name, new_name in settings.METHODS.items():
+        matching = pc.and_(is_first_release, pc.equal(rows["method"], old_name))
+        if pc.any(matching).as_py():
+            warn_once(f"the method stored as {old_name} in these results is now called {new_name}")
+            rows = _set_column(rows, "method", pc.if_else(matching, new_name, rows["method"]))
+    return rows
 
 
 def _merge_old_column(rows: pa.Table, old_key: str, is_first_release: Any) -> pa.Table:
     """Drop the column `old_key`, and move the first release's values to the current column.
 
-    An old value usually fills only a gap. An old selector, such as `server.name`, chose the class
-    of a component, and overrides the current column unless it has its neutral value.
+    The value of a renamed setting is used only where the current column is null. The value of an
+    old selector, which chose the class of a component, replaces the current one.
     """
     old_values = rows[old_key]
     new_key = settings.current_key(old_key)
     is_selector = old_key in settings.OLD_SELECTORS
-    applies = is_first_release
+    should_move = is_first_release
     if is_selector:
+        # A selector's neutral value, as in server.name=none, chose nothing and is not moved.
         _, neutral = settings.OLD_SELECTORS[old_key]
-        applies = pc.and_(is_first_release, pc.not_equal(old_values, neutral))
+        should_move = pc.and_(is_first_release, pc.not_equal(old_values, neutral))
     null = pa.scalar(None, old_values.type)
-    values = pc.if_else(pc.fill_null(applies, fill_value=False), old_values, null)
+    values = pc.if_else(pc.fill_null(should_move, fill_value=False), old_values, null)
     if new_key in rows.column_names:
         current = rows[new_key].cast(values.type, safe=False)
         # `coalesce` takes the first value that is not null.
@@ -123,7 +125,8 @@ def _restore_server_columns(
 
 
 def _set_column(rows: pa.Table, name: str, values: Any) -> pa.Table:
-    place = rows.schema.get_field_index(name)
+    """Replace the column `name`, or append it if the table has no such column."""
+    place = rows.schema.get_field_index(name)  # It is −1 for a missing column.
     return rows.append_column(name, values) if place < 0 else rows.set_column(place, name, values)
 
 
@@ -134,23 +137,27 @@ def write_columns(
 
     The columns of runs that are still stored in an older release's format are included.
     """
-    place = f"{folder}/{table}"
-    if system.get_file_info(f"{place}/{ALL_COLUMNS}").type == fs.FileType.NotFound:
-        chosen = fs.FileSelector(place, recursive=True, allow_not_found=True)
-        matching = [info.path for info in system.get_file_info(chosen) if "/run_id=" in info.path]
-        paths = [path for path in matching if path.endswith(".parquet")]
+    table_folder = f"{folder}/{table}"
+    # The schema file is named `ALL_COLUMNS`. If it does not exist yet, the columns are collected
+    # from the first release's files, which are in the subfolders TABLE/run_id=ID/.
+    if system.get_file_info(f"{table_folder}/{ALL_COLUMNS}").type == fs.FileType.NotFound:
+        selector = fs.FileSelector(table_folder, recursive=True, allow_not_found=True)
+        paths = [info.path for info in system.get_file_info(selector)]
+        old_paths = [path for path in paths if "/run_id=" in path and path.endswith(".parquet")]
         columns = unify_schemas(
-            [columns, *(pq.read_schema(path, filesystem=system) for path in paths)]
+            [columns, *(pq.read_schema(path, filesystem=system) for path in old_paths)]
         )
     original(system, folder, table, columns)
 
 
 def pack(original: Any, ledger: Any, console: Any, run_ids: Any = None) -> None:
     """Merge a sweep's per-run result files, first converting any that have an old format."""
-    # `lost` means that another process has taken over the folder; `place` is (root, sweep).
-    if run_ids is None and not ledger.lost:
-        with suppress(files.StoreError):  # the next read reports the error
-            upgrade(*ledger.place)
+    is_whole_sweep = run_ids is None
+    # The `ledger` manages the sweep's folder. It is `lost` if another process has taken that over.
+    if is_whole_sweep and not ledger.lost:
+        root, sweep = ledger.place
+        with suppress(files.StoreError):  # The next read reports the error.
+            upgrade(root, sweep)
     original(ledger, console, run_ids)
 
 
@@ -165,28 +172,38 @@ def upgrade(root: str, sweep: str) -> None:
     """
     system, folder = folder_of(root, sweep)
     listing = list_results(system, folder)
+    # A run in the current format starts with files of its own in the subfolder `LIVE`, and is later
+    # merged into a "pack", whose files hold several runs. Any other per-run file is old.
     run_files = listing.run_files["runs"]
-    # The runs that have the current format are either live or packed.
-    live = {file.run_id: file for file in run_files if f"/{LIVE}/" in file.path}
-    old_files = [file for file in run_files if file.run_id not in live]
-    packed = set[str]().union(*packs.members(listing).values()) if old_files else set()
+    live_files = {file.run_id: file for file in run_files if f"/{LIVE}/" in file.path}
+    old_files = [file for file in run_files if file.run_id not in live_files]
+    # `packs.members` returns the set of run IDs in each pack.
+    packed_ids = set[str]().union(*packs.members(listing).values()) if old_files else set()
     for file in old_files:
+        old_id = file.run_id
         (row,) = read_file(system, "runs", file).to_pylist()
-        with suppress(ConfigError):
+        with suppress(ConfigError):  # A run whose settings are no longer valid is skipped.
             run = upgrade_configuration(settings.parse_config(row["config"]))
+            # A component's `correction` names a bug fix that has changed its results.
             if any(part.correction for part in run.parts):
-                continue  # a bug fix has changed its results, so it is rerun
-            if run.run_id not in packed | live.keys():
-                _move_checkpoint(root, sweep, file.run_id, run)
-                _write_rows(listing, file.run_id, row, run)
-            elif run.run_id in packed or row["start"] != _start_time(system, live[run.run_id]):
-                continue  # a newer run already has this ID
-            # The run now has a copy: the one written above, or a live run with the same start time,
-            # which an interrupted migration left. Its old files can be deleted.
-            for table in packs.ORDER:
-                files.remove_folder(system, f"{folder}/{table}/run_id={file.run_id}")
+                continue
+            if run.run_id in packed_ids:  # A newer run already has this ID.
+                continue
+            if run.run_id in live_files:
+                # A live run with the same start time is the copy from an interrupted migration.
+                is_copy = row["start"] == _start_time(system, live_files[run.run_id])
+                if not is_copy:  # The live run is a newer one with the same ID.
+                    continue
+            else:
+                _move_checkpoint(root, sweep, old_id, run)
+                _write_rows(listing, old_id, row, run)
+            # The run now has a copy in the current format, so its old files can be deleted.
+            for table in packs.ORDER:  # These are the names of all tables.
+                files.remove_folder(system, f"{folder}/{table}/run_id={old_id}")
+
+    # The journal lists the hyperparameter searches, each with its settings under "about". Only
+    # those of the first release have the setting `local.optimizer`.
     searches = journal.read(files.join(root, sweep))
-    # The journal stores hyperparameter searches. This key marks those of the first release.
     if any("local.optimizer" in search["about"] for search in searches):
         journal.write(files.join(root, sweep), [_upgrade_search(search) for search in searches])
 
@@ -195,32 +212,57 @@ def _start_time(system: fs.FileSystem, file: RunFile) -> str:
     return str(read_file(system, "runs", file)["start"][0].as_py())
 
 
-def _write_rows(listing: Listing, old: str, row: Mapping[str, Any], run: RunConfig) -> None:
-    """Copy the result tables stored under the run ID `old` to the current ID of `run`.
+def _write_rows(listing: Listing, old_id: str, row: Mapping[str, Any], run: RunConfig) -> None:
+    """Copy the result tables stored under the run ID `old_id` to the current ID of `run`.
 
-    The `runs` table is written last, so an interrupted copy does not count as a stored run.
+    `row` is the run's row in the `runs` table. That table is written last, so an interrupted copy
+    does not count as a stored run.
     """
-    rows = dict[str, pa.Table]()
+    tables = dict[str, pa.Table]()
     system = listing.system
-    for table in packs.ORDER[:-1]:  # all tables but `runs`
-        own_files = without_overlaps(listing.run_files[table], [old])
+    for table in packs.ORDER[:-1]:  # These are all tables but `runs`.
+        # This selects the run's files, leaving out those whose rounds another file contains.
+        own_files = without_overlaps(listing.run_files[table], [old_id])
         if own_files:
-            rows[table] = concatenate_tables([read_file(system, table, file) for file in own_files])
+            parts = [read_file(system, table, file) for file in own_files]
+            tables[table] = concatenate_tables(parts)
+    # `run_row` is a table with one row.
     run_row = update_run_row(row, method=run.method, config=run.json_text())
     # Keep the old columns for programs that read the Parquet files directly.
     for name in settings.RENAMED | settings.OLD_SELECTORS:
         if row.get(name) is not None:
             run_row = run_row.append_column(name, pa.array([row[name]]))
     folder = f"{listing.folder}/{LIVE}/{run.run_id}"
-    packs.unpack_run(system, folder, old, {**rows, "runs": run_row}, run.run_id)
+    # This writes one file per table into `folder`, and replaces `old_id` in the rows with `name`.
+    packs.unpack_run(system, folder, old_id, {**tables, "runs": run_row}, name=run.run_id)
 
 
-def _move_checkpoint(root: str, sweep: str, old: str, run: RunConfig) -> None:
-    """Move a checkpoint from the run ID `old` to the current ID, updating old tensor names."""
-    place = files.join(root, sweep)
-    saved = checkpoint.read(place, old)
+ENTRIES = {
+    "stats.": "sent.stats.",
+    "kept.steps": "kept.moments.0.steps",
+    "kept.moment.0.": "kept.moments.0.{}.",
+    "kept.moment.1.": "kept.moments.0.v.",
+}
+"""The current prefix for each old prefix of the tensor names in a checkpoint.
+
+`{}` stands for the name of the optimizer's first moment buffer.
+"""
+
+
+def _current_tensor_name(name: str, first_moment: str) -> str:
+    """Return the current name of a tensor in a checkpoint of the first release."""
+    for old_prefix, new_prefix in ENTRIES.items():
+        if name.startswith(old_prefix):
+            return new_prefix.format(first_moment) + name.removeprefix(old_prefix)
+    return name
+
+
+def _move_checkpoint(root: str, sweep: str, old_id: str, run: RunConfig) -> None:
+    """Move a checkpoint from the run ID `old_id` to the current ID, updating old tensor names."""
+    saved = checkpoint.read(files.join(root, sweep), old_id)
     if saved is None:
         return
+    # Adam calls its first moment "m", and the other optimizers call their momentum buffer "b".
     first_moment = "m" if run.optimizer and run.optimizer.display_name == "adam" else "b"
     # With `carry`, clients keep their optimizer's state, named "kept.…", between rounds.
     carried = run.optimizer is not None and run.optimizer.carry
@@ -228,17 +270,15 @@ def _move_checkpoint(root: str, sweep: str, old: str, run: RunConfig) -> None:
     for name, value in saved.payload.items():
         if name.startswith("kept.") and not carried:
             continue  # This state would be reset anyway.
-        old_prefix = next((prefix for prefix in ENTRIES if name.startswith(prefix)), "")
-        new_prefix = ENTRIES.get(old_prefix, "").format(first_moment)
-        payload[new_prefix + name.removeprefix(old_prefix)] = value
+        payload[_current_tensor_name(name, first_moment)] = value
     checkpoint.write(root, sweep, run.run_id, replace(saved, payload=payload))
-    checkpoint.remove(root, sweep, old)
+    checkpoint.remove(root, sweep, old_id)
 
 
 def _upgrade_search(search: Mapping[str, Any]) -> dict[str, Any]:
     """Return a stored hyperparameter search with old setting keys replaced by current ones."""
     about = search["about"]
-    if "local.optimizer" not in about:
+    if "local.optimizer" not in about:  # The search already has the current format.
         return dict(search)
     # `about` mixes the settings of the search with those of its runs.
     search_keys = ("metric", "seeds", "mode", "space")
@@ -252,14 +292,18 @@ def _upgrade_search(search: Mapping[str, Any]) -> dict[str, Any]:
         for kind, number, value in search["events"]
     ]
     search_settings = {key: about[key] for key in search_keys} | {"space": space}
+    # `run.content()` returns the settings that determine a run's results. The stored "seed" is that
+    # of the search's sampler, and is kept.
     return {"about": {**run.content(), **search_settings, "seed": about["seed"]}, "events": events}
 
 
 def skip_completed(original: Any, plan: Any, console: Any) -> Any:
     """Skip a sweep's completed runs, including those that older releases stored under other IDs."""
-    if not plan.request.fresh:
+    if not plan.request.fresh:  # With `--fresh`, no stored run is reused.
         root, sweep = plan.ledger.place
         # `plan.every` lists the planned runs, and `plan.recorded()` reads the stored `runs` table.
+        # `match_older_runs` copies equivalent old runs to their current IDs, so that `original`
+        # finds them, and returns messages for the user.
         for message in match_older_runs(root, sweep, plan.every, plan.recorded()):
             console.print(message)
     return original(plan, console)

@@ -1,9 +1,7 @@
 """The slots of a run: roles such as `data`, `graph` or `merge` that each hold one component.
 
-This module defines their base classes, defaults and accepted values.
-
-A base class's `selector` is the setting that chooses a subclass, such as `name` in `merge.name`. A
-component's `origin` is None unless its class is custom. `OPTIONAL_SLOTS` may stay empty.
+This module lists each slot's default component and base class, and converts the values that a user
+may give for a slot, such as a name or a mapping of settings, to components.
 """
 
 from __future__ import annotations
@@ -122,8 +120,10 @@ BASES: dict[str, type[Part]] = {
 
 def is_switched_off(slot: str, value: Any) -> bool:
     """Return whether `value` disables an optional component: it is None or the name "none"."""
-    if slot not in OPTIONAL_SLOTS:
+    if slot not in OPTIONAL_SLOTS:  # Only these slots, such as "privacy", may stay empty.
         return False
+    # A slot's `selector` is the setting that chooses the class, such as `name` in `merge.name`. A
+    # mapping without it configures the default component, and so does not disable the slot.
     name = value.get(BASES[slot].selector, "") if isinstance(value, Mapping) else value
     return name is None or (isinstance(name, str) and name == "none")
 
@@ -131,7 +131,7 @@ def is_switched_off(slot: str, value: Any) -> bool:
 def with_defaults(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return a run's components by kind, such as "merge", with defaults for those not in `values`.
 
-    Optional components that are disabled are left out.
+    An optional slot is left out if it is disabled or missing from `values`.
     """
     slots = (slot for slot in BASES if not is_switched_off(slot, values.get(slot)))
     return {slot: values.get(slot, DEFAULTS[slot]) for slot in slots}
@@ -148,6 +148,7 @@ def fill_slot(slot: str, value: Any) -> Part:
     base = BASES[slot]
     if isinstance(value, Mapping):
         settings = {**value}
+        # A component's `key` is the name that selects it, such as "gossip".
         name = settings.pop(base.selector, DEFAULTS[slot].key)
         value = make_component(find_component_class(base, name), settings)
     if not isinstance(value, base):
@@ -157,6 +158,7 @@ def fill_slot(slot: str, value: Any) -> Part:
             f"subclass of fs.{base.__name__}"
         )
     try:
+        # For a user's class, this checks that it overrides a hook, and records where it came from.
         loading.register_custom_class(type(value))
     except ConfigError as error:
         raise ValueError(f"{slot}: {error}") from None
@@ -166,7 +168,9 @@ def fill_slot(slot: str, value: Any) -> Part:
 def requested_task(typed: Mapping[str, Any]) -> Task | None:
     """Return the task, such as regression, that the user's overrides select, or None."""
     value = typed.get("task", typed.get("task.name"))
-    return None if value is None else resolve_component("task", DEFAULTS["task"], value)  # type: ignore[return-value]
+    if value is None:
+        return None
+    return resolve_component("task", DEFAULTS["task"], value)  # type: ignore[return-value]
 
 
 def reconcile_task_and_data(task: Task, data: Data) -> tuple[Task, Data]:
@@ -175,16 +179,19 @@ def reconcile_task_and_data(task: Task, data: Data) -> tuple[Task, Data]:
     A regression task makes the dataset read its labels as numbers, and fractional labels turn the
     default classification task into regression. Return the adjusted (task, data).
     """
-    # `labels_are` is the label type that was found in the data, and `sha256` its content hash.
+    # Reading the data sets `labels_are` to the type of its labels, and `sha256` to its hash.
     is_unread = data.labels_are is None and not data.sha256
+    # `_target_type` is the type of labels that the task needs.
     is_regression = task._target_type == "continuous"
     is_segmentation = task._target_type == "masks"
-    has_wrong_labels = is_regression and data.labels_are == "classes"
-    is_misread = has_wrong_labels or is_segmentation != data.read_options.masks
-    if is_unread or is_misread:
-        # `reading` returns settings that interpret the labels as the task requires.
-        # Applying no overrides validates the settings again, which reads the data.
-        data = apply_overrides(data.reading(is_regression, is_segmentation), Data, {})  # type: ignore[assignment]
+    reads_numbers_as_classes = is_regression and data.labels_are == "classes"
+    # `read_options.masks` says whether a folder of masks is read as the labels, which only
+    # segmentation needs.
+    if is_unread or reads_numbers_as_classes or data.read_options.masks != is_segmentation:
+        # `reading` returns a copy of the settings that interprets the labels as the task requires.
+        settings = data.reading(is_regression, is_segmentation)
+        # Even without any overrides, `apply_overrides` validates them, which reads the data.
+        data = apply_overrides(settings, Data, {})  # type: ignore[assignment]
     if task == CLASSES and data.labels_are == "numbers":  # `CLASSES` is the default task.
         return Regression(), data
     return task, data
@@ -193,32 +200,42 @@ def reconcile_task_and_data(task: Task, data: Data) -> tuple[Task, Data]:
 def resolve_component(slot: str, old: Part, value: Any) -> Part:
     """Build the component that an override such as `merge="ot"` selects.
 
-    `value` is a name, an object or a mapping of settings. The new component inherits shared
-    settings from `old`, the component that it replaces.
+    `value` is a name, a component, a mapping of settings, or a plain object such as a model or a
+    dataset. `old` is the component that the new one replaces.
     """
     try:
         if isinstance(value, str):
-            if slot == "data" and value not in choices(Data) and _names_dataset(value):
-                raise ConfigError(
-                    f"data={value}: this argument selects the partition, not the dataset; use "
-                    f'**{{"data.name": "{value}"}}'
-                )
-            value = make_component(find_component_class(BASES[slot], value), {})
+            component = _component_by_name(slot, value)
         elif _is_plain_object(slot, value):
             # `settings_for` returns the overrides that make a component use the object.
             return apply_overrides(old, BASES[slot], BASES[slot].settings_for(value))
-        return combine(old, fill_slot(slot, value))
+        else:
+            component = value
+        # `combine` gives the new component the settings that it shares with `old`, unless it sets
+        # them itself.
+        return combine(old, fill_slot(slot, component))
     except ConfigError:
         raise
     except ValueError as error:
         raise ConfigError(str(error)) from None
 
 
+def _component_by_name(slot: str, name: str) -> Part:
+    """Return the component that `name` selects for a slot, with its default settings."""
+    # The components of the slot "data" are partitions, such as "dirichlet". `choices` lists them.
+    if slot == "data" and name not in choices(Data) and _names_dataset(name):
+        raise ConfigError(
+            f"data={name}: this argument selects the partition, not the dataset; use "
+            f'**{{"data.name": "{name}"}}'
+        )
+    return make_component(find_component_class(BASES[slot], name), {})
+
+
 def _is_plain_object(slot: str, value: Any) -> bool:
-    """Return whether a value is an object such as a module, and not a component or its settings."""
-    if isinstance(value, BASES[slot] | Mapping):
-        return slot == "data" and _contains_data(value)
-    return True
+    """Return whether a value is an object such as a model, and not a component or its settings."""
+    if slot == "data" and _contains_data(value):
+        return True
+    return not isinstance(value, BASES[slot] | Mapping)
 
 
 def _contains_data(value: Any) -> bool:
@@ -235,6 +252,7 @@ def _names_dataset(value: str) -> bool:
 
 def component_settings(part: Part, code: str) -> dict[str, Leaf]:
     """Return a component's name and settings as a dict, with the hash `code` if it is custom."""
+    # A custom component's `origin` says where its class was loaded from. It is None for built-ins.
     settings = {"code": code} if part.origin else {}
     return {part.selector: part.display_name, **settings, **dict(iter_settings(part))}
 
@@ -248,13 +266,17 @@ def call_config_hook(method: Any, argument: Any) -> Any:
     try:
         return method(argument)
     except Exception as error:
-        if part.origin is None:
+        if part.origin is None:  # The component is built in.
             raise
         raise wrap_component_error(part, error) from None
 
 
 def check_columns(part: Part, settings: Iterable[str]) -> None:
-    """Reject custom result columns whose names are invalid or already in use."""
+    """Reject custom result columns whose names are invalid or already in use.
+
+    `part.columns` names the columns that the component adds to the results. `settings` names the
+    run's top-level settings, such as "rounds", which are result columns too.
+    """
     from fedscale.records.schemas import SCHEMAS, UNRESERVED_COLUMNS
 
     if isinstance(part.columns, str):
@@ -262,10 +284,14 @@ def check_columns(part: Part, settings: Iterable[str]) -> None:
             f"{part.as_setting}: columns={part.columns!r} is a string, but this attribute must "
             f"list the names of the component's custom metrics; use a tuple, ({part.columns!r},)"
         )
+    # `SCHEMAS` has the built-in columns of each result table.
     taken = {*settings, *(name for schema in SCHEMAS.values() for name in schema.names)}
-    taken -= set(OPTIONAL_SLOTS)  # Only their dotted keys are columns.
-    taken -= UNRESERVED_COLUMNS  # Built-in columns whose names custom components may use too
-    # A subclass may repeat the columns of its built-in bases.
+    # A name such as "privacy" is free, because only its dotted keys, such as `privacy.name`, are
+    # columns.
+    taken -= set(OPTIONAL_SLOTS)
+    # Custom components may overwrite these built-in columns.
+    taken -= UNRESERVED_COLUMNS
+    # A subclass may repeat the columns of its built-in base classes.
     for cls in type(part).__mro__:
         if cls.__module__.startswith("fedscale."):
             taken -= set(getattr(cls, "columns", ()))

@@ -3,7 +3,8 @@
 User code is pickled by value, so other machines need none of the source files. Modules that are
 imported inside functions are sent too, and registered in the worker's `sys.modules`.
 
-A component's `Identity` is the result of analysing its code, and lists the modules that it uses.
+`reduce_by_value` runs in the sending process, and `restore_by_value` in the receiving one. The code
+to send is known from each custom component's `Identity`, which is the result of analysing its code.
 """
 
 from __future__ import annotations
@@ -23,8 +24,6 @@ from fedscale.identity.fingerprint import Identity, identify
 from fedscale.identity.walk import PROCESS
 from fedscale.part import ConfigError, Part
 
-_SENT_SPECIAL_ATTRIBUTES = {"__doc__", "__file__", "__name__", "__package__", "__path__"}
-"""The only special attributes that are sent with a user's module."""
 _instances: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
 """Objects that this process has sent or received, by their unique ID."""
 
@@ -46,7 +45,7 @@ def reduce_by_value(value: Any, ticket: str, identities: Sequence[Identity]) -> 
     }
     content = _dumps((late_imports, type(value), value.__getstate__()), identities)
     folders = [os.path.abspath(folder) for folder in sys.path]
-    # `PROCESS` is a random ID of the current process.
+    # `PROCESS` is a random ID of the current process. It tells the receiver who sent the pickle.
     return restore_by_value, (ticket, PROCESS, folders, content)
 
 
@@ -54,14 +53,16 @@ def restore_by_value(ticket: str, process: str, folders: Sequence[str], content:
     """Unpickle a configuration that was serialized together with its custom components' code.
 
     If this process already has the configuration with the unique ID `ticket`, it is reused.
+    `process` is the ID of the sender, `folders` its `sys.path`, and `content` the pickle.
     """
     if ticket in _instances:
         return _instances[ticket]
-    # `folders` is the sender's `sys.path`. On the sender's machine, it lets this process import the
-    # modules that were not pickled, such as compiled and dynamically imported ones.
+    # If this process is on the sender's machine, the sender's folders let it import the modules
+    # that were not pickled, such as compiled and dynamically imported ones.
     sys.path += [folder for folder in folders if folder not in sys.path and os.path.isdir(folder)]
     late_imports, cls, state = pickle.loads(content)
-    if process != PROCESS:  # The sending process keeps its original modules.
+    # A process may also load a pickle that it wrote itself, and then keeps its original modules.
+    if process != PROCESS:
         sys.modules.update(late_imports)
     value = cls.__new__(cls)
     value.__setstate__(state)
@@ -80,12 +81,14 @@ def check_serializable(parts: Sequence[Part], far: bool) -> None:
         ConfigError: names the component that cannot be serialized, and why.
     """
     for part in parts:
-        # Skipping built-in and installed components also avoids importing Ray for them.
+        # Workers can import built-in components, whose `origin` is None, and those of installed
+        # packages. Skipping them also avoids importing Ray.
         is_built_in_or_installed = part.origin is None or part.origin.installed
         if is_built_in_or_installed:
             continue
         identity = identify(type(part))
         setting = part.as_setting  # For example, "merge.name=file.py:Rule".
+        # `identity.compiled` names the user's extension modules that the component needs.
         if far and identity.compiled:
             raise ConfigError(
                 f"{setting}: this component cannot be sent to workers: {min(identity.compiled)} is "
@@ -105,7 +108,8 @@ def check_serializable(parts: Sequence[Part], far: bool) -> None:
 def _pickling_failure_reason(error: Exception, identity: Identity) -> str:
     """Name the variable that probably cannot be pickled, or else quote pickle's error."""
     first_line = (str(error) or repr(error)).splitlines()[0]
-    # `identity.strange` describes the values that could not be hashed, by their variable.
+    # A value that the code analysis could not hash, such as an open file, is the likely cause.
+    # `identity.strange` maps the name of each variable with such a value to a description of it.
     unhashable = list(identity.strange.items())
     if not unhashable:
         return first_line
@@ -115,23 +119,41 @@ def _pickling_failure_reason(error: Exception, identity: Identity) -> str:
 
 def _dumps(value: Any, identities: Sequence[Identity]) -> bytes:
     """Pickle `value`, including the code of the user modules that `identities` depend on."""
-    from ray import cloudpickle
-
-    # The attributes that any component uses, by module name; "*" stands for all of them.
-    used_attributes: dict[str, set[str]] = {}
-    for identity in identities:
-        for name, attributes in identity.read.items():
-            used_attributes[name] = used_attributes.get(name, set()) | attributes
-        # `identity.homes` names the modules that define the functions and classes in use.
-        # Cloudpickle already pickles those of `__main__` by value.
-        for name in identity.homes:
-            module = sys.modules.get(name)
-            if module and name != "__main__" and not modules.is_installed_module(vars(module)):
-                cloudpickle.register_pickle_by_value(module)
+    _register_modules_by_value(identities)
     stream = io.BytesIO()
-    pickler = _pickler_class()(stream, used_attributes)
+    pickler = _pickler_class()(stream, _used_attributes(identities))
     pickler.dump(value)
     return stream.getvalue()
+
+
+def _register_modules_by_value(identities: Sequence[Identity]) -> None:
+    """Make cloudpickle store the code of the user's functions and classes, not just their names."""
+    from ray import cloudpickle
+
+    for identity in identities:
+        # `identity.homes` names the modules that define the functions and classes in use.
+        for name in identity.homes:
+            if name == "__main__":  # Cloudpickle always stores the code of this module.
+                continue
+            module = sys.modules.get(name)
+            if module and not modules.is_installed_module(vars(module)):
+                cloudpickle.register_pickle_by_value(module)
+
+
+def _used_attributes(identities: Sequence[Identity]) -> dict[str, set[str]]:
+    """Return the names of the attributes that any of the components reads, by module name.
+
+    The name "*" stands for all attributes of a module.
+    """
+    used: dict[str, set[str]] = {}
+    for identity in identities:
+        for module_name, attributes in identity.read.items():
+            used[module_name] = used.get(module_name, set()) | attributes
+    return used
+
+
+_SENT_SPECIAL_ATTRIBUTES = {"__doc__", "__file__", "__name__", "__package__", "__path__"}
+"""The only special attributes that are sent with a user's module."""
 
 
 @lru_cache(maxsize=1)
@@ -147,16 +169,17 @@ def _pickler_class() -> Any:
 
         def __init__(self, stream: io.BytesIO, read: Mapping[str, set[str]]) -> None:
             super().__init__(stream)
-            self.read = read  # The attributes to send, by module name
+            self.read = read  # The result of `_used_attributes`.
 
         def reducer_override(self, value: Any) -> Any:
-            # Only the user's own Python modules need special treatment.
-            if (
-                not isinstance(value, ModuleType)
-                or modules.is_installed_module(vars(value))
-                or modules.compiled_module_hash(value)
-            ):
+            is_user_python_module = (
+                isinstance(value, ModuleType)
+                and not modules.is_installed_module(vars(value))
+                and not modules.compiled_module_hash(value)  # It is None unless compiled.
+            )
+            if not is_user_python_module:
                 return super().reducer_override(value)
+            # A module for which the analysis has recorded nothing is sent whole.
             used_names = self.read.get(value.__name__, {"*"})
             if "*" in used_names:
                 used_names = set(vars(value))

@@ -1,12 +1,8 @@
 """Plan the hyperparameter searches of `--tune`, which are scored on held-out validation data.
 
-Each method gets a separate search for each combination of the sweep's grid values.
-
-A `Search` runs its trials as an Optuna `Study`, and `select` picks the winner. `TuningPlan` holds
-all searches of a sweep. `final` is always the `Plan` of the test runs, which receive the winners.
-
-In a `Study`, `points` lists each trial's hyperparameter values by trial number, and `told` holds
-the scores of the finished trials. These points are unrelated to the class `Point`, a grid point.
+Each method gets a separate `Search` at each point of the sweep's grid. A search tries
+hyperparameter values in validation runs, and `Search.select` then picks the best values for the
+final runs on the test set. `TuningPlan` holds all searches of a sweep.
 """
 
 from __future__ import annotations
@@ -56,13 +52,14 @@ class Search:
     base: RunConfig
     """The untuned test configuration."""
     space: TuningSpace
-    """The search space, around the validation configuration."""
+    """The search ranges. `space.base` is the untuned configuration of the validation runs."""
     _repetition: int = 0
     """Added to the sampler's seed, so that a repeated search tries other values."""
 
     @property
     def condition(self) -> str:
         """Text naming the grid point at which the method is tuned, such as "data.alpha=0.1"."""
+        # A case is a named group of settings that the sweep compares.
         parts = [self.base.case] if self.base.case else []
         if not self.point.label:  # The overrides of a named baseline are not grid values.
             for key, value in self.point.overrides.items():
@@ -78,6 +75,7 @@ class Search:
     @cached_property
     def seeds(self) -> tuple[int, ...]:
         """The random seeds for validation runs, which differ from those of the final test runs."""
+        # `final.request` holds the sweep's command-line options, and `final.sweep` its definition.
         unused = (seed for seed in count(FIRST_SEED) if seed not in self.final.request.seeds)
         return tuple(islice(unused, self.final.sweep.tune_seeds))
 
@@ -89,22 +87,26 @@ class Search:
     @property
     def remaining(self) -> int:
         """The number of trials of this hyperparameter search that have not finished yet."""
-        # A study is exhausted once it has suggested every point of a finite space.
+        # `study.points` lists the hyperparameter values of the trials so far, and `study.told` maps
+        # the numbers of the finished trials to their scores. A study is exhausted once it has tried
+        # every combination of values in a finite space.
         total = len(self.study.points) if self.study.is_exhausted else self.trials
         return sum(number not in self.study.told for number in range(total))
 
     def runs(self, point: Mapping[str, Any]) -> list[RunConfig]:
         """Return one validation run per seed for the hyperparameter values in `point`.
 
-        The list is empty if the values are not a valid combination.
+        This `point` lies in the search space, and is unrelated to the grid point `self.point`. The
+        list is empty if the values are not a valid combination.
         """
-        if self.space.error(point):
+        if self.space.error(point):  # `error` returns the reason why the values are invalid.
             return []
         return [self.space.run(point, seed) for seed in self.seeds]
 
     @property
     def test_space(self) -> TuningSpace:
         """The search space used to build the final test runs, which hold out no validation data."""
+        # The arguments are the untuned configuration of each method, and the search ranges.
         return TuningSpace({self.base.method: self.base}, self.space.axes)
 
     def _journal(self, metric: str, sweep: str = "") -> tuple[str, dict[str, Any]]:
@@ -115,6 +117,7 @@ class Search:
         """
         plan = self.final
         validation_run = self.space.base
+        # `content()` returns the settings that determine a run's results.
         about = {"metric": metric, "seeds": list(self.seeds), **validation_run.content()}
         identity = json.dumps([self.base.run_id, about], sort_keys=True)
         digest = hashlib.sha256(identity.encode()).hexdigest()[:12]
@@ -123,12 +126,14 @@ class Search:
         return files.join(plan.request.results, sweep, "_searches", name), about
 
     def resume_hint(self) -> str:
-        """Return the arguments that resume a stored search with fewer ranges or another objective.
+        """Return the command-line arguments with which a similar stored search would be resumed.
 
-        The result is "" if there is none, or if this search has a log of its own.
+        A stored search is not resumed if it had fewer ranges or another objective. The arguments
+        remove these differences. The result is "" if no search is stored, or if one matches as is.
         """
         hints = []
         default_metric = self.base.task.main_measure.mean  # For example, "accuracy_mean".
+        # Each objective has its own log. The current and the default one are tried, once each.
         for metric in dict.fromkeys([self.final.metric, default_metric]):
             with suppress(files.StoreError):  # Resuming reports a damaged log.
                 folder, _ = self._journal(metric)
@@ -138,18 +143,22 @@ class Search:
                     if metric != self.final.metric:
                         words.append(f"--objective {metric}")
                     hints.append(" ".join(words))
-        # If this search has a log of its own, the hint for that log is "", and thus the shortest.
+        # The shortest hint belongs to the most similar search. An exact match has the hint "".
         return min(hints, key=len, default="")
 
     def _fixing_arguments(self, stored_keys: Collection[str]) -> list[str]:
-        """Return the KEY=VALUE arguments that fix the hyperparameters outside `stored_keys`."""
+        """Return KEY=VALUE arguments that restrict this search to the ranges of `stored_keys`.
+
+        They set every other hyperparameter to its untuned value, which excludes it from tuning.
+        """
         words = []
         for key in self.space.axes:
             if key in stored_keys:
                 continue
             value = setting_value(self.base, key)
             if value is None:  # The untuned run lacks the whole component.
-                words.append(f"{key.partition('.')[0]}.name=none")
+                component = key.partition(".")[0]
+                words.append(f"{component}.name=none")
             else:
                 words.append(f"{key}={value}")
         return words
@@ -168,15 +177,15 @@ class Search:
         return Study(
             place=place,
             space=self.space.distributions(),
-            mode=plan.mode,
+            mode=plan.mode,  # "max" or "min"
             seed=self.seeds[0] + self._repetition,
             about=about,
             fresh=plan.request.fresh,
             prune=plan.request.prune,
             rounds=self.space.base.total_steps,
-            startup=startup_trials(plan.request.tune),
-            first=self.space.default_point(),
-            reproducible=True,
+            startup=startup_trials(plan.request.tune),  # the number of initial random trials
+            first=self.space.default_point(),  # The first trial has the untuned values.
+            reproducible=True,  # A resumed search must have the same number of random trials.
         )
 
     def select(self) -> tuple[RunConfig, Selection] | None:
@@ -193,24 +202,27 @@ class Search:
         winning_values = self.study.points[winner]
         run = self.test_space.run(winning_values)
         untuned = self.base.flat()
-        # The untuned values of the settings that tuning has changed, other than resource settings
+        # `defaults` has the untuned value of each setting that tuning has changed. `LAYOUT_KEYS`
+        # are the resource settings, such as the number of workers, which are left out.
         defaults = {
             key: untuned.get(key)
             for key, value in run.flat().items()
             if value != untuned.get(key) and key not in LAYOUT_KEYS
         }
         chosen = dict(winning_values)
-        # In protocols such as SSD-FL, `rounds` counts cycles of several communication rounds.
-        if "rounds" in defaults:  # A tuned cycle length has changed the number of rounds.
+        # In protocols such as SSD-FL, `rounds` counts cycles of several training steps. Tuning the
+        # cycle length also changes `rounds`, to keep the total, so the new value is reported too.
+        if "rounds" in defaults:
             chosen["rounds"] = run.rounds
         trial_runs = []
-        for values in self.study.points[: len(best_scores)]:
+        num_trials = len(best_scores)
+        for values in self.study.points[:num_trials]:
             trial_runs += [trial_run.run_id for trial_run in self.runs(values)]
         return run, Selection(
             name=self.point.label or self.point.method,
             condition=self.condition,
             chosen=chosen,
-            at_edge=self.space.keys_at_edge(winning_values),
+            at_edge=self.space.keys_at_edge(winning_values),  # the keys near a bound of their range
             metric=self.final.metric,
             best=best_scores,
             defaults=defaults,
@@ -222,7 +234,8 @@ class Search:
     def _best_trial(self) -> tuple[int | None, list[float | None]]:
         """Return the best trial's number, and the best score so far after each trial.
 
-        None stands for a number or score while no trial has completed.
+        The number is None if no trial has completed. The list holds None for the trials before the
+        first completed one.
         """
         study = self.study
         sign = 1 if self.final.mode == "max" else -1
@@ -230,6 +243,7 @@ class Search:
         best_scores: list[float | None] = []
         for number in range(min(self.trials, len(study.points))):
             score = study.told[number]
+            # A failed trial has an infinite score, and a pruned trial was stopped early.
             is_complete = math.isfinite(score) and number not in study.pruned
             if is_complete and (winner is None or sign * score > sign * study.told[winner]):
                 winner = number
@@ -263,15 +277,18 @@ class TuningPlan(Plan):
         request = final.request
         # An axis has either listed values, which form the grid, or a range, which is tuned.
         ranges = {key: axis for key, axis in final.sweep.axes.items() if not axis.values}
-        ranges |= request.ranges
+        ranges |= request.ranges  # These are the ranges given on the command line.
+        # Each search combines the user's ranges with the default ranges of its method.
         searches = _plan_searches(final, ranges)
         axes = {key: axis for search in searches for key, axis in search.space.axes.items()}
         _check_axes(final, axes, ranges)
 
+        # The validation runs form a sweep of their own, with a separate results folder.
         sweep = copy.copy(final.sweep)
         sweep.name = validation_name(final)
         sweep.penalty = None  # A failed trial gets no substitute score, so that it cannot win.
         sweep.axes = {**sweep.axes, **axes}
+        # Each search has its own space and runs, so the fields `space` and `grid` stay empty.
         return TuningPlan(
             sweep=sweep,
             request=replace(request, seeds=searches[0].seeds, until=None),
@@ -304,30 +321,36 @@ class TuningPlan(Plan):
         if not self.request.fresh:
             return
         for search in self.searches:
-            discarded = search.study.replaced  # The hyperparameter values of the saved trials
-            # Any of the discarded trials may have been the winner, and so may have test runs.
+            # With `--fresh`, `replaced` lists the hyperparameter values of the saved trials.
+            discarded = search.study.replaced
+
+            # Any of these trials may have been the winner, and so may have test runs.
             final = search.final
             space = search.test_space
             valid = [values for values in discarded if not space.error(values)]
             test_runs = [
                 space.run(values, seed) for values in valid for seed in final.request.seeds
             ]
-            # With `--fresh`, `ready` deletes the stored results of the given runs.
+            # A plan's `ledger` manages its stored results. Its `ready` method prepares runs to
+            # start, which with `--fresh` deletes their results. `done` lists the runs to reuse.
             final.ledger.ready(test_runs, done=())
 
-            runs = [run for values in discarded for run in search.runs(values)]
-            search.study.forget()
-            self.ledger.ready(runs, self.done)
-            self.started |= {run.run_id for run in runs}
+            validation_runs = [run for values in discarded for run in search.runs(values)]
+            search.study.forget()  # This deletes the search's log.
+            self.ledger.ready(validation_runs, self.done)
+            # The runs in `started` are not prepared again if a new trial has the same values.
+            self.started |= {run.run_id for run in validation_runs}
 
     def describe(self) -> Iterator[str]:
         """Yield lines with the tuning budget, validation split, metric and search ranges."""
         seeds = ", ".join(map(str, self.request.seeds))
+        # `searched` is the number of trials times the number of seeds.
         yield (
             f"tuning: {self.request.tune} trials per method and grid point, {self.searched} "
             f"validation runs in all (data.validation={self.base.data.validation:g}, seed {seeds}),"
             f" to {self.mode}imize {self.metric}"
         )
+        # `tune_overrides` has the settings that apply to the trials but not to the test runs.
         if self.sweep.tune_overrides:
             changes = ", ".join(
                 f"{key}={value}" for key, value in self.sweep.tune_overrides.items()
@@ -348,7 +371,7 @@ class TuningPlan(Plan):
 
 
 def _plan_searches(final: Plan, ranges: Mapping[str, Axis]) -> list[Search]:
-    """Return one search for each distinct reference and grid point, given the user's `ranges`.
+    """Return one search for each distinct baseline and grid point, given the user's `ranges`.
 
     Raises:
         ConfigError: No method has one of the settings in `tune_overrides`.
@@ -357,21 +380,21 @@ def _plan_searches(final: Plan, ranges: Mapping[str, Axis]) -> list[Search]:
     request = final.request
     by_run_id: dict[str, Search] = {}
     unused_keys: list[str] = []
-    with fingerprint.cache_fingerprints():
+    with fingerprint.cache_fingerprints():  # The code of each custom component is hashed only once.
         for point in [*sweep.reference_points(), *sweep.points(request.scale)]:
             # Settings that the method lacks are appended to `spare` instead of raising an error.
             base = sweep.config(request, point, spare=[])
+            # `overrides` has all settings that the user has chosen. They get no default range.
             overrides = sweep.changes(request, point)
-            if base.run_id in by_run_id:
+            if base.run_id in by_run_id:  # Another grid point has the same configuration.
                 continue
             overrides |= sweep.tune_overrides
-            # `tune_overrides` has the settings that apply to the trials but not to the test runs.
             trial_base = base.replace(sweep.tune_overrides, spare=unused_keys)
             validation_run = _hold_out(trial_base, overrides)
             space = TuningSpace.around(validation_run, overrides, ranges, request.benchmark)
             by_run_id[base.run_id] = Search(final, point, base, space)
     for key, value in sweep.tune_overrides.items():
-        # `replace` has listed a key once for each search whose method lacks it.
+        # `unused_keys` contains a key once for each search whose method lacks it.
         if unused_keys.count(key) >= len(by_run_id):
             raise ConfigError(
                 f"{key}={value}: no method in this sweep has this setting; check its spelling "
@@ -381,7 +404,8 @@ def _plan_searches(final: Plan, ranges: Mapping[str, Axis]) -> list[Search]:
 
 
 def _describe_ranges(space: TuningSpace) -> str:
-    """Return each range of a search, with its first value if that cannot be the default."""
+    """Describe a search's ranges, and note each default value that lies outside its range."""
+    # `default_point` returns the values of the first trial: the defaults, clipped to their ranges.
     texts = []
     for key, first in space.default_point().items():
         text = f"{key} = {space.ranges[key]}"
@@ -411,13 +435,19 @@ def _check_axes(final: Plan, axes: Mapping[str, Axis], ranges: Mapping[str, Axis
         )
 
 
+def _validation_fraction(run: RunConfig, overrides: Mapping[str, Any]) -> Any:
+    """Return the fraction of the training data to hold out, preferring the user's choice."""
+    if "data.validation" in overrides:
+        return overrides["data.validation"]
+    # The user may also give a whole `data` component. A fraction of 0 in it means that none is set.
+    if isinstance(overrides.get("data"), type(run.data)) and overrides["data"].validation:
+        return overrides["data"].validation
+    return run.data.validation or VALIDATION
+
+
 def _hold_out(run: RunConfig, overrides: Mapping[str, Any]) -> RunConfig:
     """Return a configuration that is evaluated on held-out training data, not on the test set."""
-    # The user may give the fraction as `data.validation` or as part of a whole `data` component.
-    default = run.data.validation or VALIDATION
-    if isinstance(overrides.get("data"), type(run.data)):
-        default = overrides["data"].validation or default
-    fraction = overrides.get("data.validation", default)
+    fraction = _validation_fraction(run, overrides)
     try:
         run = run.replace({"data.validation": fraction})
     except ConfigError as error:
@@ -438,9 +468,11 @@ def _hold_out(run: RunConfig, overrides: Mapping[str, Any]) -> RunConfig:
         raise ConfigError(
             "rounds=0: there is nothing to tune without training; use at least one round"
         )
-    domains = source_domains(data)  # The source datasets that the run combines
+    # A run may combine several source datasets, called domains. The split leaves at least one
+    # training sample for each class of each domain.
+    domains = source_domains(data)
     size = sum(domain.size(train=True, asked=data.train_size) for domain in domains)
-    min_training_size = sum(domain.classes for domain in domains)  # One sample per class remains.
+    min_training_size = sum(domain.classes for domain in domains)
     held_out = min(round(data.validation * size), size - min_training_size)
     if held_out < MIN_VALIDATION_SAMPLES:
         raise ConfigError(

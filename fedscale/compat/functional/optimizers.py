@@ -1,7 +1,6 @@
 """Optimizer functions and local training types from the first release, kept for old programs.
 
-Every tensor has a leading client axis, and `per_client(value, p)` reshapes one value per client so
-that it broadcasts over the parameter `p`. `Rates` holds each parameter's learning rate.
+An optimizer updates many clients at once, so every tensor has one row per client.
 """
 
 from __future__ import annotations
@@ -18,8 +17,11 @@ from fedscale.local.optimizers import SAM
 from fedscale.payload import per_client
 
 Params = dict[str, Tensor]
+"""Parameters or their gradients, by parameter name."""
 Moments = dict[str, tuple[Tensor, ...]]
+"""The optimizer's moment buffers for each parameter."""
 Rates = Mapping[str, float]
+"""The learning rate of each parameter."""
 NAMES = ("adam", "sgd", "sam")
 
 
@@ -29,6 +31,7 @@ class FunctionalOptimizer:
 
     moment_count: int
     update: Callable[[Params, Params, Moments, Rates, Any], None]
+    # For SAM, `perturb(params, grads)` returns the parameters at which to recompute the gradient.
     perturb: Callable[..., Any] | None = None
 
     def init(self, params: Params) -> Moments:
@@ -44,6 +47,7 @@ def adam(beta1: float = 0.9, beta2: float = 0.999, eps: float = 1e-8) -> Functio
         for name, p in params.items():
             m, v = moments[name]
             g = grads[name]
+            # `step` may hold one number per client, which `per_client` shapes to broadcast with p.
             t = per_client(step, p)
             m.lerp_(g, 1 - beta1)
             v.lerp_(g * g, 1 - beta2)
@@ -58,7 +62,9 @@ def sgd(momentum: float | Tensor = 0.0) -> FunctionalOptimizer:
     def update(params: Params, grads: Params, moments: Moments, rates: Rates, step: Any) -> None:
         for name, p in params.items():
             direction = grads[name]
-            for buffer in moments[name]:  # one buffer with momentum, and none without
+            # With momentum, there is one buffer. Without, there is none and the loop does nothing.
+            for buffer in moments[name]:
+                # `p` may hold only the first clients, so a tensor is cut to the same length.
                 factor = momentum[: len(p)] if isinstance(momentum, Tensor) else momentum
                 direction = buffer.mul_(per_client(factor, p)).add_(direction)
             p.sub_(direction, alpha=rates[name])
