@@ -20,11 +20,12 @@ from fedscale.data.formats import LETTERS, Images, Labels, rgb
 from fedscale.data.partitioning import balanced_subset
 
 ASSETS = Path(__file__).parent / "assets"
+
+# The number of images in each split, keyed by `train`: True is the training set, and False the test
+# set. Every split has 10 classes, which are balanced except in the test set of the digits.
 FASHION = {True: 6000, False: 1000}
 DIGITS = {True: 1400, False: 397}
 GLYPHS = {True: 2000, False: 500}
-"""Split sizes, keyed by `train`. Each split has 10 balanced classes, except the digits' test
-set."""
 
 GLYPH_FONTS = {
     True: [
@@ -51,8 +52,9 @@ GLYPH_FONTS = {
 }
 """Matplotlib fonts for the letters A-J, keyed by `train`; the two sets are disjoint."""
 
-# As the `round` argument of `seeds.stream`, these numbers select independent random streams.
-# Balanced subsets use 0.
+# `seeds.stream` returns an independent random generator for each `round` and `client`. This module
+# has neither, so it passes one of these numbers as `round`, and the split (0 or 1) as `client`.
+# `balanced_subset` already uses round 0.
 _CROP_STREAM = 1
 _GLYPH_STREAM = 2
 
@@ -85,19 +87,23 @@ def digits_m(train: bool) -> tuple[Images, Labels]:
     gray, labels = _digits()[train]
     names = ("images/china.jpg", "images/flower.jpg")
     photographs = np.stack([np.asarray(Image.open(_bundled(name))) for name in names])
-    count, height, width = photographs.shape[:3]
-    band = width // 8  # the width of one band
-    size = gray.shape[1]
+    num_photos, height, width = photographs.shape[:3]
+    band_width = width // 8
     bands = np.array([0, 2, 3, 4, 6, 7] if train else [1, 5])
+    num_images, side = gray.shape[:2]
+
+    # Each digit gets a random photograph, and a random square crop that lies within one band.
     rng = seeds.stream(0, "images", round=_CROP_STREAM, client=int(train))
-    photo_ids = rng.integers(count, size=len(gray))
-    top = rng.integers(height - size + 1, size=len(gray))
-    left = rng.choice(bands, len(gray)) * band + rng.integers(band - size + 1, size=len(gray))
-    rows = top[:, None, None] + np.arange(size)[:, None]
-    columns = left[:, None, None] + np.arange(size)
+    photo_ids = rng.integers(num_photos, size=num_images)
+    top = rng.integers(height - side + 1, size=num_images)
+    band_left = rng.choice(bands, num_images) * band_width
+    left = band_left + rng.integers(band_width - side + 1, size=num_images)
+    # The three indices broadcast to (N, side, side), so `crops` has the shape (N, side, side, 3).
+    rows = top[:, None, None] + np.arange(side)[:, None]  # (N, side, 1)
+    columns = left[:, None, None] + np.arange(side)  # (N, 1, side)
     crops = photographs[photo_ids[:, None, None], rows, columns].astype(np.int16)
     images = np.abs(crops - gray[..., None]).astype(np.uint8)
-    images.flags.writeable = False
+    images.flags.writeable = False  # All callers share the cached array.
     return images, labels
 
 
@@ -114,20 +120,29 @@ def _digits() -> dict[bool, tuple[Images, Labels]]:
     """Return the grey digits (N, 32, 32) and their labels, keyed by `train`."""
     with gzip.open(_bundled("data/digits.csv.gz")) as file:
         table = np.loadtxt(file, np.int64, delimiter=",")
-    small = table[:, :-1].reshape(-1, 8, 8)
+    # Each row has 64 pixel values, followed by the label.
+    gray = _upscale_digits(table[:, :-1].reshape(-1, 8, 8))
     labels = table[:, -1].copy()
-    # Weights of half-pixel-centred bilinear upscaling are multiples of 1/8, so integers do it
-    # exactly, whatever the BLAS.
-    position = np.clip((np.arange(32) + 0.5) / 4 - 0.5, 0, 7)
-    weight = np.maximum(0, 8 - np.abs(8 * position[:, None] - 8 * np.arange(8))).astype(np.int64)
-    scaled = weight @ small @ weight.T
-    # White is 16 in the scans, and each axis adds a factor of 8: 16 · 8 · 8 = 1024. Adding 512
-    # rounds to the nearest integer.
-    gray = ((scaled * 255 + 512) // 1024).astype(np.uint8)
-    chosen = balanced_subset(labels, DIGITS[True])
-    testing = np.setdiff1d(np.arange(len(labels)), chosen)
+    training = balanced_subset(labels, DIGITS[True])  # It returns the indices of the samples.
+    testing = np.setdiff1d(np.arange(len(labels)), training)
     labels.flags.writeable = False
-    return {True: (gray[chosen], labels[chosen]), False: (gray[testing], labels[testing])}
+    return {True: (gray[training], labels[training]), False: (gray[testing], labels[testing])}
+
+
+def _upscale_digits(scans: np.ndarray) -> Images:
+    """Upscale scans (N, 8, 8) with values from 0 to 16 bilinearly to byte images (N, 32, 32).
+
+    The matrix products use integers, so that the result does not depend on the BLAS library.
+    """
+    # The centre of output pixel i lies at the input coordinate `position[i]`, a multiple of 1/8.
+    position = np.clip((np.arange(32) + 0.5) / 4 - 0.5, 0, 7)
+    # Input pixel j has the bilinear weight max(0, 1 − |position[i] − j|) in output pixel i.
+    # `weight` (32, 8) holds 8 times these weights, which are integers.
+    weight = np.maximum(0, 8 - np.abs(8 * position[:, None] - 8 * np.arange(8))).astype(np.int64)
+    scaled = weight @ scans @ weight.T
+    # Each of the two products multiplies the values by 8, so white is now 16 · 8 · 8 = 1024.
+    # Adding 512 makes the division round to the nearest integer.
+    return ((scaled * 255 + 512) // 1024).astype(np.uint8)
 
 
 def _bundled(name: str) -> Path:
@@ -139,6 +154,7 @@ def _bundled(name: str) -> Path:
 
 @lru_cache(maxsize=2)
 def _sheet(name: str) -> Images:
+    """Return the pixels of a dataset's PNG file, in which each image is one tile of a grid."""
     from PIL import Image
 
     with Image.open(ASSETS / f"{name}.png") as sheet:
@@ -146,13 +162,19 @@ def _sheet(name: str) -> Images:
 
 
 def _from_sheet(name: str, sizes: dict[bool, int], train: bool) -> tuple[Images, Labels]:
-    """Cut a PNG grid into its images, which are sorted by split (training first) and class."""
-    tile = 28 if name == "fashion" else 32
+    """Cut a dataset's PNG grid into its images, and return one split with its labels.
+
+    The grid holds the training images and then the test images, each sorted by class.
+    """
+    tile = 28 if name == "fashion" else 32  # the side of one image, in pixels
     sheet = _sheet(name)
     rows = sheet.shape[0] // tile
     columns = sheet.shape[1] // tile
-    tiles = sheet.reshape(rows, tile, columns, tile).transpose(0, 2, 1, 3).reshape(-1, tile, tile)
-    gray = tiles[: sizes[True]] if train else tiles[sizes[True] :]
+    # `grid` has the shape (rows, columns, tile, tile).
+    grid = sheet.reshape(rows, tile, columns, tile).transpose(0, 2, 1, 3)
+    tiles = grid.reshape(-1, tile, tile)
+    train_size = sizes[True]
+    gray = tiles[:train_size] if train else tiles[train_size:]
     return rgb(gray), np.repeat(np.arange(10), sizes[train] // 10)
 
 
@@ -179,6 +201,7 @@ def render_glyphs(train: bool) -> Images:
         stroke = int(rng.integers(0, 5))
         canvas = Image.new("L", (128, 128))
         draw = ImageDraw.Draw(canvas)
+        # The letter is placed so that its bounding box is centred on the canvas.
         x0, y0, x1, y1 = draw.textbbox((0, 0), letter, font=font, stroke_width=stroke)
         corner = (64 - (x0 + x1) / 2, 64 - (y0 + y1) / 2)
         draw.text(corner, letter, fill=255, font=font, stroke_width=stroke)
@@ -206,7 +229,8 @@ def build(folder: Path = ASSETS) -> list[Path]:
     for train in (True, False):
         images, labels = sources.load("fmnist", train)
         chosen = balanced_subset(labels, FASHION[train])
-        subsets.append(images[chosen[np.argsort(labels[chosen], kind="stable")], :, :, 0])
+        sorted_by_class = chosen[np.argsort(labels[chosen], kind="stable")]
+        subsets.append(images[sorted_by_class, :, :, 0])  # The three channels are equal.
     sheets = {  # each dataset's images, and the number of columns of its grid
         "fashion": (np.concatenate(subsets), 100),
         "glyphs": (np.concatenate([render_glyphs(train=True), render_glyphs(train=False)]), 50),
@@ -215,6 +239,7 @@ def build(folder: Path = ASSETS) -> list[Path]:
     for name, (tiles, columns) in sheets.items():
         rows = len(tiles) // columns
         tile = tiles.shape[1]
+        # The axes of `sheet` are (grid row, pixel row, grid column, pixel column).
         sheet = tiles.reshape(rows, columns, tile, tile).transpose(0, 2, 1, 3)
         paths.append(folder / f"{name}.png")
         Image.fromarray(sheet.reshape(rows * tile, columns * tile)).save(paths[-1], optimize=True)

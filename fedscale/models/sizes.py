@@ -1,7 +1,4 @@
-"""Chooses a vision transformer's input size and resizes its position embeddings to match.
-
-`network` is a model's description. Its `make(0)` builds the timm model without a classifier.
-"""
+"""Chooses a vision transformer's input size and resizes its position embeddings to match."""
 
 from __future__ import annotations
 
@@ -17,6 +14,13 @@ if TYPE_CHECKING:
 
 STANDARD_IMAGE_SIZE = 224
 """The image size, in pixels, at which most vision models are pretrained."""
+
+
+@lru_cache(maxsize=16)
+def _meta_model(network: VisionModelSpec) -> Any:
+    """Build the timm model that `network` describes on the meta device, without any weights."""
+    with torch.device("meta"):
+        return network.make(0)  # With 0 classes, the model has no classifier.
 
 
 @lru_cache(maxsize=16)
@@ -43,20 +47,13 @@ def backbone_spec(network: VisionModelSpec, side: int = 0) -> BackboneSpec:
     )
 
 
-@lru_cache(maxsize=16)
-def _meta_model(network: VisionModelSpec) -> Any:
-    """Build the model on the meta device, to inspect it without allocating weights."""
-    with torch.device("meta"):
-        return network.make(0)
-
-
-def _image_and_patch_size(network: VisionModelSpec) -> tuple[int, int]:
-    """Return a transformer's image size and patch size, or (0, 0) for other architectures."""
+def _patch_embedding(network: VisionModelSpec) -> Any:
+    """Return a vision transformer's patch embedding layer, or None for other architectures."""
     from fedscale.models.prompted.general import TRANSFORMERS
 
     module = _meta_model(network)
-    embedding: Any = module.patch_embed if isinstance(module, TRANSFORMERS) else None
-    return (embedding.img_size[0], embedding.patch_size[0]) if embedding else (0, 0)
+    # `TRANSFORMERS` holds timm's `VisionTransformer` and similar classes, such as `Beit`.
+    return module.patch_embed if isinstance(module, TRANSFORMERS) else None
 
 
 def check_image_size(network: VisionModelSpec, side: int) -> None:
@@ -65,8 +62,11 @@ def check_image_size(network: VisionModelSpec, side: int) -> None:
     Raises:
         ValueError: it is not; the message suggests the nearest valid sizes.
     """
-    _, patch = _image_and_patch_size(network)
-    if patch and side % patch:
+    embedding = _patch_embedding(network)
+    if embedding is None:
+        return
+    patch = embedding.patch_size[0]
+    if side % patch:
         below = side // patch * patch
         nearest_sizes = f"{below} or {below + patch}" if below else str(patch)
         raise ValueError(
@@ -84,11 +84,12 @@ def default_image_size(network: VisionModelSpec, data_size: int) -> int:
     """
     from timm.models.vision_transformer import VisionTransformer
 
-    native_size, patch = _image_and_patch_size(network)
-    if native_size <= STANDARD_IMAGE_SIZE:
+    embedding = _patch_embedding(network)
+    if embedding is None or embedding.img_size[0] <= STANDARD_IMAGE_SIZE:
         return 0
     if not isinstance(_meta_model(network), VisionTransformer):
         return 0
+    patch: int = embedding.patch_size[0]
     patches_per_side = max(4, math.ceil(data_size / patch))
     return min(patches_per_side, STANDARD_IMAGE_SIZE // patch) * patch
 
@@ -96,24 +97,33 @@ def default_image_size(network: VisionModelSpec, data_size: int) -> int:
 def resize_position_embeddings(vit: Any, side: int, antialias: bool | None) -> None:
     """Interpolate a vision transformer's position embeddings, in place, for `side`-pixel images.
 
-    Other models are left unchanged. With `antialias` True or False, the interpolation matches the
-    `transformers` library; with None, it matches timm. Below half the original size, timm's method
-    is always used, because the other one skips most positions and loses accuracy.
+    Other models are left unchanged. `antialias` is None for a model that uses timm's interpolation.
+    For a model from the `transformers` library, it says whether that library antialiases when it
+    interpolates, and the result then matches that library's.
     """
     from fedscale.models.prompted.general import TRANSFORMERS
 
     is_transformer = isinstance(vit, TRANSFORMERS)
     if not is_transformer or side == vit.patch_embed.img_size[0]:
         return
-    original = getattr(vit, "pos_embed", None)
-    old_grid = vit.patch_embed.grid_size
-    vit.set_input_size(img_size=(side, side))  # this applies timm's interpolation
+    original = getattr(vit, "pos_embed", None)  # Its shape is (1, tokens, channels).
+    old_grid = vit.patch_embed.grid_size  # A grid is (rows, columns), counted in patches.
+    vit.set_input_size(img_size=(side, side))  # This applies timm's interpolation.
     new_grid = vit.patch_embed.grid_size
-    if antialias is None or original is None or 2 * new_grid[0] < old_grid[0]:
+    if antialias is None or original is None:
         return
-    # The CLS and register tokens are not on the patch grid, so their embeddings stay unchanged.
+    # Below half the original size, timm's result is kept too, because the interpolation of
+    # `transformers` skips most positions and loses accuracy.
+    if 2 * new_grid[0] < old_grid[0]:
+        return
+
+    # The CLS and register tokens come first and are not on the grid, so their embeddings are kept.
+    # With `no_embed_class`, they have no position embeddings.
     prefix_tokens = 0 if vit.no_embed_class else vit.num_prefix_tokens
-    as_image = original[:, prefix_tokens:].detach().unflatten(1, old_grid).permute(0, 3, 1, 2)
+    patch_embeddings = original[:, prefix_tokens:].detach()  # (1, rows × columns, channels)
+    # `F.interpolate` takes and returns the shape (1, channels, rows, columns).
+    as_image = patch_embeddings.unflatten(1, old_grid).permute(0, 3, 1, 2)
     interpolated: Tensor = F.interpolate(as_image, new_grid, mode="bicubic", antialias=antialias)
-    resized = torch.cat([original[:, :prefix_tokens], interpolated.flatten(2).transpose(1, 2)], 1)
+    as_tokens = interpolated.flatten(2).transpose(1, 2)  # (1, rows × columns, channels)
+    resized = torch.cat([original[:, :prefix_tokens], as_tokens], 1)
     vit.pos_embed = torch.nn.Parameter(resized.detach(), requires_grad=original.requires_grad)

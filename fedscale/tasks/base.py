@@ -1,9 +1,5 @@
 """Base class of tasks: model output size, training loss and evaluation metrics.
 
-A task is a component (`Part`), whose annotated fields are its settings, such as `task.measures`.
-`slot` is the prefix of those settings, and `derived` lists the ones that the user does not set.
-`as_setting` is the component's name for messages, such as "task.name=regression".
-
 Training minimizes the mean of `losses`. Evaluation computes the per-sample `scores`, passes them
 through `final_scores` and averages them into the primary metric, the score. `pooled_measures` and
 `extra_measures` supply the secondary metrics.
@@ -61,7 +57,10 @@ class Task(Part):
         'margin_mean'
     """
 
+    # The annotated fields of a component (`Part`) are its settings, and `slot` is their prefix, as
+    # in `task.measures`.
     slot: ClassVar[str] = "task"
+    # The user does not set the `derived` settings; each task class determines them.
     derived: ClassVar[tuple[str, ...]] = ("measures",)
     target_type: ClassVar[str] = "multiclass"
     """The label type: "multiclass" for classification, "continuous" for regression, "multilabel"
@@ -76,26 +75,37 @@ class Task(Part):
     @property
     def main_measure(self) -> Measure:
         """The primary metric, which reports, searches and pruning use by default."""
+        # `score` returns the `Measure` that describes the first metric in `task.measures`.
         return score({"task.measures": self.measures})
 
     def check(self, run: RunSettings) -> None:
         """Reject labels of the wrong type, reserved metric names and a bad `greater_is_better`."""
+        self._reject_reserved_metric_names()
+        self._validate_greater_is_better()
+        self._reject_unsupported_labels(run)
+
+    def _reject_reserved_metric_names(self) -> None:
         if reserved := sorted(RESERVED_COLUMNS & set(self.measures.split())):
+            # `as_setting` is the task's name in messages, such as "task.name=regression".
             raise ValueError(
                 f"{self.as_setting}: the metric name {reserved[0]!r} is a reserved column name in "
                 "the results; choose another name in the task's `measures` attribute"
             )
 
+    def _validate_greater_is_better(self) -> None:
         primary, *secondary = self.measures.split()
-        declared = self.greater_is_better  # A subclass may also give one bool for all metrics.
+        # The declaration is a dict by metric name, a single bool for all metrics, or None.
+        declared = self.greater_is_better
         maximizes_primary = declared.get(primary) if isinstance(declared, Mapping) else declared
-        if maximizes_primary is False:  # None means that nothing is declared.
+        if maximizes_primary is False:
             raise ValueError(
                 f"{self.as_setting}: the score {primary!r} is always maximized; return the negated "
                 "error from scores() instead of setting greater_is_better to False"
             )
+        # This raises a ValueError for unknown metric names, and for values that are not booleans.
         check_direction(declared, [primary, *secondary])
 
+    def _reject_unsupported_labels(self, run: RunSettings) -> None:
         kind = run.data.labels_are  # a `LabelType`, or None if the dataset is not on this machine
         if kind is None or self._accepts_labels(kind):
             return
@@ -106,13 +116,15 @@ class Task(Part):
         )
 
     def _accepts_labels(self, kind: str) -> bool:
-        # `TARGET_TYPES` translates a `LabelType` to a `target_type`, as "classes" to "multiclass".
+        """Return whether this task can learn from labels of the `LabelType` `kind`."""
+        # Datasets and tasks have different words for the same label types. `TARGET_TYPES` maps a
+        # dataset's word to a task's, such as "classes" to "multiclass". "masks" is used by both.
         return TARGET_TYPES.get(kind, kind) == self._target_type
 
     @property
     def _target_type(self) -> str:
-        """`target_type`, with a value of earlier releases, such as "classes", translated."""
-        # `get_hook` finds the declaration even if a subclass has a field named `target_type`.
+        """The task's `target_type`, which is translated if a subclass gives it as a `LabelType`."""
+        # `get_hook` returns the class attribute even if a subclass has a setting of the same name.
         declared = get_hook(self, "target_type")
         return str(TARGET_TYPES.get(declared, declared))
 
@@ -146,9 +158,9 @@ class Task(Part):
         padding = labels.isnan() if labels.is_floating_point() else labels == NO_LABEL
         # A sample with several labels is padding only if all of them are.
         is_padding_sample = padding if padding.ndim == 1 else padding.flatten(1).all(1)
-        return self.losses(outputs, labels.masked_fill(padding, 0)).masked_fill(
-            is_padding_sample, 0
-        )
+        # The padding gets the label 0 so that `losses` accepts it. Its losses are then discarded.
+        losses = self.losses(outputs, labels.masked_fill(padding, 0))
+        return losses.masked_fill(is_padding_sample, 0)
 
     def total(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return the sum of the per-sample losses of a batch."""

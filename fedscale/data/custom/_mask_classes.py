@@ -1,12 +1,9 @@
 """Find the class of each mask value, and refuse masks whose encoding is ambiguous.
 
-A value is a grey level, a palette index or, from `COLOUR` on, an RGB colour. The user may state the
-classes in a `MaskEncoding`. Otherwise, three conventions are tried: a few distant grey levels (0,
-128, 255), black and white with blurred edges, and class indices (0, 1, 2) with 255 for ignored
-pixels, whose class is `NO_LABEL`.
-
-Messages suggest values of `data.mask_classes`, in which + separates classes, / joins the values of
-one class, and - gives a range. Thus 0+1/128-255 has two classes. `spell` writes a single value.
+The user may state the classes of a segmentation dataset's masks in the settings. Otherwise,
+`find_classes` tries three conventions: a few distant grey levels (0, 128, 255), black and white
+with blurred edges, and class indices (0, 1, 2) with 255 for ignored pixels. `check_background` then
+checks that class 0 looks like the background.
 """
 
 from __future__ import annotations
@@ -45,11 +42,18 @@ _REMEDY = (
     "state the classes with data.mask_classes, background first, as in {}, and any pixels to "
     "ignore with data.mask_ignore"
 )
+"""The advice in error messages. `{}` is an example value of `data.mask_classes`.
+
+In that setting, + separates classes, / joins the values of one class, and - gives a range. For
+example, 0+1/128-255 puts the value 0 in class 0, and the values 1 and 128 to 255 in class 1.
+"""
 
 
 @dataclass(frozen=True, eq=False)
 class Mask:
     """The pixel values (H, W) of one mask.
+
+    A value is a grey level or a palette index. An RGB colour is stored as `COLOUR` + 0xRRGGBB.
 
     Attributes:
         name: how messages refer to it.
@@ -77,7 +81,9 @@ class Mask:
 class Reading(NamedTuple):
     """The class of each of the sorted mask `values`, with a note for the user.
 
-    `corrected` says whether earlier releases read these masks differently.
+    Ignored values have the class `NO_LABEL`. A `note` of the type `Info` only informs, and a plain
+    string is a warning. `corrected` says whether earlier releases read these masks differently,
+    which changes the dataset's hash.
     """
 
     values: np.ndarray
@@ -89,15 +95,20 @@ class Reading(NamedTuple):
         """Return the class of each pixel."""
         if mask.pixels.dtype != np.uint8:
             return self.classes[np.searchsorted(self.values, mask.pixels)]
-        # For bytes, a table of all 256 values is faster than a search per pixel.
+        # For bytes, a table of all 256 values is faster than a search per pixel. "clip" gives a
+        # valid index to the bytes above the highest value, which occur in no mask.
         table = self.classes.take(np.searchsorted(self.values, np.arange(256)), mode="clip")
         return table[mask.pixels]
 
     def spelled(self, label: int) -> str:
-        """Return the values of one class as `data.mask_classes` writes them."""
-        # `label` is the class's index, or `NO_LABEL` for the ignored values.
+        """Return the lowest and highest value of a class as a range, such as "128-255" or "3".
+
+        `label` is the class's index, or `NO_LABEL` for the ignored values.
+        """
+        # Negative values are always ignored, and cannot be written in a setting.
         values = self.values[(self.classes == label) & (self.values >= 0)].tolist()
-        lowest_and_highest = dict.fromkeys(values[:1] + values[-1:])
+        lowest_and_highest = values if len(values) < 2 else [values[0], values[-1]]
+        # `spell` writes a value as a number, or as a colour such as #ff0000.
         return "-".join(spell(value) for value in lowest_and_highest)
 
 
@@ -114,6 +125,8 @@ def find_classes(masks: Sequence[Mask], encoding: MaskEncoding) -> Reading:
     """
     distinct = {value for mask in masks for value in mask.counts}
     values = np.array(sorted(distinct), np.int64)
+    # `encoding` holds `data.mask_classes` and `data.mask_ignore`. A value that is in neither
+    # setting gets the class `UNLISTED`.
     classes = encoding.lookup(values)
     unlisted = values[classes == UNLISTED].tolist()
     if not unlisted:
@@ -124,6 +137,7 @@ def find_classes(masks: Sequence[Mask], encoding: MaskEncoding) -> Reading:
             f"data.mask_classes={encoding.classes} does not list the mask values "
             f"{format_values(unlisted)} (first in {name}); add them to it or to data.mask_ignore"
         )
+    # The user has stated no classes, so the values that are not ignored are read by convention.
     reading = _by_convention(masks, unlisted)
     classes[classes == UNLISTED] = reading.classes
     return reading._replace(values=values, classes=classes)
@@ -131,38 +145,58 @@ def find_classes(masks: Sequence[Mask], encoding: MaskEncoding) -> Reading:
 
 def _by_convention(masks: Sequence[Mask], values: list[int]) -> Reading:
     """Read the sorted `values` as grey levels, as blurred black and white, or as class indices."""
-    array = np.array(values)
-    known = set(values)
-    # The checks below get each mask's share of `values` as `found`.
-    found = {mask: known.intersection(mask.counts) for mask in masks}
-    if values[-1] > VOID:  # No convention covers values beyond one byte.
+    highest = values[-1]
+    if highest > VOID:  # No convention covers values beyond one byte.
         example = "+".join(map(spell, values)) if len(values) < _MAX_SPELLED else "0+1+2"
-        name = next(mask.name for mask in masks if values[-1] in mask.counts)
-        kind = "RGB colours" if values[-1] >= COLOUR else f"the value {values[-1]}"
+        name = next(mask.name for mask in masks if highest in mask.counts)
+        kind = "RGB colours" if highest >= COLOUR else f"the value {highest}"
         raise AmbiguousMasksError(
             f"{name} has {kind}, and the masks have {format_values(values)}; "
             f"{_REMEDY.format(example)}"
         )
+
+    # `mask_values` holds the set of values in each mask, without those that the user ignores.
+    value_set = set(values)
+    mask_values = {mask: value_set.intersection(mask.counts) for mask in masks}
     if _are_levels(values):
-        _check_levels(found, values[0])
-        note = (
-            f"the mask values {', '.join(map(str, values))} become classes 0 to {len(values) - 1}"
-        )
-        return Reading(array, np.arange(len(values)), Info(note))
+        return _read_as_levels(mask_values, values)
     # Class indices are rarely this high, whereas a blurred white edge has many such values.
-    blurred = sum(_BRIGHT_FROM <= value < VOID for value in values) > 2
-    has_jpeg = any(mask.lossy for mask in masks)
-    if blurred or (has_jpeg and len(values) > 1):
-        _check_black_and_white(found)
-        note = "the masks are blurred black and white, and are thresholded at 128"
-        return Reading(array, array // 128, note, corrected=not blurred)
-    _check_indices(found)
-    if {VOID - 1, VOID} <= known:
+    looks_blurred = sum(_BRIGHT_FROM <= value < VOID for value in values) > 2
+    if looks_blurred:
+        return _read_as_black_and_white(mask_values, values, corrected=False)
+    # JPEG compression blurs a mask even if it leaves few such values.
+    if any(mask.lossy for mask in masks) and len(values) > 1:
+        return _read_as_black_and_white(mask_values, values, corrected=True)
+    return _read_as_indices(mask_values, values)
+
+
+def _read_as_levels(mask_values: dict[Mask, set[int]], values: list[int]) -> Reading:
+    """Give each grey level its own class, in ascending order."""
+    _check_levels(mask_values, background=values[0])
+    note = f"the mask values {', '.join(map(str, values))} become classes 0 to {len(values) - 1}"
+    return Reading(np.array(values), np.arange(len(values)), Info(note))
+
+
+def _read_as_black_and_white(
+    mask_values: dict[Mask, set[int]], values: list[int], corrected: bool
+) -> Reading:
+    """Put the values below 128 in class 0, and all others in class 1."""
+    _check_black_and_white(mask_values)
+    array = np.array(values)
+    note = "the masks are blurred black and white, and are thresholded at 128"
+    return Reading(array, array // 128, note, corrected)
+
+
+def _read_as_indices(mask_values: dict[Mask, set[int]], values: list[int]) -> Reading:
+    """Use each value as its own class index, except that 255 is ignored."""
+    _check_indices(mask_values)
+    if VOID - 1 in values and VOID in values:  # The value 254 may be white with noise.
         raise AmbiguousMasksError(
             f"the masks have the values {format_values(values)}, which may be class indices or "
             f"black and white with noise; {_REMEDY.format('0-127+128-255')}"
         )
-    note = Info(f"mask pixels of value {VOID} are ignored" if VOID in known else "")
+    array = np.array(values)
+    note = Info(f"mask pixels of value {VOID} are ignored" if VOID in values else "")
     return Reading(array, np.where(array == VOID, NO_LABEL, array), note)
 
 
@@ -171,16 +205,23 @@ def _are_levels(values: Sequence[int] | set[int]) -> bool:
     return len(values) > 1 and np.diff(sorted(values)).min() >= _MIN_LEVEL_GAP
 
 
-def _encoding_error(found: dict[Mask, set[int]], first: Mask, second: Mask) -> AmbiguousMasksError:
+def _encoding_error(
+    mask_values: dict[Mask, set[int]], first: Mask, second: Mask
+) -> AmbiguousMasksError:
     """Return the error for two masks that seem to encode their classes differently."""
-    first_values = sorted(found[first])
-    second_values = sorted(found[second])
-    example = "0+1/128-255"
-    have_equal_counts = len(first_values) == len(second_values) < _MAX_SPELLED
-    if have_equal_counts and set(first_values[1:]).isdisjoint(second_values):
-        # Suggest one class for the values of equal rank, as in 0+1/255.
+    first_values = sorted(mask_values[first])
+    second_values = sorted(mask_values[second])
+    have_equal_counts = len(first_values) == len(second_values)
+    is_short = len(first_values) < _MAX_SPELLED
+    # The lowest value is the background, which the two masks may have in common.
+    have_distinct_foregrounds = set(first_values[1:]).isdisjoint(second_values)
+    if have_equal_counts and is_short and have_distinct_foregrounds:
+        # The values are paired in ascending order, and each pair is suggested as one class. For
+        # example, the values [0, 1] and [0, 255] give 0+1/255.
         pairs = zip(first_values, second_values, strict=True)
         example = "+".join("/".join(map(spell, sorted(set(pair)))) for pair in pairs)
+    else:
+        example = "0+1/128-255"
     return AmbiguousMasksError(
         f"the masks seem to differ in encoding: {first.name} has the values "
         f"{format_values(first_values)} but {second.name} has {format_values(second_values)}; "
@@ -188,63 +229,88 @@ def _encoding_error(found: dict[Mask, set[int]], first: Mask, second: Mask) -> A
     )
 
 
-def _check_levels(found: dict[Mask, set[int]], lowest: int) -> None:
-    """Refuse grey levels that never share a mask, since they may be one class."""
-    # One mask for each combination of foreground levels.
-    examples = {frozenset(values - {lowest}): mask for mask, values in found.items()}
+def _check_levels(mask_values: dict[Mask, set[int]], background: int) -> None:
+    """Refuse grey levels that fall into groups that never occur together in a mask.
+
+    If some masks have the values {0, 128} and all others {0, 255}, then 128 and 255 may be two
+    encodings of one class. A single mask with both levels would show that they are two classes.
+    """
+    # One mask is kept as an example of each non-empty combination of foreground levels.
+    examples = {frozenset(values - {background}): mask for mask, values in mask_values.items()}
     examples.pop(frozenset(), None)
-    # Collect the levels that are linked to those of the first mask by a chain of masks.
-    linked, first = next(iter(examples.items()))
-    for _ in examples:  # Each pass extends the chains by one mask.
-        linked = linked.union(*(levels for levels in examples if levels & linked))
+    # `group` starts with the levels of the first example. Each pass adds the combinations that
+    # overlap with it, so the group is complete after as many passes as there are combinations.
+    group, first_mask = next(iter(examples.items()))
+    for _ in range(len(examples)):
+        overlapping = [levels for levels in examples if levels & group]
+        group = group.union(*overlapping)
     for levels, mask in examples.items():
-        if not levels & linked:
-            raise _encoding_error(found, first, mask)
+        if levels.isdisjoint(group):
+            raise _encoding_error(mask_values, first_mask, mask)
 
 
-def _check_indices(found: dict[Mask, set[int]]) -> None:
+def _check_indices(mask_values: dict[Mask, set[int]]) -> None:
     """Refuse class indices if some masks or sites seem to hold grey levels instead."""
-    # A mask is suspect if its values are far apart, as in {0, 255}.
-    suspects = {
-        mask for mask, values in found.items() if len(values) > 1 and _are_levels({0, *values})
+    suspects = _masks_with_grey_levels(mask_values)
+    if not suspects:
+        return
+    suspect = next(mask for mask in mask_values if mask in suspects)
+    # The message also names a second mask, preferably with a non-zero value that the suspect lacks.
+    contrasting = (
+        mask for mask, values in mask_values.items() if values - mask_values[suspect] - {0}
+    )
+    raise _encoding_error(mask_values, next(contrasting, suspect), suspect)
+
+
+def _masks_with_grey_levels(mask_values: dict[Mask, set[int]]) -> set[Mask]:
+    """Return the masks that seem to hold grey levels, in a dataset of class indices."""
+    # A mask is a candidate if its values are far from each other and from 0, as in {0, 255}.
+    candidates = {
+        mask
+        for mask, values in mask_values.items()
+        if len(values) > 1 and _are_levels({0, *values})
     }
-    levels = {value for mask in suspects for value in found[mask]} - {0}
-    indices = {value for mask in found if mask not in suspects for value in found[mask]}
+    candidate_values = {value for mask in candidates for value in mask_values[mask]} - {0}
+    other_values = {
+        value for mask in mask_values if mask not in candidates for value in mask_values[mask]
+    }
+    # Class indices such as {0, 40} can be far apart by chance. That is ruled out if no other mask
+    # has the candidates' values, and if they are few enough to be distant levels within one byte.
     max_levels = VOID // _MIN_LEVEL_GAP + 1
-    if levels & indices or len(levels) > max_levels:
-        # Other masks use these values as indices, or they are too many for grey levels. They are
-        # thus far apart by chance, and only a site that is wholly black and white stays suspect.
-        site_values: dict[str, set[int]] = {}
-        for mask, values in found.items():
-            site_values.setdefault(mask.site, set()).update(values)
-        suspects = {mask for mask in suspects if site_values[mask.site] == {0, VOID}}
-    if suspects:
-        suspect = next(mask for mask in found if mask in suspects)
-        with_other_values = (
-            mask for mask, values in found.items() if values - found[suspect] - {0}
-        )
-        raise _encoding_error(found, next(with_other_values, suspect), suspect)
+    if candidate_values.isdisjoint(other_values) and len(candidate_values) <= max_levels:
+        return candidates
+
+    # Otherwise, a candidate counts only if its whole site has just the values 0 and 255.
+    site_values: dict[str, set[int]] = {}
+    for mask, values in mask_values.items():
+        site_values.setdefault(mask.site, set()).update(values)
+    return {mask for mask in candidates if site_values[mask.site] == {0, VOID}}
 
 
-def _check_black_and_white(found: dict[Mask, set[int]]) -> None:
-    """Refuse blurred masks in which a threshold would erase a class."""
-    brightest = max(found, key=lambda mask: max(found[mask], default=0))
-    grey = total = flat = 0  # numbers of pixels
-    for mask, values in found.items():
-        # Such a dark mask holds class indices, not the trace of a small object.
+def _check_black_and_white(mask_values: dict[Mask, set[int]]) -> None:
+    """Refuse blurred masks in which the threshold of 128 would erase a class."""
+    brightest = max(mask_values, key=lambda mask: max(mask_values[mask], default=0))
+    grey_pixels = 0
+    flat_grey_pixels = 0
+    total_pixels = 0
+    for mask, values in mask_values.items():
+        # Even a small white object leaves values of 16 or more. A mask that is darker, but not all
+        # black, therefore holds class indices.
         if 0 < max(values, default=0) < _BLACK_BELOW:
-            if max(found[brightest]) >= 128:
-                raise _encoding_error(found, mask, brightest)
+            if max(mask_values[brightest]) >= 128:
+                raise _encoding_error(mask_values, mask, brightest)
             raise AmbiguousMasksError(
                 f"JPEG compression has changed the class indices of masks such as {mask.name}; "
                 "save the original masks as PNG files, or state data.mask_classes=0+1-255"
             )
-        grey += sum(mask.counts[value] for value in values if _BLACK_BELOW <= value < _WHITE_FROM)
-        total += mask.pixels.size
-        flat += _flat_grey_pixels(mask.pixels)
-    # Blurring makes only thin edges grey. Much grey, or even areas of it, are a class.
-    has_grey_class = grey >= total / 4 or flat > grey / 50
-    if has_grey_class or max(found[brightest]) < _BRIGHT_FROM:
+        grey_values = [value for value in values if _BLACK_BELOW <= value < _WHITE_FROM]
+        grey_pixels += sum(mask.counts[value] for value in grey_values)
+        total_pixels += mask.pixels.size
+        flat_grey_pixels += _flat_grey_pixels(mask.pixels)
+    # Blurring makes only thin edges grey. Grey is therefore a class of its own if it covers a
+    # quarter of the masks, or if more than 2% of it lies in flat areas of constant brightness.
+    has_grey_class = grey_pixels >= total_pixels / 4 or flat_grey_pixels > grey_pixels / 50
+    if has_grey_class or max(mask_values[brightest]) < _BRIGHT_FROM:
         raise AmbiguousMasksError(
             f"the masks, such as {brightest.name}, are blurred and have grey areas; store them as "
             "PNG files and resize them with nearest-neighbour interpolation, or "
@@ -253,11 +319,12 @@ def _check_black_and_white(found: dict[Mask, set[int]]) -> None:
 
 
 def _flat_grey_pixels(pixels: np.ndarray) -> int:
-    """Count the grey pixels that lie inside an even area, and so not on a blurred edge."""
+    """Count the grey pixels that lie inside a flat area, and so not on a blurred edge."""
     pixels = pixels.astype(np.int16)
     centre = pixels[2:-2, 2:-2]
     flat = (centre >= 48) & (centre < _BRIGHT_FROM)  # clearly neither black nor white
-    # Compare with the pixels two steps up, down, left and right, allowing for JPEG noise.
+    # A pixel is flat if it differs by at most 6 from the four pixels that lie two steps up, down,
+    # left and right. The tolerance allows for JPEG noise.
     for shifted in (pixels[:-4, 2:-2], pixels[4:, 2:-2], pixels[2:-2, :-4], pixels[2:-2, 4:]):
         flat &= np.abs(shifted - centre) <= 6
     return int(flat.sum())
@@ -279,24 +346,27 @@ def check_background(
         AmbiguousMasksError: the background seems to differ between masks.
     """
     num_classes = areas.shape[1]
-    # The background is the class that surrounds the objects, so count the classes on the borders.
+    # The background is the class that surrounds the objects. `border_counts` (N, K) holds each
+    # mask's number of border pixels in each class. Ignored pixels have a negative class.
     borders = (border(target) for target in targets)
     border_counts = np.stack(
         [np.bincount(edge[edge >= 0], minlength=num_classes) for edge in borders]
     )
     border_class = int(border_counts.sum(0).argmax())
     class_areas = areas.sum(0)
-    present = np.flatnonzero(class_areas).tolist()
+    present = np.flatnonzero(class_areas).tolist()  # the classes that occur in the masks
 
     def setting(background: int) -> str:
-        """Return the setting that makes a class the background."""
+        """Return the `data.mask_classes` that lists this class first, as the background."""
         order = [background, *(label for label in present if label != background)]
         spelled = [reading.spelled(label) for label in order[:_MAX_SPELLED]]
         if len(order) > _MAX_SPELLED:
             spelled.append("…")
         return f"data.mask_classes={'+'.join(spelled)}"
 
-    if len(present) <= 3:  # Scenes with many classes have no common surrounding class.
+    # If different classes surround the objects in different masks, some masks may be inverted.
+    # Scenes with more than three classes are not checked, because they have no common background.
+    if len(present) <= 3:
         surrounding_class = _surrounding_classes(masks, targets, areas, border_counts)
         if pair := _opposite_masks(surrounding_class):
             contrast = " but ".join(
@@ -308,14 +378,17 @@ def check_background(
                 f"one kind, or set {setting(border_class)} if all are right"
             )
 
-    # A white background (255) is ignored by convention, unless the user states otherwise.
+    # If the convention for class indices ignores most pixels, 255 is probably a white background.
     void_share = sum(mask.counts.get(VOID, 0) for mask in masks) / targets.size
-    if void_share > 0.5 and reading.spelled(NO_LABEL) == str(VOID) and not encoding.ignore:
+    is_ignored_by_convention = reading.spelled(NO_LABEL) == str(VOID) and not encoding.ignore
+    if void_share > 0.5 and is_ignored_by_convention:
         return (
             f"{void_share:.0%} of the pixels have the value {VOID} and are ignored; if they are "
             f"the background, set {setting(NO_LABEL)}, and otherwise data.mask_ignore={VOID}"
         )
 
+    # Another class looks like the background if it covers more than two thirds of the borders, and
+    # has a larger area than class 0.
     covers_borders = border_counts[:, border_class].sum() > 2 / 3 * border_counts.sum()
     has_other_background = covers_borders and class_areas[border_class] > class_areas[0]
     lacks_class_0 = class_areas[0] == 0
@@ -332,33 +405,34 @@ def check_background(
 def _surrounding_classes(
     masks: Sequence[Mask], targets: np.ndarray, areas: np.ndarray, border_counts: np.ndarray
 ) -> dict[Mask, int]:
-    """Return the class on the border of each mask in which one class surrounds an object."""
-    has_even_border = border_counts.max(1) >= 0.95 * border(targets[0]).size
+    """Return the class that surrounds the objects in each mask, if the mask has such a class.
+
+    It must cover at least 95% of the mask's border, and the mask must contain another class too.
+    """
+    has_uniform_border = border_counts.max(1) >= 0.95 * border(targets[0]).size
     has_object = (areas > 0).sum(1) > 1
-    enclosed = np.flatnonzero(has_even_border & has_object).tolist()
+    enclosed = np.flatnonzero(has_uniform_border & has_object).tolist()
     return {masks[n]: int(border_counts[n].argmax()) for n in enclosed}
 
 
-def _opposite_masks(around: dict[Mask, int]) -> tuple[Mask, Mask] | None:
-    """Return two masks with different surrounding classes (`around`), if that is systematic.
+def _opposite_masks(surrounding_class: dict[Mask, int]) -> tuple[Mask, Mask] | None:
+    """Return a mask with the usual surrounding class and one with another, as examples.
 
-    It is if a tenth of all masks, or most masks of one site, differ from the majority.
+    Return None if the masks that deviate from the usual class are so few that they may be chance.
     """
-    if not around:
+    if not surrounding_class:
         return None
-    [(usual_class, _)] = Counter(around.values()).most_common(1)
-    deviating = [mask for mask, label in around.items() if label != usual_class]
-    # Fewer than three deviating masks may be chance, however few masks there are.
-    if len(deviating) < max(3, len(around) / 10):
-        # Keep only the deviating masks of the sites in which they are the majority.
-        site_sizes = Counter(mask.site for mask in around)
-        site_deviations = Counter(mask.site for mask in deviating)
-        deviating = [
-            mask
-            for mask in deviating
-            if site_deviations[mask.site] > max(1, site_sizes[mask.site] / 2)
-        ]
-    if not deviating:
-        return None
-    usual = next(mask for mask, label in around.items() if label == usual_class)
-    return usual, deviating[0]
+    [(usual_class, _)] = Counter(surrounding_class.values()).most_common(1)
+    usual = next(mask for mask, label in surrounding_class.items() if label == usual_class)
+    deviating = [mask for mask, label in surrounding_class.items() if label != usual_class]
+    # The deviation is systematic if it affects at least three masks and a tenth of all masks.
+    if len(deviating) >= max(3, len(surrounding_class) / 10):
+        return usual, deviating[0]
+
+    # It is also systematic if it affects at least two masks and the majority of one site.
+    site_sizes = Counter(mask.site for mask in surrounding_class)
+    site_deviations = Counter(mask.site for mask in deviating)
+    for mask in deviating:
+        if site_deviations[mask.site] > max(1, site_sizes[mask.site] / 2):
+            return usual, mask
+    return None

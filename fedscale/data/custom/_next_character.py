@@ -22,8 +22,11 @@ from fedscale.data.custom.texts import Texts
 TEST_FRACTION = 0.2
 """The final part of each client's samples that is held out if no test set is given."""
 _PIECE = 10 * 81 - 1
-"""Characters per text: with one separator, ten of the LSTM's sequences of 81. Partitions and
-validation sets take whole texts, so a client's text is cut into several."""
+"""The number of characters in each of the pieces into which a client's text is cut.
+
+Partitions and validation sets take whole texts, so a client needs several. The LSTM reads sequences
+of 81 characters, and a newline is appended to each text. A piece thus fills exactly ten sequences.
+"""
 _INSPECTED_ROWS = 1000
 """The number of first rows from which a table is recognized as next-character samples."""
 
@@ -33,12 +36,16 @@ Sample = tuple[Any, str, str]
 
 @dataclass
 class _Stream:
-    """One client's samples.
+    """One client's samples, stored without the overlap between their windows.
+
+    A window continues the previous sample if it is that sample's window, shifted by one character.
+    Of the samples ("ab", "c"), ("bc", "d") and ("xy", "z"), the second continues the first, but the
+    third does not continue the second. They are stored as `characters` = ["c", "d", "z"] and
+    `contexts` = {0: "ab", 2: "xy"}, and give the texts "abcd" and "xyz".
 
     Attributes:
         characters: the next character of each sample.
-        contexts: the first window and each one that does not continue the previous sample, by
-            sample number. All other windows follow from these and `characters`.
+        contexts: the windows that do not continue a previous sample, by sample number.
         expected: the window that would continue the last sample.
     """
 
@@ -48,16 +55,19 @@ class _Stream:
 
     def texts(self, start: int, stop: int) -> Iterator[str]:
         """Yield the text of the samples from `start` to `stop`, in pieces."""
-        # The text breaks off wherever a window does not continue the previous one.
+        # A new text begins at each window that does not continue the previous sample.
         breaks = [number for number in self.contexts if start < number < stop]
-        for first, last in pairwise(sorted({start, stop, *breaks})):
-            text = self.contexts.get(first, "") + "".join(self.characters[first:last])
+        boundaries = sorted({start, stop, *breaks})
+        for begin, end in pairwise(boundaries):
+            # If `start` lies in the middle of a text, its window belongs to the preceding samples
+            # and is left out. The test set thus does not repeat the end of the training text.
+            text = self.contexts.get(begin, "") + "".join(self.characters[begin:end])
             for offset in range(0, len(text), _PIECE):
                 yield text[offset : offset + _PIECE]
 
 
 def are_windows(x: Sequence[Any], y: Sequence[Any]) -> bool:
-    """Return whether each of `y` is the character after `x`, and not the class of a text."""
+    """Return whether the labels `y` are the next characters of the texts `x`, and not classes."""
     x = x[:_INSPECTED_ROWS]
     y = y[:_INSPECTED_ROWS]
     if not all(isinstance(text, str) for text in (*x, *y)):
@@ -67,14 +77,14 @@ def are_windows(x: Sequence[Any], y: Sequence[Any]) -> bool:
     has_window_shape = label_lengths == {1} and len(window_lengths) == 1 and len(x[0]) > 1
     if not has_window_shape:
         return False
-    # No class is named " ", so that label proves it. Otherwise, at least half of the windows must
-    # continue the previous one.
+    # Single characters could still be class names. They are taken as next characters if one of them
+    # is a space, or if at least half of the windows continue the previous sample.
     continued = sum(x[n + 1] == x[n][1:] + y[n] for n in range(len(x) - 1))
     return " " in y or 2 * continued >= len(x)
 
 
 def overlap_warning(texts: Iterable[str], labels: np.ndarray) -> tuple[str, ...]:
-    """Return a warning if a table that is read row by row holds next-character samples."""
+    """Return a warning if a text classification dataset seems to hold next-character samples."""
     y = labels[:_INSPECTED_ROWS].tolist()
     if not are_windows(list(islice(texts, len(y))), y):
         return ()
@@ -98,10 +108,14 @@ def _group_by_client(samples: Iterable[Sample]) -> dict[Any, _Stream]:
 
 
 def read(samples: Iterable[Sample], hold_out: bool) -> tuple[RawSplit, RawSplit | None]:
-    """Join the samples into unlabelled texts, and optionally hold out the end of each client's."""
+    """Join the samples into unlabelled texts, and return the training set and the test set.
+
+    With `hold_out`, the end of each client's text forms the test set. Otherwise, that set is None.
+    """
     streams = _group_by_client(samples)
     sizes = {client: len(stream.characters) for client, stream in streams.items()}
     train_fraction = 1 - TEST_FRACTION if hold_out else 1
+    # A client's training samples are those before its cut.
     cuts = {client: max(1, int(train_fraction * size)) for client, size in sizes.items()}
     train = _to_split({client: stream.texts(0, cuts[client]) for client, stream in streams.items()})
     # A note is a message for the user: an `Info` only informs, and a plain string is a warning.
@@ -111,9 +125,10 @@ def read(samples: Iterable[Sample], hold_out: bool) -> tuple[RawSplit, RawSplit 
     if not hold_out:
         return train, None
 
-    # If most windows do not continue the previous one, the rows were shuffled.
-    gaps = sum(len(stream.contexts) - 1 for stream in streams.values())
-    if 2 * gaps > sum(sizes.values()):
+    # Apart from a client's first window, each context marks a break in the text. If most samples
+    # cause a break, the rows were shuffled.
+    num_breaks = sum(len(stream.contexts) - 1 for stream in streams.values())
+    if 2 * num_breaks > sum(sizes.values()):
         train = train.with_notes(
             "the windows are not in the order of the text, so test windows may overlap training "
             "windows; sort them, or provide a test set"
@@ -123,14 +138,15 @@ def read(samples: Iterable[Sample], hold_out: bool) -> tuple[RawSplit, RawSplit 
 
 
 def _to_split(texts: Mapping[Any, Iterable[str]]) -> RawSplit:
+    """Build a training or test set with one sample per text, given each client's texts."""
     pairs = [(client, text) for client, pieces in texts.items() for text in pieces]
     if not pairs:
         raise BadDataError("there is too little text; give each client at least two samples")
     return RawSplit(
-        Texts.of(text for _, text in pairs),
-        np.zeros(len(pairs), np.int64),
-        np.array([client for client, _ in pairs], object),
-        # The labels are placeholders, and this is the error if a run needs real ones.
+        items=Texts.of(text for _, text in pairs),
+        labels=np.zeros(len(pairs), np.int64),
+        clients=np.array([client for client, _ in pairs], object),
+        # The labels are placeholders. `lacks` is the error message for a run that needs real ones.
         lacks="next-character samples have no classes",
     )
 
@@ -138,7 +154,8 @@ def _to_split(texts: Mapping[Any, Iterable[str]]) -> RawSplit:
 def find_columns(path: str) -> tuple[str, str, str] | None:
     """Return the client, window and character columns of a CSV file, if it has just these three.
 
-    Without a space among the characters, they could be classes, and the result is None.
+    Otherwise, return None. The character column must contain a space, because single characters
+    could also be class names.
     """
     try:
         with open(path, encoding="utf-8-sig", newline="") as file:
@@ -194,4 +211,5 @@ def read_csv(
         raise BadDataError(
             f"the file is not a valid CSV table ({str(error)[:80]}); download or export it again"
         ) from None
+    # `label` and `client` record the names of the columns that were read.
     return replace(train, label=character_column, client=client_column), test

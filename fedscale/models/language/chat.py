@@ -29,14 +29,6 @@ PROGRESS_EVERY = 5000
 """Number of examples between progress messages during tokenization."""
 _MAX_MESSAGES = 2000
 """The limit of a conversation's length. Locating its responses takes quadratic time."""
-_TEMPLATE_DATE = datetime(2024, 7, 26, tzinfo=timezone.utc)
-"""The date that chat templates see. Llama 3's templates print it when they have no clock."""
-_ENGLISH_DATE = {
-    "a": "Fri", "A": "Friday", "b": "Jul", "h": "Jul", "B": "July", "p": "AM", "P": "am",
-    "c": "Fri Jul 26 00:00:00 2024", "x": "07/26/24", "X": "00:00:00", "r": "12:00:00 AM",
-    "s": "1721952000",
-}  # fmt: skip
-"""The `strftime` fields of that date that would depend on the locale or the time zone."""
 
 
 @dataclass(frozen=True)
@@ -82,7 +74,9 @@ class ChatFormat:
         if self.template == "chat":
             return self._apply_chat_template(messages, prompt)
         has_headings = self.template == "plain"
+        # `bos_ids` is empty unless the tokenizer starts each sequence with a BOS token.
         text = str(self.tokenizer.bos_token) if tokenization.bos_ids(self.tokenizer) else ""
+        # `separator_id` is the ID of the EOS token, or of a substitute if there is none.
         eos = self.tokenizer.decode([tokenization.separator_id(self.tokenizer)])
         for message in messages:
             if has_headings:
@@ -99,7 +93,8 @@ class ChatFormat:
     def _apply_chat_template(self, messages: Sequence[Message], prompt: bool) -> str:
         from jinja2 import TemplateError
 
-        # Templates can read the clock, and Python's generator through `random` and `lipsum`.
+        # A conversation must always give the same text. Jinja's `random` and `lipsum` use Python's
+        # global generator, so it is seeded temporarily. The date that templates see is fixed too.
         state = random.getstate()
         random.seed(0)
         try:
@@ -136,14 +131,17 @@ class ChatFormat:
             )
         text = self.render(messages)
         encoding = self.tokenizer(text, add_special_tokens=False, return_offsets_mapping=True)
+        # Token i covers the characters from `starts[i]` up to `ends[i]` in `text`.
         starts, ends = np.array(encoding["offset_mapping"]).reshape(-1, 2).T
         has_loss = np.zeros(len(starts), bool)
         for turn, message in enumerate(messages):
-            if turn > 0 and _is_response(message):  # an opening message answers no prompt
-                first, last = self._locate_response(text, messages[: turn + 1])
-                has_loss |= (ends > first) & (starts < last)
-        has_loss[:1] = False  # no position predicts the first token
-        return np.array(encoding["input_ids"], np.int64) + TOKEN_FLAG * ~has_loss
+            if turn > 0 and _is_response(message):  # An opening message answers no prompt.
+                response_start, response_end = self._locate_response(text, messages[: turn + 1])
+                overlaps_response = (ends > response_start) & (starts < response_end)
+                has_loss |= overlaps_response
+        has_loss[:1] = False  # No position predicts the first token.
+        is_ignored = ~has_loss
+        return np.array(encoding["input_ids"], np.int64) + TOKEN_FLAG * is_ignored
 
     def _locate_response(self, text: str, messages: Sequence[Message]) -> tuple[int, int]:
         """Return the start and end offsets in `text` of the assistant response `messages[-1]`.
@@ -152,27 +150,31 @@ class ChatFormat:
         """
         up_to_response = self.render(messages[:-1], prompt=True)
         through_response = self.render(messages)
-        first = _common_prefix_length(up_to_response, text)
+        prompt_end = _common_prefix_length(up_to_response, text)
         if text.startswith(through_response):
-            return first, len(through_response)
-        # Some templates render a turn differently when it is the last one.
+            return prompt_end, len(through_response)
+
+        # Some templates render a turn differently when it is the last one. `through_response` is
+        # then not a prefix of `text`, so the response is searched for after its prompt.
         content = messages[-1]["content"].strip()
-        first = text.find(content, first)
-        if first < 0:
+        content_start = text.find(content, prompt_end)
+        if content_start < 0:
             raise ValueError(
                 "the chat template rewrites earlier responses in a conversation, so the tokens to "
                 "train on cannot be identified; set backbone.template=plain"
             )
-        last = first + len(content)
-        # The marker is what follows the response when it is the last turn.
+        content_end = content_start + len(content)
+        # The end-of-turn marker is what follows the content in `through_response`. It is included
+        # as far as `text` continues in the same way. `split` does not accept "" as a separator.
         end_of_turn = through_response.split(content or None)[-1]
-        return first, last + _common_prefix_length(end_of_turn, text[last:])
+        return content_start, content_end + _common_prefix_length(end_of_turn, text[content_end:])
 
     @property
     def stop_ids(self) -> list[int]:
         """The special tokens that end a response."""
         # The last special token of an example response is the template's end-of-turn marker.
         tokens = self.encode([{"role": role, "content": "a"} for role in ("user", "assistant")])
+        # The prompt's tokens carry `TOKEN_FLAG`, so only the response's are found in `added`.
         added = self.tokenizer.added_tokens_decoder
         markers = [token for token in tokens.tolist() if token in added and added[token].special]
         return [tokenization.separator_id(self.tokenizer), *markers[-1:]]
@@ -192,16 +194,32 @@ class ChatFormat:
         return text
 
 
+_TEMPLATE_DATE = datetime(2024, 7, 26, tzinfo=timezone.utc)
+"""The fixed date that chat templates see. It is also the fallback date of Llama 3's templates."""
+_ENGLISH_DATE = {
+    "a": "Fri", "A": "Friday", "b": "Jul", "h": "Jul", "B": "July", "p": "AM", "P": "am",
+    "c": "Fri Jul 26 00:00:00 2024", "x": "07/26/24", "X": "00:00:00", "r": "12:00:00 AM",
+    "s": "1721952000",
+}  # fmt: skip
+"""The `strftime` fields of that date that would depend on the locale or the time zone."""
+
+
 @lru_cache(maxsize=8)
 def _with_fixed_date(template: str) -> str:
-    """Prefix a chat template with a macro that replaces the library's `strftime_now`."""
+    """Make a chat template see `_TEMPLATE_DATE` instead of the current date.
+
+    Templates get the date by calling `strftime_now(format)`, which `transformers` provides. The
+    result starts with a Jinja macro of the same name, which takes precedence.
+    """
     if "strftime_now" not in template:
         return template
+    # `fields` maps each `strftime` code to its text, such as "Y" to "2024".
     fields = {code: _TEMPLATE_DATE.strftime(f"%{code}") for code in "CdDeFgGHIjmMRSTuUVwWyYzZf"}
     for code in "deHIjmMSy":  # "%-d" is "%d" without padding
         fields[f"-{code}"] = str(int(fields[code]))
     fields |= _ENGLISH_DATE
-    # The macro replaces each field by its value. A literal "%%" is set aside in the meantime.
+    # The macro is a chain of Jinja filters, such as format|replace('%Y', '2024'). An escaped "%%"
+    # becomes a null character first and "%" last, so that it is not read as the start of a code.
     replacements = [("%%", "\0")]
     replacements += [(f"%{code}", value) for code, value in fields.items()]
     replacements.append(("\0", "%"))
@@ -234,33 +252,45 @@ def instruction_dataset(
     Raises:
         ValueError: no response of a split begins within `length` tokens.
     """
-    splits = []
-    statistics = []  # for each example, its response tokens before and after truncation
-    for split_name, split in (("training", data.train), ("test", data.test)):
-        sequences = []
-        sources = []  # the index of each sequence's example
-        for index in range(len(split)):
-            if index > 0 and index % PROGRESS_EVERY == 0:
-                log.warning("tokenized %s of %s examples", f"{index:,}", f"{len(split):,}")
-            tokens = chat.encode(read_conversation(split, index))
-            targets = np.flatnonzero(tokens < TOKEN_FLAG)
-            kept = targets[targets < length]
-            statistics.append((len(targets), len(kept)))
-            if len(kept):
-                sequences.append(tokens[: kept[-1] + 1])
-                sources.append(index)
-        if not sequences:
-            raise ValueError(
-                f"no {split_name} example has a response within its first {length} tokens; "
-                "raise backbone.length, and check that the examples have responses"
-            )
-        splits.append(SequenceSplit.of(split, sequences, sources, max(map(len, sequences))))
-    # `splits` is [training, test], and `images[0]` is a split's array of tokens.
-    tokenization.check_known_tokens(splits[0].images[0], chat.tokenizer)
-    test = replace(splits[1], questions=_select_questions(data.test, chat, length, answers))
-    note = _truncation_note(np.array(statistics), length)
-    note = f"the loss covers responses only (backbone.template={chat.template}); {note}"
-    return replace(data, train=splits[0], test=test, vocabulary=vocabulary), note
+    train, train_counts = _tokenize_split(data.train, "training", chat, length)
+    test, test_counts = _tokenize_split(data.test, "test", chat, length)
+    # `images[0]` holds the samples of any kind of dataset, which here are the token sequences.
+    tokenization.check_known_tokens(train.images[0], chat.tokenizer)
+    test = replace(test, questions=_select_questions(data.test, chat, length, answers))
+    truncation = _truncation_note(np.array(train_counts + test_counts), length)
+    note = f"the loss covers responses only (backbone.template={chat.template}); {truncation}"
+    return replace(data, train=train, test=test, vocabulary=vocabulary), note
+
+
+def _tokenize_split(
+    split: Split, split_name: str, chat: ChatFormat, length: int
+) -> tuple[SequenceSplit, list[tuple[int, int]]]:
+    """Tokenize the conversations of one split, and truncate them to at most `length` tokens.
+
+    Return the tokenized split, and each example's number of response tokens before and after the
+    truncation. An example that has no response token left is not included in the split.
+    """
+    sequences = []
+    sources = []  # the index of each sequence's example
+    response_counts = []
+    for index in range(len(split)):
+        if index > 0 and index % PROGRESS_EVERY == 0:
+            log.warning("tokenized %s of %s examples", f"{index:,}", f"{len(split):,}")
+        tokens = chat.encode(read_conversation(split, index))
+        response_positions = np.flatnonzero(tokens < TOKEN_FLAG)
+        kept_positions = response_positions[response_positions < length]
+        response_counts.append((len(response_positions), len(kept_positions)))
+        if len(kept_positions):
+            # The sequence ends at the last kept response token, because later tokens have no loss.
+            sequences.append(tokens[: kept_positions[-1] + 1])
+            sources.append(index)
+    if not sequences:
+        raise ValueError(
+            f"no {split_name} example has a response within its first {length} tokens; "
+            "raise backbone.length, and check that the examples have responses"
+        )
+    padded_length = max(map(len, sequences))
+    return SequenceSplit.of(split, sequences, sources, padded_length), response_counts
 
 
 def read_conversation(split: Split, index: int) -> list[Message]:
@@ -281,19 +311,21 @@ def _select_questions(split: Split, chat: ChatFormat, length: int, count: int) -
         if len(questions) == count:
             break
         messages = read_conversation(split, index)
+        # A conversation gives at most one question: its latest response whose prompt fits.
         for turn in range(len(messages) - 1, 0, -1):
             if not _is_response(messages[turn]):
                 continue
             ids = chat.encode_prompt(messages[:turn])
-            if len(ids) <= length:  # the latest response whose prompt fits
+            if len(ids) <= length:
                 prompt = messages[turn - 1]["content"]
                 questions.append(Question(ids, prompt, reference=messages[turn]["content"]))
                 break
     return questions
 
 
-def _truncation_note(statistics: np.ndarray, length: int) -> str:
-    total, kept = statistics.T
+def _truncation_note(response_counts: np.ndarray, length: int) -> str:
+    """Describe the truncation, given each example's number of response tokens before and after."""
+    total, kept = response_counts.T
     note = (
         f"backbone.length={length} truncates {(kept < total).sum():,} of {len(total):,} examples "
         f"and removes {1 - kept.sum() / total.sum():.0%} of the response tokens"

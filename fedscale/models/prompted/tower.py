@@ -1,11 +1,12 @@
 """Training of PromptFL's and FedOTP's prompts, with a small substitute for CLIP's text encoder.
 
-The encoder is one frozen, randomly initialized transformer block. Its input is the prompt followed
-by a random token for the class, and its output at that token is the class embedding. Unlike CLIP it
-does not know class names, so its zero-shot accuracy is at chance level.
+The encoder, `Tower`, is one frozen, randomly initialized transformer block. Its input is a set of
+learned prompt tokens followed by a random token for the class, and its output at that token is the
+class embedding. Unlike CLIP it does not know class names, so its zero-shot accuracy is at chance
+level.
 
-A learner computes the gradients and predictions of many clients at once. Their parameters are
-stacked in a `Payload`, a dict of tensors with one row per client.
+`TextLearner` (PromptFL) and `AlignedLearner` (FedOTP) classify an image by comparing its features
+with the class embeddings. They compute the gradients and predictions of many clients at once.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ class Tower:
     It maps each client's prompts to one unit-length embedding per class.
 
     Attributes:
-        names: one token per class, (K, d).
+        names: the random tokens that stand in for the class names, (classes, width).
         layers: weight matrices (in, out) sampled from N(0, 1/in). There are no biases.
     """
 
@@ -92,7 +93,8 @@ class Tower:
     def __call__(self, prompts: Tensor) -> Tensor:
         """Encode each client's prompts as unit-length class embeddings (clients, classes, width).
 
-        Each class's token attends to the prompt tokens and to itself.
+        `prompts` has the shape (clients, prompt tokens, width). Only the outputs at the class
+        tokens are computed. Each class token attends to the prompt tokens and to itself.
         """
         norm_shape = self.names.shape[1:]
         weights = self.layers
@@ -102,15 +104,18 @@ class Tower:
         queries = self._split_heads(class_tokens @ weights["q"])
         class_keys = self._split_heads(class_tokens @ weights["k"])
         class_values = self._split_heads(class_tokens @ weights["v"])
-        # The prompts' projections have the shape (clients, heads, prompts, head width).
+        # The prompts' projections have the shape (clients, heads, prompt tokens, head width).
         prompt_keys = self._split_heads(prompt_tokens @ weights["k"])
         prompt_values = self._split_heads(prompt_tokens @ weights["v"])
 
-        # The last attention score is that of the class token for itself.
+        # `scores` has the shape (clients, heads, classes, prompt tokens + 1). Its last column is
+        # the score of the class token for itself, which is the same for all clients.
         self_scores = (queries * class_keys).sum(-1, keepdim=True).expand(len(prompts), -1, -1, -1)
         scores = torch.cat([queries @ prompt_keys.mT, self_scores], -1)
         attention = (scores / math.sqrt(queries.shape[-1])).softmax(-1)
         attended = attention[..., :-1] @ prompt_values + attention[..., -1:] * class_values
+        # Joining the heads turns (clients, heads, classes, head width) into (clients, classes,
+        # width). The attention and the MLP each have a residual connection.
         x = self.names + attended.transpose(1, 2).flatten(2) @ weights["out"]
         x = x + F.gelu(F.layer_norm(x, norm_shape) @ weights["up"]) @ weights["down"]
         return F.normalize(F.layer_norm(x, norm_shape), dim=-1)
@@ -123,14 +128,18 @@ class Tower:
 class TextLearner(Learner):
     """Computes gradients and predictions for PromptFL's text prompts, for many clients at once.
 
+    The `payload` argument of its methods is a dict of the clients' stacked parameters.
+
     Attributes:
-        names: the names of the prompt parameters, each of shape (clients, prompts, width).
+        names: the keys of `payload`. Each holds one prompt set, which is a tensor of the shape
+            (clients, prompt tokens, width).
     """
 
     names: ClassVar[tuple[str, ...]] = ("prompts",)
     device: torch.device
     width: int
-    sharing = sys.maxsize  # all clients' prompts are encoded in one pass
+    # `Learner.evaluate` lets this many clients share one forward pass, so here all of them do.
+    sharing = sys.maxsize
 
     def __init__(
         self,
@@ -161,7 +170,7 @@ class TextLearner(Learner):
                 f"{run.prompts.as_setting}: text prompts need a CLS token in the image encoder, "
                 f"which {run.backbone.display_name} lacks; set backbone.name to a ViT that has one"
             )
-        spec = run.backbone.spec
+        spec = run.backbone.spec  # It has the encoder's image size, patch size and width.
         tower = Tower(spec.width, problem.dataset.num_classes, run.seed, torch.device(device))
         return cls(
             cast(TextSettings, run.prompts), module, spec, tower, DTYPES[precision], run.task
@@ -169,13 +178,17 @@ class TextLearner(Learner):
 
     @torch.no_grad()
     def inputs(self, images: np.ndarray) -> Tensor:
-        """Run the frozen image encoder; return CLS features (PromptFL) or patch ones (FedOTP)."""
+        """Run the frozen image encoder, and return the features (images, image tokens, width).
 
-        def read_from(start: int) -> Tensor:
+        The other methods receive these features as their `inputs`.
+        """
+
+        def encode_chunk(start: int) -> Tensor:
             x = preprocess_images(images[start : start + CHUNK], self.spec, self.device)
             return self._select_tokens(self.module.forward_features(x.to(self.read_as)))
 
-        return torch.cat([*parallel_map(read_from, range(0, len(images), CHUNK), self.device)])
+        starts = range(0, len(images), CHUNK)
+        return torch.cat([*parallel_map(encode_chunk, starts, self.device)])
 
     def _select_tokens(self, tokens: Tensor) -> Tensor:
         """Return the image tokens that are compared with the class embeddings: here only CLS."""
@@ -193,11 +206,13 @@ class TextLearner(Learner):
     ) -> Payload:
         """Sample the clients' initial text prompts from N(0, 0.02²).
 
-        With `init="shared"`, all clients get the same prompts.
+        Each prompt set has `count` tokens. With `init="shared"`, all clients get the same prompts.
+        Only other learners need `patch` and `num_classes`.
         """
         shape = (len(self.names), count, self.spec.width)
         streams = seeds.initialization_streams(seed, "prompts", clients, init)
         draws = [0.02 * rng.standard_normal(shape) for rng in streams]
+        # The stacked draws have the shape (prompt sets, clients, prompt tokens, width).
         prompts = torch.from_numpy(np.stack(draws, 1).astype(np.float32))
         return Payload(zip(self.names, prompts, strict=True))
 
@@ -212,16 +227,17 @@ class TextLearner(Learner):
     def scores(self, vectors: Tensor, inputs: Tensor) -> Tensor:
         """Return one client's logits (batch, classes) from cosine similarities.
 
-        `vectors` holds the client's class embeddings, and `inputs` the image features.
+        `vectors` holds the client's class embeddings (prompt sets, classes, width), and `inputs`
+        the image features (batch, image tokens, width).
         """
         features = F.normalize(inputs.to(self.device).float(), dim=-1)
-        # b: image, v: image token, d: channel, i: prompt set, k: class
+        # The axes are b: batch, v: image tokens, d: width, i: prompt sets and k: classes.
         cosines = torch.einsum("bvd,ikd->ivbk", features, vectors)
         return self._similarity(cosines) / self.part.tau
 
     def _similarity(self, cosines: Tensor) -> Tensor:
         """Reduce cosines (prompt sets, image tokens, batch, classes) to (batch, classes)."""
-        return cosines[0, 0]
+        return cosines[0, 0]  # PromptFL has only one prompt set and one image token.
 
     def gradients(
         self,
@@ -236,7 +252,7 @@ class TextLearner(Learner):
         """Return each client's prompt gradients and mean loss on its mini-batch.
 
         `payload` holds the clients' stacked prompts. `inputs` and `labels` concatenate their
-        batches, whose sizes are `counts`.
+        batches, whose sizes are `counts`. Only other learners need `pad` and `chunk`.
         """
         leaves = {name: payload[name].detach().requires_grad_() for name in self.names}
         batches = zip(
@@ -245,9 +261,11 @@ class TextLearner(Learner):
             labels.split(list(counts)),
             strict=True,
         )
+        # `task.total` returns the sum of the losses of a batch.
         losses = torch.stack(
             [self.task.total(self.scores(vectors, x), y) / len(y) for vectors, x, y in batches]
         )
+        # Each loss depends on one client's prompts only, so the sum gives each its own gradient.
         grads = torch.autograd.grad(losses.sum(), list(leaves.values()))
         return Payload(zip(leaves, grads, strict=True)), losses.detach()
 
@@ -255,11 +273,12 @@ class TextLearner(Learner):
         """Classify each client's batch with its prompts; return the logits and image features.
 
         `payload` holds the clients' stacked prompts. `inputs` and both results have the leading
-        axes (clients, batch).
+        axes (clients, batch). `training` has no effect, because there is no dropout or BatchNorm.
         """
         pairs = zip(self.vectors(payload), inputs, strict=True)
         logits = torch.stack([self.scores(vectors, x) for vectors, x in pairs])
-        return Outputs(logits, inputs.float().mean(2))
+        features = inputs.float().mean(2)  # An image's features are the mean of its tokens.
+        return Outputs(logits, features)
 
     @torch.no_grad()
     def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
@@ -271,6 +290,10 @@ class TextLearner(Learner):
         return torch.stack(logits_by_client)
 
     def _module_factory(self, entries: Mapping[str, Tensor]) -> PromptModules:
+        """Return the factory with which `Learner.modules` builds a client's `nn.Module`.
+
+        `entries` holds one client's initial prompts.
+        """
         return PromptModules(self, entries)
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
@@ -285,6 +308,7 @@ class AlignedLearner(TextLearner):
     """Computes gradients and predictions for FedOTP's global and personalized text prompts."""
 
     part: TransportSettings
+    # The prefix marks the second prompt set as personal, so it is not aggregated.
     names = ("prompts", f"{PERSONAL_PROMPT_PREFIX}.prompts")
 
     def _select_tokens(self, tokens: Tensor) -> Tensor:
@@ -292,6 +316,7 @@ class AlignedLearner(TextLearner):
         return tokens[:, -self.spec.patches :]
 
     def _similarity(self, cosines: Tensor) -> Tensor:
+        """Sum the cosines over prompt sets and patches, weighted by the optimal transport plan."""
         plan = transport(cosines.detach(), self.part.gamma, self.part.epsilon)
         return (plan * cosines).sum((0, 1))
 
@@ -299,16 +324,18 @@ class AlignedLearner(TextLearner):
 def transport(cosines: Tensor, gamma: float, epsilon: float) -> Tensor:
     """Compute FedOTP's optimal transport plans between prompts and image patches (Sinkhorn).
 
-    `cosines` and the result have shape (prompts, patches, …); putting the batch axes last is five
-    times as fast. `gamma` is the total mass to transport, and `epsilon` the entropic
-    regularization.
+    `cosines` and the result have the shape (prompt sets, patches, batch, classes), with one plan
+    per image and class. Putting those two axes last makes the computation five times as fast.
+    `gamma` is the total mass to transport, and `epsilon` the entropic regularization.
     """
-    prompts, patches = cosines.shape[:2]
-    kernel = torch.exp((cosines - 1) / epsilon)
-    # Sinkhorn's scaling factors: `u` has one per patch, and `v` one per prompt.
+    prompt_sets, patches = cosines.shape[:2]
+    kernel = torch.exp((cosines - 1) / epsilon)  # The transport cost is 1 − cosine.
+    # The plan is u · kernel · v, with a factor `u` per patch and a factor `v` per prompt set. Each
+    # iteration scales every patch's mass to 1 / patches, and then every prompt set's mass to
+    # gamma / prompt_sets.
     v = torch.ones_like(kernel[:, :1])
     for _ in range(ITERATIONS):
         # The clamp makes the transport unbalanced: a patch may receive less than its full share.
         u = (1 / patches / (kernel * v).sum(0, keepdim=True)).clamp(max=1)
-        v = gamma / prompts / (kernel * u).sum(1, keepdim=True)
+        v = gamma / prompt_sets / (kernel * u).sum(1, keepdim=True)
     return u * kernel * v
