@@ -1,9 +1,7 @@
 """Iterate over the rounds that a communication protocol plans, and validate each plan (`Step`).
 
-The protocol is `run.regime`. A step's `weights` are a mixing matrix or, for a server, a single row,
-and `active` is the mask of the clients that train; `mixing` and `cohort` are their sparse forms.
-`measure` asks for an evaluation, and `describe` for the feature statistics from which a closed-form
-classifier head is computed.
+The protocol, `run.regime`, may be the user's own code, so its mistakes are reported with the round
+and the protocol's name.
 """
 
 from __future__ import annotations
@@ -67,18 +65,21 @@ def steps(
         ClientFailedError: the protocol raised an exception or yielded an invalid step.
         NotConnectedError: no connected graph could be sampled for a round.
     """
-    protocol = run.regime.as_setting
+    protocol = run.regime.as_setting  # For example, "regime.name=gossip".
     total = run.total_steps
-    planned_steps: Iterator[Step] = iter(())
-    # A closed-form head needs feature statistics before the first evaluation. A run that resumes
-    # has already been evaluated, so it has them.
+    # A closed-form classifier head, such as ridge regression, needs the clients' feature statistics
+    # before the first evaluation. A run that resumes has already been evaluated, so it has them.
     lacks_statistics = run.head.from_statistics and start <= 1
+    # The protocol receives this dict once, and sees new measurements because it changes in place.
     current_stats = dict(client_stats)
+    planned_steps: Iterator[Step] = iter(())
     for round in range(start, total + 1):
         if look is not None:
-            current_stats |= look()
+            current_stats.update(look())
         with protocol_error_context(run, f"round {round}"):
-            if round == start:  # Creating the iterator can raise the protocol's errors too.
+            # The iterator is created here, because that may need the first measurements and may
+            # raise the protocol's errors.
+            if round == start:
                 planned_steps = (
                     clock.steps(current_stats, start)
                     if clock
@@ -86,8 +87,10 @@ def steps(
                 )
             step = next(planned_steps, None)
 
+        # A step caches the sparse forms of its `weights` and its mask `active` as `mixing` and
+        # `cohort`. The protocol may have edited the arrays since, so an uncached copy is used.
         if isinstance(step, Step):
-            step = step.replace()  # This copy recomputes the cached `mixing` and `cohort`.
+            step = step.replace()
         if invalid_value := _find_step_error(step, round, run.data.clients, run.regime.columns):
             raise ClientFailedError(
                 f"round {round}, {protocol}: the protocol's steps() yielded {invalid_value}; "
@@ -95,6 +98,8 @@ def steps(
             )
         assert step is not None
         step = step.replace(weights=step.mixing, active=step.cohort)  # Keep only the sparse forms.
+
+        # `measure` says whether to evaluate after the step. None leaves that to `eval_every`.
         if step.measure is None:
             due = round % run.eval_every == 0 or round == total
             step = step.replace(measure=due)
@@ -104,7 +109,7 @@ def steps(
                 "final model is evaluated; set it on the last Step that steps() yields"
             )
 
-        if step.describe:
+        if step.describe:  # The clients compute their feature statistics in this step.
             lacks_statistics = False
         if step.measure and lacks_statistics:
             raise ClientFailedError(
@@ -113,6 +118,7 @@ def steps(
                 "protocol's steps() method yield a Step with describe=True before the first "
                 "evaluation"
             )
+        # Training-free methods, such as AFL, skip training whatever the protocol has planned.
         yield step if run.trains else step.replace(train=False)
 
 
@@ -128,7 +134,8 @@ def _find_step_error(step: object, round: int, clients: int, columns: tuple[str,
     if undeclared := sorted(set(step.notes) - set(columns)):
         return f"the note {undeclared[0]!r}, which is not among the columns {columns}"
 
-    # Unlike the attributes, `vars` does not convert sparse values to dense arrays.
+    # Reading `step.weights` or `step.active` would convert a sparse value to a dense array, so they
+    # are read through `vars`. The weights are a mixing matrix or, for a server, a single row.
     shape = np.shape(vars(step)["weights"])
     if shape not in ((clients, clients), (clients,)):
         return f"weights of shape {shape}, not ({clients}, {clients})"
@@ -143,18 +150,23 @@ def _find_step_error(step: object, round: int, clients: int, columns: tuple[str,
 
 def _find_weight_error(step: Step) -> str:
     """Explain why a step's mixing weights, which have a valid shape, are invalid; or return ""."""
-    # A sparse vector has the `values` of the clients `ids`, and `at` looks up any clients' values.
-    server_weights = step.mixing.row  # None in gossip
+    # The server's weights and the mask `step.cohort` of active clients are sparse vectors, whose
+    # `ids` are the clients with a non-zero value. Without a server, `step.mixing.row` is None.
+    server_weights = step.mixing.row
     if server_weights is not None and len(server_weights.ids) == 0 and len(step.cohort.ids) == 0:
-        return ""  # A server sampled nobody.
+        return ""  # The server has sampled no client, so its weights need not sum to 1.
+
     sums = step.mixing.row_sums()
     errors = np.nan_to_num(np.abs(sums - 1), nan=np.inf)
     if errors.max() > _ROW_SUM_TOLERANCE:
         worst = errors.argmax()
         return f"weights whose row {worst} sums to {sums[worst]:g}, not to 1"
-    degrees = step.mixing.out_degrees  # how many other clients receive each client's message
+
+    # A client whose model others receive must be active. `degrees.values` has the number of such
+    # receivers for each of the clients `degrees.ids`.
+    degrees = step.mixing.out_degrees
     is_sender = degrees.values > 0
-    is_active = step.cohort.at(degrees.ids)
+    is_active = step.cohort.at(degrees.ids)  # `at` looks up the values of the given clients.
     inactive_senders = degrees.ids[is_sender & ~is_active]
     if len(inactive_senders):
         return f"a weight on client {inactive_senders[0]}, which is not active"

@@ -1,8 +1,4 @@
-"""D² (Tang et al. 2018, arXiv:1803.07068): decentralized SGD that is robust to non-IID data.
-
-`clients.trained` has the trainable parameters, with a row per client. p₋ is stored under the name
-prefix `kept.last`, which stays on the client: `under` adds the prefix, and `inside` selects by it.
-"""
+"""D² (Tang et al. 2018, arXiv:1803.07068): decentralized SGD that is robust to non-IID data."""
 
 from __future__ import annotations
 
@@ -23,7 +19,9 @@ class D2(Local):
     """
 
     key: ClassVar[str] = "d2"
+    # A run is rejected unless its communication protocol and graph have these properties.
     needs: ClassVar[Set[str]] = {"gossip", "lazy mixing", "all clients", "one graph"}
+    # A run with differential privacy is rejected with the message "local.name=d2 would add …".
     _privacy_conflict: ClassVar[str] = "would add each round's noise again in every later round"
     _synchronous_only: ClassVar[bool] = True
 
@@ -32,6 +30,8 @@ class D2(Local):
 
         The D² correction is then zero in round 1, which makes that round plain decentralized SGD.
         """
+        # `clients.trained` holds the trainable parameters by name, with one row per client, and
+        # `under` prefixes their names. Tensors whose names start with "kept." stay on the client.
         return clients.trained.under("kept.last")
 
     def train(self, clients: Clients) -> Payload:
@@ -40,7 +40,11 @@ class D2(Local):
         x is the model before training, p the trained model, and p₋ the previous round's trained
         model.
         """
-        new = clients.fit(clients.trained).params
-        previous = clients.payload.inside("kept.last")
-        corrected = clients.trained + new - previous
-        return corrected | new.under("kept.last")
+        # `clients.trained` is x. `fit` returns the trained parameters and leaves x unchanged.
+        p = clients.fit(clients.trained).params
+        # `clients.payload` holds the clients' parameters and state. `inside` selects the tensors
+        # with the given prefix, and removes it from their names.
+        previous_p = clients.payload.inside("kept.last")
+        corrected = clients.trained + p - previous_p
+        # The returned dict holds both the model to average and p, which is the next round's p₋.
+        return corrected | p.under("kept.last")

@@ -1,8 +1,6 @@
 """Gossip: in each round, clients train locally and then average models with their neighbours.
 
-`Gossip` plans each round as a `Step`; the engine executes it. In `run`, the components `local`,
-`merge` and `head` are the local update rule, the aggregation rule and the classifier head. A head
-that is computed `from_statistics` is a closed-form classifier, such as ridge regression.
+`Gossip` only plans each round, as a `Step`. The engine executes that plan.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from fedscale.regimes.base import ClientsPerRound, SamplingRegime
 
 
 def _stored_name(mix_after: Any) -> Any:
-    """Accept "round" as an alias of "instance", which is SSD-FL's name for the same choice."""
+    """Translate `mix_after="round"` to its synonym "instance", the term that SSD-FL uses."""
     return "instance" if mix_after == "round" else mix_after
 
 
@@ -78,6 +76,8 @@ class Gossip(SamplingRegime):
         """
         super().check(run)
         require_undirected(run)
+        # `run.head` is the classifier head. It is computed `from_statistics` if it has a closed
+        # form, as ridge regression does. `run.trains` is False if the run has no local training.
         if run.head.from_statistics and run.trains and self.train_rounds != 1:
             raise ValueError(
                 f"regime.train_rounds={self.train_rounds}: the number of training rounds must be "
@@ -95,13 +95,17 @@ class Gossip(SamplingRegime):
         """
         if self.mix_after != "batch":
             return 0
-        steps: int = run.local.epochs * -(-largest // run.local.batch_size)  # rounded up
-        return min(steps, run.local.steps) if run.local.steps else steps
+        local = run.local  # the settings of local training
+        batches_per_epoch = (largest + local.batch_size - 1) // local.batch_size  # rounded up
+        batches: int = local.epochs * batches_per_epoch
+        has_step_limit = local.steps > 0
+        return min(batches, local.steps) if has_step_limit else batches
 
     def _releases(self, run: RunSettings, round: int) -> tuple[int, int]:
-        """Count for privacy accounting the rounds up to `round` that (train, send statistics).
+        """Return how often a client has used its data by `round`, for privacy accounting.
 
-        Feature statistics are computed only once, in round 1.
+        The first number counts the rounds with training. The second counts the rounds that compute
+        feature statistics, which happens only in round 1.
         """
         training_rounds = min(round, self.train_rounds) if self.train_rounds else round
         return training_rounds, 1
@@ -109,6 +113,7 @@ class Gossip(SamplingRegime):
     def steps(self, run: RunSettings, client_stats: ClientStats, start: int) -> Iterator[Step]:
         """Yield each round's plan (a `Step`): the active clients and their mixing matrix."""
         for round in range(start, self.total(run) + 1):
+            # `active` is a boolean mask of the clients that are sampled for this round.
             active = self.sample_cohort(run, round).toarray()
             yield Step(
                 round=round,
@@ -125,7 +130,8 @@ def _batch_conflict(run: RunSettings) -> str:
     """Return why clients cannot mix after every mini-batch, and a remedy; "" if they can."""
     if run.head.from_statistics:
         return f"{run.head.as_setting} needs a single training phase; use head.name=trained"
-    # NTK-DFL trains inside its aggregation rule, and `finalize` builds a model on the server.
+    # In three cases, the aggregation rule `run.merge` is responsible for training: the run has no
+    # local training, the rule is NTK-DFL's, or its `finalize` hook trains a model on the server.
     if not run.trains or run.merge.key == "ntk" or overrides_hook(run.merge, "finalize"):
         return f"{run.merge.as_setting} does its own training; use merge.name=mean"
     return ""
@@ -135,4 +141,5 @@ def network(run: RunSettings, active: np.ndarray, round: int) -> nx.Graph:
     """Return a round's communication graph, in which inactive clients have no links."""
     if active.all():
         return run.graph.network(run, round)
+    # The links are the non-zero entries of the mixing matrix, apart from its diagonal.
     return topology.EdgeList.of(gossip_matrix(run, active, round)).to_networkx()

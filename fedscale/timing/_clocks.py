@@ -1,7 +1,4 @@
-"""Choose the clock that simulates a run's protocol and devices.
-
-`run.regime` is the communication protocol, and `run.devices` the simulated hardware.
-"""
+"""Choose the clock that simulates the duration of a run, and warn about what it leaves out."""
 
 from __future__ import annotations
 
@@ -19,16 +16,24 @@ from fedscale.timing.synchronous import SynchronousClock
 
 def clock_class(run: RunSettings) -> type[Clock]:
     """Return the `Clock` subclass that simulates time for the run's protocol and devices."""
-    if isinstance(run.regime, AsyncServer | AsyncGossip):
-        return AsyncServerClock if run.regime.server else AsyncGossipClock
-    # A deadline or over-selection lets the server end a round without its slowest clients.
+    protocol = run.regime
+    if isinstance(protocol, AsyncServer | AsyncGossip):
+        has_server = protocol.server
+        return AsyncServerClock if has_server else AsyncGossipClock
+
+    # `drops_clients` is true if the `devices.*` settings give a deadline or over-selection, with
+    # which the server ends a round without its slowest clients.
     if effective_devices(run).drops_clients:
         return DeadlineClock
-    # `SamplingClock` chooses each round's clients itself, so that it can replace offline ones.
-    clock_may_choose = run.regime._accepts_cohorts()
-    samples_clients = "all clients" not in run.regime.offers
-    # Privacy accounting relies on the sampled cohort, so a private run waits for offline clients.
-    if clock_may_choose and samples_clients and not run.privacy:
+
+    # The remaining two clocks differ in how they treat a sampled client that is offline:
+    # `SamplingClock` replaces it with another client, and `SynchronousClock` waits for it.
+    clock_may_choose = protocol._accepts_cohorts()  # A cohort is the set of a round's clients.
+    # `offers` lists a protocol's properties. "all clients" means that all take part in every round.
+    samples_clients = "all clients" not in protocol.offers
+    if run.privacy:  # Privacy accounting relies on the sampled clients, so none may be replaced.
+        return SynchronousClock
+    if clock_may_choose and samples_clients:
         return SamplingClock
     return SynchronousClock
 
@@ -42,8 +47,9 @@ def timing_warnings(run: Any) -> list[str]:
         return []
     # A custom algorithm that aggregates with a public dataset is assumed to distill on it.
     distills = run.algorithm and run.data.public and overrides_hook(run.algorithm, "aggregate")
-    trains_final_model = run.serves  # on the server, after the last round
-    # The aggregation rule "ntk" trains with the neural tangent kernel.
+    # `run.serves` is true if the server trains a final model after the last round.
+    trains_final_model = run.serves
+    # `run.merge` is the aggregation rule. The rule "ntk" trains with the neural tangent kernel.
     if distills or trains_final_model or run.merge.key == "ntk":
         return ["sim_seconds leaves out the training that this method does during aggregation"]
     return []

@@ -1,11 +1,10 @@
 """Copy a module many times, with the result of `deepcopy` and `load_state_dict`, in less time.
 
-Every copy consists of new objects, so nothing that one hook does to its module reaches another.
+The copies share no mutable objects, so changing one of them never affects another.
 
 `ModuleCopier` inspects the layers once, and records in a `_LayerPlan` how each attribute is copied.
-A call then creates blank layers (instances without attributes), clones the requested weights, and
-fills in the layers' attributes. All three steps share a `memo`, which maps the `id` of an original
-to its copy, as in `deepcopy`. An object that is entered there beforehand is not copied again.
+Each call then builds a new copy in three steps: it creates blank layers (instances without
+attributes), clones the requested weights, and fills in the layers' attributes.
 """
 
 from __future__ import annotations
@@ -20,12 +19,49 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
-_COPY_METHODS = "__deepcopy__", "__reduce__", "__reduce_ex__", "__getstate__", "__setstate__"
-_STATE_METHODS = "state_dict", "load_state_dict", "_save_to_state_dict", "_load_from_state_dict"
-_STATE_HOOKS = "_state_dict_hooks", "_load_state_dict_pre_hooks", "_load_state_dict_post_hooks"
-_REGISTRIES = "_parameters", "_buffers", "_modules"
 _IMMUTABLE = bool, int, float, str, type(None)
 _CONTAINERS = dict, OrderedDict, set
+
+# A layer can customize `deepcopy` with these methods.
+_COPY_METHODS = "__deepcopy__", "__reduce__", "__reduce_ex__", "__getstate__", "__setstate__"
+# A layer can customize its state dict with these methods and these dicts of hooks.
+_STATE_METHODS = "state_dict", "load_state_dict", "_save_to_state_dict", "_load_from_state_dict"
+_STATE_HOOKS = "_state_dict_hooks", "_load_state_dict_pre_hooks", "_load_state_dict_post_hooks"
+# `nn.Module` registers a layer's parameters, buffers and submodules in these dicts.
+_REGISTRIES = "_parameters", "_buffers", "_modules"
+
+
+def _is_constant(value: Any) -> bool:
+    """Return whether a value is immutable, so that all copies can share it."""
+    if type(value) is tuple:
+        return all(map(_is_constant, value))
+    return type(value) in _IMMUTABLE
+
+
+def _is_inherited(layer: nn.Module, method: str, *bases: type) -> bool:
+    """Return whether the layer's `method` is that of `nn.Module` or of one of `bases`."""
+    function = getattr(type(layer), method, None)
+    is_from_base = any(function is getattr(base, method, None) for base in (nn.Module, *bases))
+    return is_from_base and method not in vars(layer)  # An instance may override a method too.
+
+
+def _copies_by_default(layer: nn.Module) -> bool:
+    """Return whether `deepcopy` would do no more than copy the layer's `__dict__`."""
+    kind = type(layer)
+    for name in _COPY_METHODS:
+        if getattr(kind, name, None) is not getattr(nn.Module, name, None):
+            return False
+    return not any(vars(base).get("__slots__") for base in kind.__mro__)
+
+
+def _loads_by_default(layer: nn.Module) -> bool:
+    """Return whether loading a state dict only copies tensors into the layer's own."""
+    # BatchNorm overrides loading only to accept state dicts of old PyTorch versions.
+    return (
+        all(_is_inherited(layer, name, _NormBase) for name in _STATE_METHODS)
+        and _is_inherited(layer, "set_extra_state")
+        and not any(getattr(layer, name) for name in _STATE_HOOKS)
+    )
 
 
 class _LayerPlan:
@@ -65,20 +101,22 @@ class ModuleCopier:
         layers = list(module.modules())
         self.plans = [_LayerPlan(layer) for layer in layers if _copies_by_default(layer)]
         all_planned = len(self.plans) == len(layers)
-        # The empty containers of all layers, which are mostly dicts of hooks.
+        # These are the empty containers of all layers, which are mostly dicts of hooks.
         self.empty = [value for plan in self.plans for value in plan.empty.values()]
 
-        # If two attributes refer to one container, their copies must do so too. That cannot be
-        # ruled out once `deepcopy` is involved, because what it copies is not inspected.
+        # If two attributes refer to the same container, their copies must do so too. `_assemble`
+        # takes care of that only if `shares_containers` is set. The objects that are left to
+        # `deepcopy` are not inspected, so they are assumed to refer to some of the containers.
         has_repeats = len({id(container) for container in self.empty}) < len(self.empty)
         uses_deepcopy = not all_planned or any(plan.others for plan in self.plans)
         self.shares_containers = has_repeats or uses_deepcopy
 
-        # Unless a layer overrides `train` or `eval`, they only set the `training` flags.
+        # If no layer overrides `train` or `eval`, `__call__` can switch a copy to evaluation mode
+        # by setting the layers' `training` flags directly.
         self.has_usual_modes = all_planned and all(
             _is_inherited(layer, "train") and _is_inherited(layer, "eval") for layer in layers
         )
-        # The tensors, by state dict key, that `_add_state` can replace without `load_state_dict`.
+        # For these entries of the state dict, a copy can get its values without `load_state_dict`.
         self.tensors: dict[str, Tensor] = {}
         if all_planned and all(_loads_by_default(layer) for layer in layers):
             self.tensors = self._replaceable_tensors()
@@ -86,9 +124,15 @@ class ModuleCopier:
     def __call__(
         self, state: Mapping[str, Tensor] = MappingProxyType({}), training: bool = True
     ) -> nn.Module:
-        """Return a copy with the tensors in `state`; unless `training`, in evaluation mode."""
+        """Return a new copy of the module, into which the tensors in `state` are loaded.
+
+        The copy is in evaluation mode if `training` is False, and otherwise in the original's mode.
+        """
+        # As in `deepcopy`, `memo` maps the `id` of each original object to its copy. An object that
+        # already has an entry is not copied again.
         memo = self._blank_layers()
-        # Where possible, the copy is built from `state`, so that no tensor is written twice.
+        # Where possible, the copy gets clones of the tensors in `state` from the start. Otherwise,
+        # the original's tensors are copied first, and `load_state_dict` then overwrites them.
         builds_from_state = all(
             key in self.tensors and self.tensors[key].shape == value.shape
             for key, value in state.items()
@@ -108,7 +152,7 @@ class ModuleCopier:
         return model
 
     def _add_state(self, memo: dict[int, Any], state: Mapping[str, Tensor]) -> None:
-        """Enter clones of the tensors in `state` into `memo` as the copies of the module's own."""
+        """Make `memo` map each of the module's tensors to a clone of its value in `state`."""
         with torch.no_grad():
             for key, original in self.tensors.items():
                 if key not in state:
@@ -124,25 +168,29 @@ class ModuleCopier:
         return {plan.id: object.__new__(plan.kind) for plan in self.plans}
 
     def _replaceable_tensors(self) -> dict[str, Tensor]:
-        """Return the entries of the state dict whose copies can be built from their values alone.
+        """Return the entries of the state dict for which `_add_state` gives the same as `deepcopy`.
 
-        A deep copy of a parameter never shares memory or attributes, but that of a buffer may.
+        `_add_state` creates each tensor with its own memory and without Python attributes.
+        `deepcopy` does the same for parameters. For buffers, however, it preserves attributes,
+        `requires_grad` and memory that is shared with other tensors.
         """
-        # A trial copy shows whether the copied buffers share memory. Mapping each parameter to
-        # itself in the memo keeps the parameters from being copied.
+        # A trial copy shows whether any copied tensors share memory. Mapping each parameter to
+        # itself in the memo saves copying the parameters.
         parameters = {id(parameter): parameter for parameter in self.module.parameters()}
         memo = self._blank_layers() | parameters
         self._assemble(memo)
+        # `memo` now holds every copied object. Only dense (strided) tensors have a storage.
         storages = [
             value.untyped_storage().data_ptr()
             for key, value in memo.items()
             if isinstance(value, Tensor) and key not in parameters and value.layout == torch.strided
         ]
-        has_views = len(set(storages)) < len(storages)
+        shares_memory = len(set(storages)) < len(storages)
 
         def is_replaceable(value: Any) -> bool:
-            if type(value) is Tensor:  # a buffer
-                is_plain = not (has_views or vars(value) or value.requires_grad)
+            is_buffer = type(value) is Tensor
+            if is_buffer:
+                is_plain = not (shares_memory or vars(value) or value.requires_grad)
             else:
                 is_plain = type(value) is nn.Parameter
             return is_plain and value.layout == torch.strided
@@ -156,13 +204,15 @@ class ModuleCopier:
         def duplicate(value: Any) -> Any:
             return memo[id(value)] if id(value) in memo else copy.deepcopy(value, memo)
 
-        # Containers that several attributes may refer to are created first, once each, in `memo`.
+        # If attributes may share containers, each new container is created once, in `memo`, where
+        # both the loop below and `deepcopy` find it. Otherwise, the loop creates them directly.
         if self.shares_containers:
             memo |= {id(container): type(container)() for container in self.empty}
             for plan in self.plans:
                 for registry in plan.registries.values():
                     memo[id(registry)] = {}
-        for plan in reversed(self.plans):  # Children come before their parents.
+        # In reverse order, submodules are complete before their parents are filled in.
+        for plan in reversed(self.plans):
             attributes = vars(memo[plan.id])
             # Start with the original's attributes, and then replace all that are not constants.
             attributes.update(plan.attributes)
@@ -173,35 +223,6 @@ class ModuleCopier:
                 attributes[key].update({name: duplicate(item) for name, item in registry.items()})
             for key, value in plan.others.items():
                 attributes[key] = duplicate(value)
+        # The outermost module is in `memo` by now, unless it has no plan and needs `deepcopy`.
         model: nn.Module = duplicate(self.module)
         return model
-
-
-def _is_constant(value: Any) -> bool:
-    return type(value) in _IMMUTABLE or (type(value) is tuple and all(map(_is_constant, value)))
-
-
-def _is_inherited(layer: nn.Module, method: str, *bases: type) -> bool:
-    """Return whether the layer's `method` is that of `nn.Module` or of one of `bases`."""
-    function = getattr(type(layer), method, None)
-    is_usual = any(function is getattr(base, method, None) for base in (nn.Module, *bases))
-    return is_usual and method not in vars(layer)
-
-
-def _copies_by_default(layer: nn.Module) -> bool:
-    """Return whether `deepcopy` would do no more than copy the layer's `__dict__`."""
-    kind = type(layer)
-    for name in _COPY_METHODS:
-        if getattr(kind, name, None) is not getattr(nn.Module, name, None):
-            return False
-    return not any(vars(base).get("__slots__") for base in kind.__mro__)
-
-
-def _loads_by_default(layer: nn.Module) -> bool:
-    """Return whether loading a state dict only copies tensors into the layer's own."""
-    # BatchNorm overrides loading only to accept state dicts of old PyTorch versions.
-    return (
-        all(_is_inherited(layer, name, _NormBase) for name in _STATE_METHODS)
-        and _is_inherited(layer, "set_extra_state")
-        and not any(getattr(layer, name) for name in _STATE_HOOKS)
-    )

@@ -1,9 +1,7 @@
 """Give an `Algorithm` a client's samples, or the public ones, as ordinary mini-batches.
 
-A sample has two indices: its row is where it is stored, and its position is where the algorithm
-sees it in the dataset. They differ if `sample_order` shuffles samples that are stored by class. A
-`split` is the training or test part of a dataset, and a sample's domain is the source dataset that
-it comes from. The `drawn` callbacks count the samples that an algorithm reads.
+`Samples` is the dataset, and `Loader` iterates over it. Both load many samples with one call, which
+is faster than collating single samples.
 """
 
 from __future__ import annotations
@@ -26,13 +24,20 @@ from fedscale.local._batch_loading import load_rows
 from fedscale.tasks.base import as_targets
 
 BLOCK_BYTES = 2**19
-"""A loader preprocesses about this many bytes of small batches at once."""
+"""A loader preprocesses several small batches at once, as a block of up to about this size."""
 FIRST_BLOCK_BYTES = 2**13
-"""It starts with no more than this, because a loop may stop after its first batch."""
+"""The size of the first block, which is small because a loop may stop after its first batch.
+
+A client derives the argument `at_once` of its `Samples` from this size.
+"""
 
 
 class Samples(Dataset[tuple[Any, Tensor]]):
-    """A dataset of preprocessed `(x, y)` pairs that can also load a whole batch at once."""
+    """A dataset of preprocessed `(x, y)` pairs that can also load a whole batch at once.
+
+    A sample has two indices. Its row is where it is stored, and its position is the index by which
+    an algorithm reads it. For example, if `rows` is [2, 0, 1], then `dataset[0]` loads row 2.
+    """
 
     def __init__(
         self,
@@ -48,7 +53,7 @@ class Samples(Dataset[tuple[Any, Tensor]]):
             size: the number of samples.
             load: returns the batch `(x, y)` in the given rows, which lie from 0 to `size` − 1.
             arrange: returns the row of each position. Without it, rows and positions are equal.
-            drawn: is told the number of samples that each indexing operation reads.
+            drawn: is called with the number of samples that each indexing operation reads.
             at_once: the number of samples that a `Loader` may load in its first block of batches.
         """
         self.size = size
@@ -72,6 +77,7 @@ class Samples(Dataset[tuple[Any, Tensor]]):
         self.drawn(len(rows))
         if is_batch:
             return x, y
+        # A single sample loses its batch axis. `x` may be a tensor, or a tuple or dict of tensors.
         return tree_map_only(Tensor, lambda values: values[0], x), y[0]
 
     def subset(self, indices: Any) -> Samples:
@@ -79,6 +85,7 @@ class Samples(Dataset[tuple[Any, Tensor]]):
         if indices is None:
             return self
         rows = self.rows[_positions(indices, self.size)]
+        # Row i of the subset is row `rows[i]` of this dataset.
         return Samples(len(rows), lambda chosen: self.load(rows[chosen]), drawn=self.drawn)
 
 
@@ -86,6 +93,8 @@ def _positions(indices: Any, size: int) -> np.ndarray:
     """Return the positions that `indices` selects, as it would in a tensor of `size` elements."""
     if isinstance(indices, slice):
         return np.arange(size)[indices]
+
+    # Every other kind of index is first converted to a NumPy array.
     if isinstance(indices, tuple) and len(indices) == 1:  # The result of `where` or `nonzero`
         indices = indices[0]
     if isinstance(indices, Tensor):
@@ -110,8 +119,9 @@ def _positions(indices: Any, size: int) -> np.ndarray:
         )
     if is_mask:
         return np.flatnonzero(array)
-    # A mask of the numbers 0 and 1 would otherwise select only the first two samples.
-    is_numeric_mask = len(array) == size > 16 and np.isin(array, (0, 1)).all()
+    # An array with one 0 or 1 per sample is probably meant as a mask, but would select only the
+    # first two samples. In a dataset of up to 16 samples, it may well hold positions.
+    is_numeric_mask = len(array) == size and size > 16 and np.isin(array, (0, 1)).all()
     if is_numeric_mask or not np.array_equal(array, array.astype(np.int64)):
         raise ValueError(
             "indices must be integer positions or booleans; convert a mask with .bool()"
@@ -122,26 +132,38 @@ def _positions(indices: Any, size: int) -> np.ndarray:
 
 
 def sample_order(run: Any, split: Any, rows: np.ndarray, owner: int | None) -> np.ndarray:
-    """Return the order in which a client, or everybody if `owner` is None, sees the given samples.
+    """Return the order in which an algorithm sees some samples, as indices into `rows`.
 
     Samples that are stored class by class get a fixed random order, so that the first ones are
-    representative. Any other order, such as that of time, is kept. Built-in algorithms draw their
-    own random subsets.
+    representative. Any other order, such as that of time, is kept.
+
+    Args:
+        run: the run's configuration.
+        split: the training or test part of a dataset.
+        rows: the indices of the samples in `split`.
+        owner: the ID of the client that holds the samples, or None for the public samples.
     """
     order = np.arange(len(rows))
+    # Built-in algorithms need no shuffling, because they draw their own random subsets.
     if len(rows) < 2 or is_builtin_class(type(run.algorithm)):
         return order
+    # A sample's group is the pair of its class and its domain, the source dataset it comes from.
     groups = np.stack([split.labels[rows], split.domains[rows]], 1)
-    # A stretch consists of consecutive samples with the same class and domain.
-    stretches = 1 + (groups[1:] != groups[:-1]).any(1).sum()
-    # The samples are sorted if no class and domain occurs in two stretches. A single stretch counts
-    # only for the public samples, which may be sorted although they have no labels to show it.
+    # A stretch consists of consecutive samples of one group. For example, A A B B has two groups
+    # and two stretches, and is sorted. A B A B has two groups but four stretches, and is not.
+    num_stretches = 1 + (groups[1:] != groups[:-1]).any(1).sum()
+    num_groups = len(np.unique(groups, axis=0))
+    if num_stretches != num_groups:
+        return order
+    if num_groups == len(rows):  # All samples differ in their group, so the first ones are diverse.
+        return order
+    # A client's samples of a single group keep their order. The public samples are shuffled even
+    # then, because they may be sorted by class although they have no labels to show it.
     is_public = owner is None
-    is_sorted = stretches == len(np.unique(groups, axis=0)) and (stretches > 1 or is_public)
-    # If every sample is a stretch of its own, the first ones are already diverse.
-    if is_sorted and stretches < len(rows):
+    if num_groups > 1 or is_public:
         name = "<public order>" if is_public else "<sample order>"
-        seeds.component_stream(run.seed, name, 0, owner or 0).shuffle(order)
+        rng = seeds.component_stream(run.seed, name, round=0, client=owner or 0)
+        rng.shuffle(order)
     return order
 
 
@@ -161,15 +183,23 @@ class Loader(DataLoader[tuple[Any, Tensor]]):
         drop_last: bool = False,
         drawn: Callable[[int], None] = lambda size: None,
     ) -> None:
-        """Shuffle each epoch with `rng`, unless it is None, and tell `drawn` each batch's size."""
+        """Create a loader that shuffles each epoch with `rng`, or keeps the order if it is None.
+
+        `drawn` is called with the size of each batch that the loader yields.
+        """
         if not isinstance(batch_size, int | np.integer) or batch_size < 1:
             raise ValueError(f"batch_size={batch_size!r}: use a positive integer")
-        # `DataLoader.__init__` is deferred to `__getattr__`, and `vars` bypasses its `__setattr__`.
+        # Iteration needs only these attributes, so `DataLoader.__init__` is not called. They are
+        # set through `vars`, which bypasses the checks in `DataLoader.__setattr__`.
         vars(self).update(dataset=dataset, batch_size=int(batch_size), drop_last=bool(drop_last))
         vars(self).update(rng=rng, drawn=drawn)
 
     def __getattr__(self, name: str) -> Any:
-        """Set up the other attributes of a `DataLoader`, which iteration does not need, on use."""
+        """Add the other attributes of a `DataLoader`, such as `sampler`, when one is first read.
+
+        They are taken from an ordinary `DataLoader` with the same settings.
+        """
+        # `dataset` is missing while the loader is being copied or unpickled.
         if "dataset" in vars(self) and "_is_complete" not in vars(self):
             vars(self)["_is_complete"] = True
             shuffle = self.rng is not None and len(self.dataset) > 0
@@ -186,16 +216,16 @@ class Loader(DataLoader[tuple[Any, Tensor]]):
         return math.ceil(size / self.batch_size)
 
     def __iter__(self) -> Iterator[tuple[Any, Tensor]]:  # type: ignore[override]
-        # `order` lists rows. A shuffled epoch needs no positions, so it permutes the rows directly.
+        # `order` lists the stored rows in the order in which this epoch yields them.
         if self.rng is None:
             order = self.dataset.rows
-        else:
+        else:  # Shuffling makes the positions irrelevant, so the rows are permuted directly.
             order = np.arange(len(self.dataset))
             self.rng.shuffle(order)
         batch_size = self.batch_size
         order = order[: len(self) * batch_size]  # This applies `drop_last`.
 
-        # Preprocessing a block of several small batches at once is faster.
+        # Each pass of the loop loads a block of `block_batches` batches, and yields them in turn.
         start = 0
         block_batches = max(1, self.dataset.at_once // batch_size)
         while start < len(order):
@@ -204,17 +234,19 @@ class Loader(DataLoader[tuple[Any, Tensor]]):
                 self.drawn(len(order))
                 yield x, y
                 return
-            # Cut the block into batches. With several inputs, `x` is a tuple or dict of tensors,
-            # which are cut separately and then put into the same structure again.
+            # If the model has several inputs, `x` is a tuple or dict of tensors. `leaves` lists
+            # them, and `structure` describes the container. A plain tensor needs no structure.
             leaves, structure = ([x], None) if isinstance(x, Tensor) else tree_flatten(x)
-            # Unlike the views of `split`, these batches may be changed in place independently.
+            # With `Tensor.split`, changing one batch in place would make autograd treat all batches
+            # of the block as changed. `unsafe_split` avoids that.
             batches = (tensor.unsafe_split(batch_size) for tensor in (*leaves, y))
             for *tensors, targets in zip(*batches, strict=True):
                 self.drawn(targets.shape[0])
                 inputs = tensors[0] if structure is None else tree_unflatten(tensors, structure)
                 yield inputs, targets
             start += len(y)
-            # Blocks grow eightfold until they reach `BLOCK_BYTES`.
+            # The next block is up to eight times as large, but must fit into `BLOCK_BYTES`. One
+            # batch takes loaded_bytes / block_batches bytes.
             loaded_bytes = max(1, sum(tensor.nbytes for tensor in leaves))
             fitting_batches = BLOCK_BYTES * block_batches // loaded_bytes
             block_batches = max(1, min(8 * block_batches, fitting_batches))
@@ -223,20 +255,26 @@ class Loader(DataLoader[tuple[Any, Tensor]]):
 def samples_of(
     source: tuple[Any, np.ndarray] | None, context: Any, models: Models
 ) -> Samples | None:
-    """Return the given (split, rows) as a dataset that is preprocessed on first use, if any."""
+    """Return the public samples as a dataset that is preprocessed on first use.
+
+    `source` is a split and the indices of the samples in it. If it is None, so is the result.
+    """
     if source is None:
         return None
     split, rows = source
 
     @cache
     def tensors() -> tuple[Any, Tensor]:
+        """Return the preprocessed inputs and the targets of all the samples."""
         # `context` is the worker's `RunContext`, which has the run's settings and dataset.
+        # `split.at(rows)` is a split that contains only these samples.
         labels = context.run.task.targets(split.at(rows), context.problem.dataset)
         return context.inputs(split, rows), torch.as_tensor(labels)
 
     def load(chosen: np.ndarray) -> tuple[Any, Tensor]:
         """Return the batch in the `chosen` rows of `tensors()`, as the model takes it."""
         x, y = (load_rows(values, chosen) for values in tensors())
+        # `factory.inputs` converts the stored inputs to those of the model's `forward` method.
         return models.factory.inputs(x), as_targets(y.to(models.device))
 
     arrange = partial(sample_order, context.run, split, rows, owner=None)
