@@ -3,7 +3,7 @@
 A robust aggregation rule may resist a strong attack and yet fail under a weaker one, so a sweep
 over `attack.scale` is summarized by its worst result. `rounds` and `runs` are the tables from
 `fedscale.load`, with one row per round and per run. Their dotted columns, such as `local.lr`, hold
-the run's settings. A case is a named scenario of the sweep.
+the run's settings.
 """
 
 from __future__ import annotations
@@ -28,26 +28,33 @@ def select(rounds: pd.DataFrame, runs: pd.DataFrame) -> pd.Series:
     the worst mean objective. The result is empty unless a configuration ran at several strengths.
     """
     if "attack.scale" not in runs or runs["attack.scale"].nunique() < 2:
-        return runs["run_id"][:0]
-    # A case may name an attack's strength, which would make every strength its own configuration.
+        return runs["run_id"][:0]  # an empty series
+    # The column `case` names a scenario of the sweep. It is cleared because a name such as "strong
+    # attack" would make every strength a configuration of its own.
     rounds = rounds.assign(case="")
     runs = runs.assign(case="")
-    # `by_run` has one row per run, with a `score` that is higher for better runs. `keys` names the
-    # settings that vary.
+    # `by_run` has one row per run, with its settings, a flag `diverged`, and a final `score` that
+    # is higher for better runs. `keys` names the settings that vary.
     by_run, keys = compared_runs(rounds, _ATTACK, runs)
     if ATTACK_SUCCESS_RATE in by_run:
-        by_run["score"] = (-by_run[ATTACK_SUCCESS_RATE].astype(float)).fillna(by_run["score"])
-    # Number each "pair" of a configuration and an attack, and each "variant": a pair at one
-    # strength, whose runs differ only in their seeds. The column "reference" flags baselines.
-    pair_keys = ["reference", "name", *(key for key in keys if key != "attack.scale")]
-    by_run["pair"] = by_run.groupby(pair_keys, dropna=False).ngroup()
-    by_run["variant"] = by_run.groupby(["pair", "attack.scale"], dropna=False).ngroup()
-    variants = by_run.groupby(["pair", "variant"], as_index=False)[["diverged", "score"]].mean()
+        # A higher success rate is worse, so it is negated. Runs without one keep their score.
+        backdoor_score = -by_run[ATTACK_SUCCESS_RATE].astype(float)
+        by_run["score"] = backdoor_score.fillna(by_run["score"])
+
+    # A group has the runs of one configuration under one attack, at all strengths. `reference` says
+    # whether a run is a baseline, and `name` is its method or the baseline's label.
+    group_keys = ["reference", "name", *(key for key in keys if key != "attack.scale")]
+    by_run["group"] = by_run.groupby(group_keys, dropna=False).ngroup()
+    # A variant has the runs of one group at one strength, which differ only in their seeds.
+    by_run["variant"] = by_run.groupby(["group", "attack.scale"], dropna=False).ngroup()
+    variants = by_run.groupby(["group", "variant"], as_index=False)[["diverged", "score"]].mean()
+
+    # The worst variant has the largest share of diverged seeds, and then the lowest mean score.
     worst_first = variants.sort_values(["diverged", "score"], ascending=[False, True])
-    worst = worst_first.drop_duplicates("pair")["variant"]
-    if len(worst) == len(variants):  # No configuration ran at several strengths.
+    worst_per_group = worst_first.drop_duplicates("group")["variant"]
+    if len(worst_per_group) == len(variants):  # Every group has only one strength.
         return by_run["run_id"].iloc[:0]
-    return by_run.loc[by_run["variant"].isin(worst), "run_id"]
+    return by_run.loc[by_run["variant"].isin(worst_per_group), "run_id"]
 
 
 def table(
@@ -66,8 +73,11 @@ def table(
     other_keys = [key for key in varying_keys(runs) if key not in _ATTACK]
     keys = ["attack.name", *other_keys, "attack.scale"]
     summary = sweep_table(rounds, keys, runs=runs)
+    # The footnotes mark the rows that spent a different effort than the baseline, such as more
+    # bytes or tuning trials.
     _footnotes.add_columns(summary, rounds, runs, keys, trials or {})
     summary[["difference", "difference_ci"]] = np.nan
-    # The caption would otherwise list the rows that share no seed with their baseline.
+    # The caption names the rows in "unpaired", which have no difference because they share no seed
+    # with the baseline. That remark is pointless in a table without differences.
     summary.attrs["unpaired"] = []
     return summary

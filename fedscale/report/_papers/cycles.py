@@ -3,10 +3,10 @@
 SSD-FL is a decentralized method that clusters its clients. One cycle consists of several rounds
 within the clusters and then between them, and the column `cycle` gives its number. `rounds` is the
 table from `fedscale.load`, with one row per run and round. Its dotted columns, such as `local.lr`,
-hold the run's settings. A case is a named scenario of the sweep; "extreme" is the most non-IID one.
+hold the run's settings.
 
-A score is a run's value of the compared metric. A `Measure` describes that metric, and its `factor`
-converts scores for display (100 for percentages).
+`cycles_report` is the entry point. It saves the learning curves from `cycles_curve`, and the table
+from `threshold_table` of the cycles that each method needs to reach a given score.
 """
 
 from __future__ import annotations
@@ -44,11 +44,13 @@ THRESHOLD_FRACTIONS = (0.8, 0.95)
 
 
 def _score(rounds: pd.DataFrame) -> tuple[pd.Series, Measure]:
-    """Return each row's score, and the `Measure` of these scores.
+    """Return each row's score, and the `Measure` that describes the metric of these scores.
 
-    This is the task's main score, unless the sweep's objective is that of the clients' mean model.
+    The score is normally the task's primary metric, such as accuracy, averaged over the clients'
+    models. A sweep can instead rank its runs by evaluating the average of these models.
     """
-    if objective := _objective.of_average_model(rounds):
+    objective = _objective.of_average_model(rounds)  # None unless the sweep does so
+    if objective:
         return rounds[objective.column].astype(float), objective.measure
     return scores.round_scores(rounds), scores.primary_metrics(rounds)[0]
 
@@ -98,11 +100,12 @@ def threshold_table(rounds: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
         if best is None:
             continue
         for fraction in THRESHOLD_FRACTIONS:
-            # The threshold lies below the best score even if that is negative, as R² can be.
+            # The threshold must lie below the best score even if that is negative, as R² can be.
+            # For example, the fraction 0.8 turns the score 1 into 0.8, and −1 into −1.2.
             factor = fraction if best > 0 else 2 - fraction
             threshold = round(float(best * factor), 2)
-            for method, part in setting_rounds.groupby("method"):
-                cycles = cycles_to(part, threshold)
+            for method, method_rounds in setting_rounds.groupby("method"):
+                cycles = cycles_to(method_rounds, threshold)
                 rows.append(
                     {
                         **dict(zip(keys, values, strict=True)),
@@ -123,6 +126,7 @@ def cases(rounds: pd.DataFrame) -> list[str]:
     The scenario named "extreme" is listed first because figures show it by default.
     """
     names = rounds.loc[rounds["status"] == "completed", "case"].unique()
+    # "extreme" is the scenario with the most non-IID data. Its sort key, False, comes first.
     return sorted(map(str, names), key=lambda case: case != "extreme")
 
 
@@ -156,15 +160,17 @@ def cycles_curve(
     title = " · ".join(filter(None, (describe(shown), case)))  # the shared settings, and the case
     figure, panels = canvas(title)
     for axes, value in zip(panels, panel_values, strict=True):
-        # Each method gets a line. With `apart`, the line has the same colour in both panels.
-        for color, name, part in lines(shown, "method", apart=key):
-            grouped = select_rows(part, {key: value}).groupby("cycle")["measured"]
+        # `lines` gives each method a colour, a legend entry and its rows. `apart=key` keeps the
+        # rows of all values of `key` together, so that a method has the same colour in both panels.
+        for color, name, rows in lines(shown, "method", apart=key):
+            grouped = select_rows(rows, {key: value}).groupby("cycle")["measured"]
+            # `measure.factor` converts scores for display, and is 100 for percentages.
             mean_band(axes, grouped, measure.factor, color=color, label=name)
         axes.set_title(f"{key} = {format_value(value)}", parse_math=False, fontsize="medium")
         set_integer_axis(axes, "cycle")
         axes.set_ylabel(split_label(measure, rounds))
     # `finish` adds the legend.
-    return finish(figure, panels[0], "mean and standard deviation over seeds", "")
+    return finish(figure, panels[0], "mean and standard deviation over seeds", note="")
 
 
 def cycles_report(results: str, sweep: str, key: str) -> list[str]:
@@ -172,16 +178,22 @@ def cycles_report(results: str, sweep: str, key: str) -> list[str]:
 
     Besides the summary, it shows the clusters and the training cycles needed to reach given scores.
     """
+    # `report` saves the summary table, with `cycles_curve` as the main figure. That figure replaces
+    # the usual learning curves over rounds.
     written = report(results, sweep, key, cycles_curve, over_rounds=False)
     rounds, runs = tuning.load_for_report(results, sweep)
     if not (rounds["status"] == "completed").any():
         return written
+
     keys = [key, *(name for name in varying_keys(rounds) if name != key)]
     table = threshold_table(finished_rounds(rounds, runs), keys)
     _, measure = _score(rounds)
     rendered = _render(table, keys, measure, scores.split_name(rounds))
+    # `show_table` prints the table, saves it as CSV and LaTeX, and returns the paths.
     written += show_table(results, f"{sweep}_cycles", table, rendered, runs=rounds)
-    for case in cases(rounds)[1:]:  # The main figure shows the first one.
+
+    for case in cases(rounds)[1:]:  # The main figure shows the first scenario.
+        # Runs that belong to no scenario have the case "", and their file is named "others".
         suffix = re.sub("[^a-z0-9]+", "_", case.lower()) or "others"
         stem = files.join(results, "figures", f"{sweep}_{suffix}")
         written += save(cycles_curve(rounds, key, case=case), stem)
@@ -200,22 +212,28 @@ def _render(
         "not. The smallest value in each row is bold.",
         [*keys, scores.title(measure), *methods],
     )
-    for values, part in table.groupby([*keys, "threshold"], dropna=False):
-        by_method = part.set_index("method")
-        # Only methods that reached the threshold with every seed can be bold.
-        fewest_cycles = by_method.loc[by_method["reached"] == by_method["runs"], "cycles"].min()
-        cells: list[str | Text] = []
-        for method in methods:
-            if method not in by_method.index:  # no completed run yet
-                cells.append("")
-                continue
-            row = by_method.loc[method]
-            content = f"{row['cycles']:.1f}" if row["reached"] else "–"
-            if row["reached"] < row["runs"]:
-                content += f" ({row['reached']:.0f} of {row['runs']:.0f})"
-            cells.append(Text(content, "bold") if row["cycles"] == fewest_cycles else content)
-        *setting, threshold = values
+    for values, rows in table.groupby([*keys, "threshold"], dropna=False):
+        method_cells = _method_cells(rows.set_index("method"), methods)
+        *setting_values, threshold = values
         decimals = 0 if measure.percent else 2
         threshold_text = f"{measure.factor * float(str(threshold)):.{decimals}f}"
-        add_row(rendered, *(format_cell(value) for value in setting), threshold_text, *cells)
+        add_row(rendered, *map(format_cell, setting_values), threshold_text, *method_cells)
     return rendered
+
+
+def _method_cells(by_method: pd.DataFrame, methods: Sequence[str]) -> list[str | Text]:
+    """Return each method's cell for one configuration and threshold, such as "4.5 (2 of 3)"."""
+    # Only methods that reached the threshold with every seed compete for the bold cell.
+    always_reached = by_method["reached"] == by_method["runs"]
+    fewest_cycles = by_method.loc[always_reached, "cycles"].min()
+    cells: list[str | Text] = []
+    for method in methods:
+        if method not in by_method.index:  # The method has no finished run yet.
+            cells.append("")
+            continue
+        row = by_method.loc[method]
+        content = f"{row['cycles']:.1f}" if row["reached"] else "–"
+        if row["reached"] < row["runs"]:
+            content += f" ({row['reached']:.0f} of {row['runs']:.0f})"
+        cells.append(Text(content, "bold") if row["cycles"] == fewest_cycles else content)
+    return cells

@@ -1,8 +1,8 @@
 """List the papers' declared claims in the columns of `analysis/claims.csv`.
 
-A claim compares pairs of cells in an item, which is one of a paper's tables or figures. By default
-it says that the first cell of each pair is better. `item.published` holds the values that the paper
-gives for cells, and `claim.lead` is the published size of the smallest difference, if any.
+A claim compares pairs of cells in an item, which is one of a paper's tables or figures. The first
+cell of a pair holds a method's result and the second that of a rival, and by default the claim is
+that the method is better.
 """
 
 from __future__ import annotations
@@ -21,42 +21,48 @@ DECLARED = {
 
 def row(paper: Paper, item: Item, claim: Claim) -> dict[str, str]:
     """Describe a claim. It has no verdict, because that is computed from runs."""
-    # The first pair represents the claim.
+    # The row takes its method and its dataset from the first pair.
     method_cell, rival_cell = claim.pairs[0]
     settings = paper.cell_settings(item, method_cell)
-    is_single = len(claim.pairs) == 1
+    has_one_rival = len(claim.pairs) == 1
+    # `item.published` holds the values that the paper gives, which may cover only some cells.
     method_value = item.published.get(method_cell)
-    rival_value = _highest_rival_value(item, claim)
-    measure = str(settings["measure"])
-    unit = "accuracy %" if measure.startswith("accuracy") else measure
-    # The row states the most specific thing that the paper gives: the method's value, else its lead
-    # over the rivals, else only which is better.
-    if method_value is not None:
-        claimed = f"{method_value:g}"
-        if claim.lead is not None:
-            rival_value = method_value - claim.lead
-    elif claim.lead is not None:
-        claimed = f"{claim.lead:g}"
-        unit = "cycles ahead" if measure == "cycles" else "points ahead"
-    else:
-        claimed = claim.text
-        unit = "order"
+    rival_value = _rival_value(item, claim, method_value)
+    claimed, unit = _claimed_with_unit(claim, method_value, measure=str(settings["measure"]))
+    dataset = paper.datasets[str(settings["data.name"])]
+    rival = str(paper.cell_settings(item, rival_cell)["method"]) if has_one_rival else "several"
     return {
         "id": claim.id,
         "paper": paper.name,
         "where": item.title.lower(),
-        "setting": f"{paper.datasets[str(settings['data.name'])]} – {claim.text}",
+        "setting": f"{dataset} – {claim.text}",
         "method": str(settings["method"]),
         "claimed": claimed,
         "unit": unit,
-        "against": str(paper.cell_settings(item, rival_cell)["method"]) if is_single else "several",
+        "against": rival,
         "against_claimed": "" if rival_value is None else f"{rival_value:g}",
         "verdict": "",
         "setting_tested": "",
     }
 
 
-def _highest_rival_value(item: Item, claim: Claim) -> float | None:
-    """Return the highest published value of the pairs' second cells, or None if one is missing."""
+def _rival_value(item: Item, claim: Claim, method_value: float | None) -> float | None:
+    """Return the highest value of the claim's rivals, or None if the paper leaves it open."""
+    # `claim.lead` is the method's published lead over its closest rival, if the paper states one.
+    if method_value is not None and claim.lead is not None:
+        return method_value - claim.lead
     values = [item.published[rival] for _, rival in claim.pairs if rival in item.published]
-    return max(values) if len(values) == len(claim.pairs) else None
+    are_all_published = len(values) == len(claim.pairs)
+    return max(values) if are_all_published else None
+
+
+def _claimed_with_unit(claim: Claim, method_value: float | None, measure: str) -> tuple[str, str]:
+    """Return the most specific statement that the paper makes about the method, and its unit."""
+    if method_value is not None:
+        unit = "accuracy %" if measure.startswith("accuracy") else measure
+        return f"{method_value:g}", unit
+    if claim.lead is not None:
+        unit = "cycles ahead" if measure == "cycles" else "points ahead"
+        return f"{claim.lead:g}", unit
+    # The paper gives no number, and says only how the methods rank.
+    return claim.text, "order"
