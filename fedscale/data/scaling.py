@@ -69,20 +69,23 @@ class FeatureStatistics:
     @staticmethod
     def of(items: np.ndarray, rows: np.ndarray) -> FeatureStatistics:
         """Compute per-feature statistics, such as mean and std, of the samples `items[rows]`."""
+        # The statistics reduce over the samples (axis 0) and over the pooled axes, whose numbers in
+        # a batch are one higher than in a sample. For images (N, C, H, W), `axes` is (0, 2, 3).
         pooled = [axis + 1 for axis in _pooled_axes(items.shape[1:])]
         axes = (0, *pooled)
 
         def total(term: Callable[[np.ndarray], np.ndarray]) -> Any:
-            """Sum `term` of the samples over all values of each feature."""
+            """Apply the elementwise function `term`, and sum its results for each feature."""
             chunks = _chunks(items, rows)
             return sum(term(chunk).sum(axes, np.float64, keepdims=True) for chunk in chunks)
 
-        count = len(rows) * np.prod([items.shape[axis] for axis in pooled], dtype=float)
-        mean = total(lambda chunk: chunk) / count
-        variance = total(lambda chunk: np.square(chunk - mean)) / count
+        pooled_lengths = [items.shape[axis] for axis in pooled]
+        values_per_feature = len(rows) * np.prod(pooled_lengths, dtype=float)
+        mean = total(lambda chunk: chunk) / values_per_feature
+        variance = total(lambda chunk: np.square(chunk - mean)) / values_per_feature
         maxima = [np.abs(chunk).max(axes, keepdims=True) for chunk in _chunks(items, rows)]
         non_binary_count = total(lambda chunk: (chunk != 0) & (chunk != 1))
-        # Index 0 removes the axis of the samples.
+        # The reductions have left the axis of the samples with size 1, and index 0 removes it.
         return FeatureStatistics(
             mean=mean[0],
             std=np.sqrt(variance)[0],
@@ -110,23 +113,29 @@ class FeatureStatistics:
 
 def _pooled_axes(shape: tuple[int, ...]) -> tuple[int, ...]:
     """Return the axes of a sample that share one mean and std, such as height and width."""
-    if len(shape) < 2:
+    if len(shape) < 2:  # In a row of a table, every value is a feature of its own.
         return ()
     all_axes = tuple(range(len(shape)))
-    first = shape[0]
-    last = shape[-1]
-    # Exactly two neighbouring axes of three are equally long.
-    is_square_image = len(shape) == 3 and len(set(shape)) == 2 and first != last
-    if is_square_image:  # (C, S, S) or (S, S, C)
-        channel = 0 if shape[1] == last else 2
-    else:
-        # The shorter end holds the channels, if it is at most half as long as the longest axis.
-        channel = 0 if first < last else len(shape) - 1
-        if 2 * shape[channel] > max(shape):
-            return all_axes
-    if shape[channel] > CHANNELS:
+    channel_axis = _channel_axis(shape)
+    if channel_axis is None or shape[channel_axis] > CHANNELS:
         return all_axes
-    return tuple(axis for axis in all_axes if axis != channel)
+    return tuple(axis for axis in all_axes if axis != channel_axis)
+
+
+def _channel_axis(shape: tuple[int, ...]) -> int | None:
+    """Guess whether a sample's first or last axis holds channels; return None if neither does."""
+    if len(shape) == 3:  # In a square image, the two equally long axes are height and width.
+        first, middle, last = shape
+        if middle == last and first != middle:  # such as (3, 32, 32)
+            return 0
+        if first == middle and last != middle:  # such as (32, 32, 3)
+            return 2
+    # Otherwise, the shorter of the two outer axes holds channels if it is at most half as long as
+    # the longest axis. A time series (6, 128) has 6 channels, but an image (28, 28) has none.
+    shorter_outer_axis = 0 if shape[0] < shape[-1] else len(shape) - 1
+    if 2 * shape[shorter_outer_axis] <= max(shape):
+        return shorter_outer_axis
+    return None
 
 
 def _chunks(items: np.ndarray, rows: np.ndarray) -> Iterator[np.ndarray]:

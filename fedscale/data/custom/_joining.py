@@ -1,8 +1,8 @@
 """Join the separately parsed data of several clients into one split with client IDs.
 
-A `RawSplit` holds its samples in `items`: an array, `Texts`, `EncodedImages` (undecoded files),
-`InputArrays` (one array per model input) or a `Frame`, whose `columns` is an Arrow table. Its notes
-are messages for the user. A site is a client with its own table.
+`join_clients` is the entry point. It takes each client's data as a `RawSplit`, which holds the
+samples in `items`, their `labels`, and a `note` for the user. It drops the table columns that only
+a few clients have, checks that the formats agree, and concatenates the rest.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ Tables = tuple[RawSplit, RawSplit | None]
 
 
 def client_ids(names: Sequence[Any]) -> np.ndarray:
-    """Return client IDs as integers if all are, so that 2 precedes 10, and otherwise as strings."""
+    """Convert client names to an array of IDs.
+
+    If all names are integers, so are the IDs, and 2 sorts before 10. Otherwise the IDs are strings.
+    """
     if all(_is_int64(text) for text in set(map(str, names))):
         return np.array([int(name) for name in names], np.int64)
     return np.array([str(name) for name in names], object)
@@ -58,9 +61,9 @@ def join_clients(
     Raises:
         BadDataError: the clients' samples or labels are of different kinds.
     """
-    names = list({**train, **test})
+    names = list({**train, **test})  # the clients that have either split
     ids = dict(zip(names, client_ids(names).tolist(), strict=True))
-    if len(set(ids.values())) < len(ids):
+    if len(set(ids.values())) < len(ids):  # For example, 1 and "1" get the same ID.
         raise BadDataError("several clients have the same name; give each a name of its own")
     training = _join({ids[name]: split for name, split in train.items()})
     if not test:
@@ -77,37 +80,41 @@ def join_clients(
 
 
 def extra_columns(tables: Mapping[Any, pa.Table]) -> dict[str, str]:
-    """Return the columns that few of the sites' tables have, each with a warning that says so.
+    """Return the columns to drop from the clients' tables, each with a warning that says so.
 
-    These are the columns of a minority, and remarks that half of the tables have. Other differences
-    are errors, because the model would lose a feature or the label.
+    `tables` has one table per client. A column is dropped if fewer than half of the tables have it.
+    If exactly half have it, it is dropped only if it seems to hold free-text remarks. Any other
+    difference is left to cause an error later, because the model would lose a feature or the label.
     """
-    owners: dict[str, list[Any]] = {}
-    for site, table in tables.items():
+    clients_by_column: dict[str, list[Any]] = {}
+    for client, table in tables.items():
         for name in table.column_names:
-            owners.setdefault(name, []).append(site)
+            clients_by_column.setdefault(name, []).append(client)
     extra = {}
-    for name, sites in owners.items():
-        has_role = name_key(name) in (*LABELS, *CLIENTS)  # It is named like a label or client ID.
-        in_majority = 2 * len(sites) > len(tables)
+    for name, clients in clients_by_column.items():
+        # `LABELS` and `CLIENTS` list the usual names of label and client ID columns.
+        has_role = name_key(name) in (*LABELS, *CLIENTS)
+        in_majority = 2 * len(clients) > len(tables)
         if not name or has_role or in_majority:
             continue
-        in_minority = 2 * len(sites) < len(tables)
-        columns = [tables[site][name] for site in sites]
-        # A remark is a column of text, or an empty one.
-        is_remark = all(
+        in_minority = 2 * len(clients) < len(tables)
+        columns = [tables[client][name] for client in clients]
+        is_text_or_empty = all(
             _is_string(column) or column.null_count == len(column) for column in columns
         )
-        if in_minority or is_remark:
-            site_names = join_first([str(site) for site in sites])
-            extra[name] = f"column {name} is ignored: only {site_names} has it"
-    # If every site has an extra column, the sites probably spell one column differently.
+        if in_minority or is_text_or_empty:
+            client_names = join_first([str(client) for client in clients])
+            extra[name] = f"column {name} is ignored: only {client_names} has it"
+    # If every table has an extra column, the clients probably spell one column differently. Nothing
+    # is dropped then, so that the mismatch is reported as an error.
     if all(extra.keys() & set(table.column_names) for table in tables.values()):
         return {}
     return extra
 
 
 def _without_extra_columns(by_client: Mapping[Any, RawSplit]) -> Mapping[Any, RawSplit]:
+    """Drop the `extra_columns` from tabular data, with a note; return other data unchanged."""
+    # A `Frame` holds tabular samples, as an Arrow table in its attribute `columns`.
     if not all(isinstance(split.items, Frame) for split in by_client.values()):
         return by_client
     extra = extra_columns({client: split.items.columns for client, split in by_client.items()})
@@ -131,6 +138,8 @@ def _join(by_client: Mapping[Any, RawSplit]) -> RawSplit:
     renumberings = []
     notes = [split.note for split in splits]
     for split in splits:
+        # `match_classes` appends the client's new class names to `classes`, and returns the new
+        # index of each of its classes. `disjoint=True` allows a client to have only new classes.
         classes, renumbering, note = labels.match_classes(classes, split.classes, disjoint=True)
         renumberings.append(renumbering)
         notes.append(note)
@@ -147,14 +156,15 @@ def _join(by_client: Mapping[Any, RawSplit]) -> RawSplit:
         labels=_join_samples(client_labels),
         clients=np.repeat(client_ids(list(by_client)), sizes),
         classes=classes,
-        # `tokens` says that the samples are token IDs.
+        # `tokens` says that the samples are token IDs. `_check_alike` lets only sequences of
+        # integers differ in width, so arrays that do are taken to be padded tokens.
         tokens=any(split.tokens for split in splits) or _are_ragged(samples),
         indices=_join_indices(splits),
         files=frozenset().union(*(split.files for split in splits)),
+        # `client` names the column or folder level that a split's client IDs came from, if any.
         client="",
     )
-    # A split's `client` names the column or folder level that its own client IDs came from. The
-    # joined split has new IDs, so a note says that these were ignored.
+    # A client's own data may have had client IDs too. The new IDs replace them, and a note says so.
     id_sources = dict.fromkeys(split.client for split in splits if split.client)
     return joined.with_notes(*notes, ignored_note("client IDs within each client", id_sources))
 
@@ -162,37 +172,51 @@ def _join(by_client: Mapping[Any, RawSplit]) -> RawSplit:
 def _check_alike(by_client: Mapping[Any, RawSplit]) -> None:
     """Raise `BadDataError` naming two clients whose samples or labels cannot be joined."""
     for role in ("samples", "labels"):
-        # The loop runs backwards, so that each format ends up with the first client that has it.
+        # The loop runs backwards, so that an earlier client overwrites a later one and each format
+        # ends up with the first client that has it.
         client_by_format = {}
         for client, split in reversed(list(by_client.items())):
             values = split.items if role == "samples" else split.labels
             client_by_format[_describe(values, role)] = client
-        if len(client_by_format) > 1:
-            # The message names two of the formats as an example.
-            *_, (other_format, other_client), (one_format, one_client) = client_by_format.items()
+        formats = list(client_by_format)
+        if len(formats) > 1:
+            # Two formats suffice as an example, and the message takes the last two.
+            one = formats[-1]
+            other = formats[-2]
             raise BadDataError(
-                f"the {role} of client {one_client} are {one_format}, but those of "
-                f"client {other_client} are {other_format}; give all clients the same format"
+                f"the {role} of client {client_by_format[one]} are {one}, but those of client "
+                f"{client_by_format[other]} are {other}; give all clients the same format"
             )
 
 
 def _describe(values: Any, role: str) -> str:
-    """Describe the properties of one client's samples or labels that all clients must share."""
+    """Describe the format of one client's samples or labels, for comparison and error messages.
+
+    `role` is "samples" or "labels". The clients can be joined if their descriptions are equal.
+    """
     if isinstance(values, Frame):
         return f"the columns {', '.join(sorted(values.columns.column_names))}"
-    if isinstance(values, InputArrays):
+    if isinstance(values, InputArrays):  # It has one array for each input of the model.
         return ", ".join(f"{name}: {_describe(v, role)}" for name, v in values.arrays.items())
-    if not isinstance(values, np.ndarray):
-        return "texts" if isinstance(values, Texts) else "image files"
-    if values.dtype.kind in "OSU" and any(isinstance(value, str | bytes) for value in values[:1]):
+    if isinstance(values, np.ndarray):
+        return _describe_array(values, role)
+    return "texts" if isinstance(values, Texts) else "image files"
+
+
+def _describe_array(values: np.ndarray, role: str) -> str:
+    may_hold_strings = values.dtype.kind in "OSU"  # objects, bytes or Unicode
+    if may_hold_strings and any(isinstance(first, str | bytes) for first in values[:1]):
         return "strings"
-    if role == "samples" and values.ndim == 2 and values.dtype.kind in "iu":
+    has_integers = values.dtype.kind in "iu"
+    if role == "samples" and values.ndim == 2 and has_integers:
+        # The description omits the shape, because each client may pad its tokens to another length.
         return "sequences of integers"
+    shape = values.shape[1:]
     if values.ndim <= 2:
-        kind = "numbers"
-    else:  # The dtype of an image decides its range of values.
-        kind = "floats" if values.dtype.kind == "f" else str(values.dtype)
-    return f"{kind} of shape {values.shape[1:]}"
+        return f"numbers of shape {shape}"
+    # Images must also agree in their dtype, which decides their range of values.
+    dtype = "floats" if values.dtype.kind == "f" else str(values.dtype)
+    return f"{dtype} of shape {shape}"
 
 
 def _are_ragged(parts: Sequence[Any]) -> bool:
@@ -207,12 +231,13 @@ def _join_samples(parts: Sequence[Any]) -> Any:
         return Texts.of(text for part in parts for text in part)
     if isinstance(first, InputArrays):
         arrays = {name: [part.arrays[name] for part in parts] for name in first.arrays}
+        # The constructor applies the given function to each input's list of arrays.
         return InputArrays(arrays, _join_samples)
     if isinstance(first, EncodedImages):
         return _join_images(parts)
     if isinstance(first, Frame):
         return _join_frames(parts)
-    if _are_ragged(parts):
+    if _are_ragged(parts):  # Pad all token sequences on the right to the same length.
         width = max(part.shape[1] for part in parts)
         parts = [
             np.pad(part, ((0, 0), (0, width - part.shape[1])), constant_values=PAD)
@@ -233,6 +258,7 @@ def _join_images(parts: Sequence[EncodedImages]) -> EncodedImages:
         part, number = sources[index]
         return part.name(number)
 
+    # `EncodedImages` fetches a file and its name on demand, through these two functions.
     return EncodedImages(len(sources), get, name)
 
 
@@ -253,7 +279,8 @@ def _join_indices(splits: Sequence[RawSplit]) -> np.ndarray | None:
     """Number the samples of all clients, so that only the copies of one sample share a number.
 
     A split has `indices`, each sample's index in its source, only if a sampler has repeated some.
-    For example, [7, 7, 9] and [7, 8] become [0, 0, 1, 3, 4].
+    Each client's indices are replaced by their ranks, plus the number of samples before the client.
+    For example, [7, 7, 9] and [7, 8] become [0, 0, 1] and [3, 4], which are then concatenated.
     """
     if all(split.indices is None for split in splits):
         return None

@@ -1,12 +1,12 @@
 """Give the files of a folder their splits, clients and classes, for every format.
 
-The roles come from `data.layout` or else from `_guessing`. A guess is reviewed here: if it may be
-wrong, it gets a warning or is refused, with the patterns that would fit.
+A file's split, client and class are its roles. The user can state them in `data.layout`, with a
+pattern such as {client}/{split}/{label}/*. Otherwise the caller guesses them, and the guess is
+reviewed here. The main risk is that test files are read as a client or a class, and trained on. A
+guess that may be wrong gets a warning or is refused, with the patterns that would fit.
 
-An `Entry` is one file with its split, client and class (`label`), and an `Assignment` holds the
-entries of all files. A pattern, such as {client}/{split}/{label}/*, is a value of `data.layout`.
-`CLIENT`, `SPLIT` and `LABEL` are its three placeholders, and `as_settings` formats patterns for a
-message, as "data.layout=A or data.layout=B".
+`assign_roles` returns an `Assignment`, which has an `Entry` with the roles of each file.
+`read_samples` then reads the files.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
-from typing import NamedTuple
 
 import numpy as np
 
@@ -39,25 +38,20 @@ Reader = Callable[[Sequence[Entry]], tuple[RawSplit, Sequence[int]]]
 """Reads the files of one split. Also returns the index of each sample's file."""
 
 
-class _SplitLikeNames(NamedTuple):
-    """Messages about training clients or classes whose names look like splits; "" if none do."""
-
-    suspects: str
-    """Lists names that contain a split's word, such as bullet_train."""
-    twins: str
-    """Lists two names that differ only in that word, such as a_train and a_test."""
-
-
 def assign_roles(
     files: Sequence[File], kind: Kind, layout: Layout | None, guess: Callable[[], Assignment]
 ) -> Assignment:
     """Return the roles of a dataset's files of one format: those of `layout`, or else a `guess`.
 
+    `kind` says what the files are: "images", "texts", "tables" or "unlabelled".
+
     Raises:
         BadDataError: the roles are unclear, or do not form a dataset.
     """
     try:
-        return _stated(files, kind, layout) if layout else _reviewed(guess(), files, kind)
+        if layout:
+            return _stated(files, kind, layout)
+        return _reviewed(guess(), files, kind)
     except LayoutError as error:
         raise BadDataError(f"{error}{offer(files, kind)}") from None
 
@@ -65,6 +59,7 @@ def assign_roles(
 def offer(files: Sequence[File], kind: Kind) -> str:
     """Return the end of an error message that lists the patterns that fit the files, or ""."""
     patterns = fitting_layouts(files, kind) if files else []
+    # `as_settings` formats patterns as "data.layout=A or data.layout=B".
     return f"; the files fit {as_settings(patterns)}" if patterns else ""
 
 
@@ -76,6 +71,7 @@ def read_samples(assignment: Assignment, reader: Reader) -> Tables:
         names = [entry.client for entry in entries]
         if not any(names):
             return split
+        # `client_ids` converts names that are all numbers to integers, so that 2 sorts before 10.
         clients = client_ids(names) if assignment.numeric_clients else np.array(names)
         return replace(split, clients=clients[file_of_sample])
 
@@ -88,6 +84,7 @@ def read_samples(assignment: Assignment, reader: Reader) -> Tables:
 
 def _stated(files: Sequence[File], kind: Kind, layout: Layout) -> Assignment:
     """Return the roles that the user's `data.layout` gives the files, after checking them."""
+    # `LABEL`, `CLIENT` and `SPLIT` are the placeholders "{label}", "{client}" and "{split}".
     if layout.has(LABEL) and kind not in ("images", "texts"):
         raise LayoutError(
             f"only images and texts take their classes from file names; remove {LABEL} from "
@@ -104,37 +101,57 @@ def _stated(files: Sequence[File], kind: Kind, layout: Layout) -> Assignment:
     check_complete([*train, *test], LABEL)
     check_complete(train, CLIENT)
     check_complete(test, CLIENT)
-    # The user's pattern settles a single name such as bullet_train. A pair such as a_train and
-    # a_test still gets a warning, because the pattern may have overlooked test files.
-    twins = _names_like_splits(train).twins
-    note = f"{twins}; add {SPLIT} to data.layout if they are splits" if twins else ""
+    # The user's pattern is trusted for a single name such as bullet_train. Twins such as a_train
+    # and a_test still get a warning, because the pattern may have overlooked test files.
+    twins_warning = _twins_warning(train)
+    note = ""
+    if twins_warning:
+        note = f"{twins_warning}; add {SPLIT} to data.layout if they are splits"
     return replace(assignment, note=note)
 
 
 def _reviewed(guess: Assignment, files: Sequence[File], kind: Kind) -> Assignment:
     """Add a warning and other patterns to a guess that may be wrong, or refuse it."""
     train, _ = guess.splits()
-    suspects, twins = _names_like_splits(train)
-    if twins:
-        patterns = fitting_layouts(files, kind)
-        remedy = f"set {as_settings(patterns)}" if patterns else f"use {SPLIT} in data.layout"
-        raise BadDataError(
-            f"{twins}; if they are splits, {remedy}; otherwise set {as_settings([guess.pattern])}"
-        )
-    overlooked = ""
+    _refuse_twins(guess, train, files, kind)
+
+    # Each doubt is a message that says why the guess may be wrong. The guess may bring its own.
+    doubts = [guess.doubt] if guess.doubt else []
     splits_in_file_names = False
-    if not suspects and SPLIT not in guess.pattern and len(files) > 1:
-        overlooked, splits_in_file_names = _overlooked_splits(train)
-    # Each doubt is a message that says why the guess may be wrong.
-    doubts = [doubt for doubt in (guess.doubt, suspects, overlooked) if doubt]
+    if names_warning := _split_words_warning(train):
+        doubts.append(names_warning)
+    elif SPLIT not in guess.pattern and len(files) > 1:
+        # The guess trains on all files, so it may have overlooked splits elsewhere in their paths.
+        if folders := _folders_like_splits(train):
+            doubts.append(
+                f"the folders {join_first(folders)} look like splits, but all are trained on"
+            )
+        elif _file_names_show_splits(train):
+            doubts.append("the files' names look like splits, but all files are trained on")
+            splits_in_file_names = True
+
+    # Other patterns are needed only to offer them in a warning, or if the guess has no clients.
     if CLIENT in guess.pattern and not doubts:
         return guess
-
-    patterns = fitting_layouts(files, kind, splits_in_file_names)
+    patterns = fitting_layouts(files, kind, in_names=splits_in_file_names)
     others = [pattern for pattern in patterns if pattern != guess.pattern]
     # If the run later needs clients that the guess lacks, the error suggests `client_layouts`.
     guess = replace(guess, client_layouts=tuple(other for other in others if CLIENT in other))
     return _with_warning(guess, doubts, others) if doubts else guess
+
+
+def _refuse_twins(
+    guess: Assignment, train: Sequence[Entry], files: Sequence[File], kind: Kind
+) -> None:
+    """Raise `BadDataError` if a guess trains on two clients or classes like a_train and a_test."""
+    warning = _twins_warning(train)
+    if not warning:
+        return
+    patterns = fitting_layouts(files, kind)
+    remedy = f"set {as_settings(patterns)}" if patterns else f"use {SPLIT} in data.layout"
+    raise BadDataError(
+        f"{warning}; if they are splits, {remedy}; otherwise set {as_settings([guess.pattern])}"
+    )
 
 
 def _with_warning(guess: Assignment, doubts: Sequence[str], others: Sequence[str]) -> Assignment:
@@ -142,70 +159,85 @@ def _with_warning(guess: Assignment, doubts: Sequence[str], others: Sequence[str
     note = f"{', and '.join(doubts)}; {as_settings([guess.pattern])} confirms this"
     if others:
         note += f", and the files also fit {as_settings(others)}"
-    # `guess.unclear` is set if the guessed clients might be classes instead. It is the text of an
-    # error that is raised later, unless the run asks for the dataset's own (natural) clients.
+    # If the guessed clients might be classes instead, `guess.unclear` holds an error message. That
+    # error is raised later, unless the run asks for the dataset's own (natural) clients. It offers
+    # the same patterns as the note.
     unclear = ""
     if guess.unclear:
         unclear = f"{guess.unclear}, or set {as_settings([guess.pattern, *others])}"
     return replace(guess, note=note, unclear=unclear)
 
 
-def _names_like_splits(train: Sequence[Entry]) -> _SplitLikeNames:
-    """Describe the training clients and classes whose names look like splits.
+def _split_words_warning(train: Sequence[Entry]) -> str:
+    """Return a warning about clients, or else classes, with names like bullet_train, or ""."""
+    if clients := _with_split_word({entry.client for entry in train}):
+        return _read_as("clients", join_first(clients, most=4))
+    if classes := _with_split_word({entry.label for entry in train}):
+        return _read_as("classes", join_first(classes, most=4))
+    return ""
 
-    If both have such names, the message is about the clients.
+
+def _twins_warning(train: Sequence[Entry]) -> str:
+    """Return a warning about two clients, or else classes, like a_train and a_test, or ""."""
+    # `twins_within_words` also finds twins without separators, such as northtrain and northtest.
+    clients = {entry.client for entry in train}
+    if pair := _twins(clients) or twins_within_words(clients):
+        return _read_as("clients", join_first(pair))
+    # The clients north and north_test count as twins. Two classes count only if both names have a
+    # split word, because tube and test_tube are plausible classes.
+    classes = {entry.label for entry in train}
+    if pair := _twins(_with_split_word(classes)) or twins_within_words(classes):
+        return _read_as("classes", join_first(pair))
+    return ""
+
+
+def _read_as(role: str, names: str) -> str:
+    return f"these names look like splits, but are read as {role} and trained on: {names}"
+
+
+def _with_split_word(names: Collection[str]) -> list[str]:
+    """Return the sorted names that contain a split word, such as "train", "test" or "val".
+
+    A name that all files share cannot separate splits, so a single name gives [].
     """
-    suspects = ""
-    twins = ""
-    for noun, names in (
-        ("classes", {entry.label for entry in train}),
-        ("clients", {entry.client for entry in train}),
-    ):
-        # `split_words` finds words such as "train", "test" and "val" in a name.
-        split_like = sorted(name for name in names if split_words(name)) if len(names) > 1 else []
-        text = f"these names look like splits, but are read as {noun} and trained on: "
-        if split_like:
-            suspects = text + join_first(split_like, 4)
-        # The clients north and north_test are twins. Two classes must both have a split's word,
-        # because tube and test_tube are plausible classes.
-        candidates = names if noun == "clients" else split_like
-        # `twins_within_words` also finds names without separators: northtrain and northtest.
-        pair = _twins(candidates) or twins_within_words(names)
-        if pair:
-            twins = text + join_first(pair)
-    return _SplitLikeNames(suspects, twins)
+    if len(names) <= 1:
+        return []
+    return sorted(name for name in names if split_words(name))
 
 
 def _twins(names: Collection[str]) -> list[str]:
-    """Return a training name and a test name that differ only in their split's word, or []."""
-    # Each name's key is what remains without its last split word and without separators. For
-    # example, north, north_train and North-test all have the key "north".
+    """Return a training name and a test name that differ only in their split word, or []."""
+    # Each name's stem is what remains without its last split word and without separators. For
+    # example, north, north_train and North-test all have the stem "north".
     training: dict[str, str] = {}
     testing: dict[str, str] = {}
     for name in sorted(names):
-        words = split_words(name)
-        remainder = words[-1].before + words[-1].after if words else name
-        key = re.sub(r"[\W_]", "", remainder.lower())
-        if words and words[-1].split not in TRAINS:
-            testing[key] = name
+        remainder = name
+        is_test_name = False
+        if words := split_words(name):
+            # A match has the word itself in `split`, and the rest in `before` and `after`.
+            last = words[-1]
+            remainder = last.before + last.after
+            is_test_name = last.split not in TRAINS  # `TRAINS` has "train" and "training".
+        stem = re.sub(r"[\W_]", "", remainder.lower())
+        if is_test_name:
+            testing[stem] = name
         else:
-            training[key] = name
-    for key, test_name in testing.items():
-        if key in training:
-            return [training[key], test_name]
+            training[stem] = name
+    for stem, test_name in testing.items():
+        if stem in training:
+            return [training[stem], test_name]
     return []
 
 
-def _overlooked_splits(train: Sequence[Entry]) -> tuple[str, bool]:
-    """Warn of folder or file names that look like splits, although the guess has only one split.
+def _folders_like_splits(entries: Sequence[Entry]) -> list[str]:
+    """Return the sorted paths of the files' folders that contain a split word."""
+    # `file.name` is the file's path in the dataset, such as "north/cat/1.png".
+    folders = {entry.file.name.rpartition("/")[0] for entry in entries}
+    return sorted(folder for folder in folders if split_words(folder))
 
-    Return the warning, or "", and whether it concerns the files' names instead of the folders'.
-    """
-    paths = [entry.file.name.rpartition("/") for entry in train]
-    all_folders = {folder for folder, _, _ in paths}
-    folders = sorted(folder for folder in all_folders if split_words(folder))
-    if folders:
-        return f"the folders {join_first(folders)} look like splits, but all are trained on", False
-    if names_both_splits("\n".join(name for _, _, name in paths)):
-        return "the files' names look like splits, but all files are trained on", True
-    return "", False
+
+def _file_names_show_splits(entries: Sequence[Entry]) -> bool:
+    """Return whether both a training word and a test word occur in the names of the files."""
+    file_names = (entry.file.name.rpartition("/")[2] for entry in entries)
+    return names_both_splits("\n".join(file_names))
