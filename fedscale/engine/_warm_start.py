@@ -1,9 +1,8 @@
 """Give a run's clients the weights of a saved run, and check that these suit the run.
 
-The `Problem` holds the run's dataset and the weights of each saved seed. Weights are a `Block`, a
-dict of arrays with one row per client, or with a single row if all clients share it. Settings are
-compared as dicts by dotted key, such as "data.name", which `run.flat()` returns. The checks find
-models that do not match, and saved runs that may have trained on this run's test samples.
+`StartingWeights.of` returns the weights. The two `check` methods refuse a saved run whose model
+does not match, or that may have trained on this run's test samples. `warnings` lists the lesser
+problems. Most of these tests compare the two runs' settings by dotted key, such as "data.name".
 """
 
 from __future__ import annotations
@@ -29,44 +28,52 @@ _MODEL_KEYS = ("backbone.train", "backbone.sha256", "lora.alpha", "head.normalis
 _NOT_SPLIT_KEYS = ("name", "validation", "eval_size", "eval_clients")
 """The data settings that do not determine which samples a client is tested on."""
 _READING_KEYS = ["data.sha256", "data.label", "data.client", "data.layout"]
-"""The settings that can move a test set which is held out from custom data automatically."""
+"""The settings that determine how custom data is read. If the data has no test set, they also
+affect which samples are held out as one."""
 _SUBSET_OF = {"fashion": "fmnist"}
-"""The built-in domains whose samples come from another built-in dataset."""
+"""Maps a built-in dataset to the one from which its samples are taken."""
 
 
 class StartingWeights:
     """The saved weights of one run's clients.
 
     Attributes:
-        saved: the saved run with this run's seed, or else one that the seed determines.
+        saved: the saved run from which this run starts, with its `models` and `settings`.
         is_per_client: whether each client continues from its own model.
     """
 
     def __init__(self, run: RunConfig, problem: Problem) -> None:
         self.run = run
         self.problem = problem
+        # `problem` holds the loaded data, and one saved run for each seed that was saved. This run
+        # takes the one with its own seed. Seeds without a match are spread over the saved runs.
         candidates = problem.saved_weights
-        paired = (saved for saved in candidates if saved.seed == run.seed)
-        self.saved: SavedWeights = next(paired, candidates[run.seed % len(candidates)])
+        with_same_seed = (saved for saved in candidates if saved.seed == run.seed)
+        fallback = candidates[run.seed % len(candidates)]
+        self.saved: SavedWeights = next(with_same_seed, fallback)
         # `count` is the number of saved clients, or 1 if they all have the same model.
         has_model_per_client = self.saved.count > 1 and self.saved.count == run.data.clients
+        # In protocols such as FedAvg, a server keeps one global model that all clients adopt.
         self.is_per_client = has_model_per_client and not run.regime._shares_one_model()
 
     def of(self, ids: np.ndarray) -> Block:
-        """Return the weights of clients `ids`; a tensor that they share has a single row."""
+        """Return the weights of the clients `ids`, as a dict of arrays.
+
+        An array has one row per client, or a single row if all clients share it.
+        """
         block = {}
         for name, rows in self.saved.models.items():
             if len(rows) == 1:
                 block[name] = rows
             elif self.is_per_client:
                 block[name] = rows[ids]
-            else:
+            else:  # All clients start from the mean of the saved models.
                 mean = rows[self._honest()].mean(axis=0, dtype=np.float64, keepdims=True)
                 block[name] = mean.astype(rows.dtype)
         return block
 
     def _honest(self) -> np.ndarray:
-        """Return a mask of the saved run's clients that were not faulty."""
+        """Return a mask of the saved run's clients that were not attackers."""
         saved = self.saved
         fraction = saved.settings.get("attack.fraction", 0)
         placement = saved.settings.get("attack.placement", "last")
@@ -92,7 +99,7 @@ class StartingWeights:
         if run.seed == self.saved.seed:
             return
         saved_run = run.model_copy(update={"seed": self.saved.seed})
-        # Both models are built, and `fixed` returns their frozen tensors.
+        # `learner` builds the model for each seed, and `fixed` returns its frozen tensors.
         before = run.backbone.learner(saved_run, self.problem, "float32", "cpu").fixed()
         now = run.backbone.learner(run, self.problem, "float32", "cpu").fixed()
         is_equal = all(value.equal(before[name]) for name, value in now.items())
@@ -106,7 +113,7 @@ class StartingWeights:
     def _setting_conflicts(self) -> Iterator[str]:
         """Yield a message for each model setting in which the two runs differ."""
         before = self.saved.settings
-        now = self.run.flat()
+        now = self.run.flat()  # this run's settings by dotted key
         # A custom model or a file of weights may have been renamed or moved, so only built-in ones
         # are compared by name.
         keys = []
@@ -125,7 +132,8 @@ class StartingWeights:
     def _shape_conflicts(self, shapes: Mapping[str, tuple[int, ...]]) -> Iterator[str]:
         """Yield a message for each way in which the saved tensors do not have the `shapes`."""
         saved = {name: rows.shape[1:] for name, rows in self.saved.models.items()}
-        if any(name.startswith(ROWS) for name in saved):  # These entries describe padded tensors.
+        # If clients' tensors differ in size, they are padded, and `ROWS` entries hold the sizes.
+        if any(name.startswith(ROWS) for name in saved):
             yield "the saved models vary in size; choose a run of another method"
         for name in {**shapes, **saved}:
             if saved.get(name) != shapes.get(name):
@@ -144,34 +152,52 @@ class StartingWeights:
                 "the saved run was trained on the same data, which this run's privacy budget "
                 "would not cover; start from a run on public data, or remove the privacy settings"
             )
-        if self.run.data.validation:  # The run is not scored on test samples.
-            return
-        if self.run.data.client_splits.local_test:  # Each client holds out its own test samples.
-            changed = self._changed(self._split_keys())
-        else:
-            changed = self._changed(self._test_set_keys())
-        if changed:
+        if changed := self._first_changed(self._test_sample_keys()):
             yield (
                 f"the saved run has {changed}, so it may have been trained on this run's test "
                 "samples; use the same value in both runs"
             )
 
     def _shares_samples(self) -> bool:
+        """Return whether the two runs have a dataset in common."""
         return not _datasets(self.saved.settings).isdisjoint(_datasets(self.run.flat()))
 
-    def _test_set_keys(self) -> list[str]:
-        """Return the settings that turn training samples into this run's global test set."""
-        # `data.test_client` names clients whose samples become the test set.
-        return ["data.test_client"] if self.run.flat().get("data.test_client") else []
+    def _test_sample_keys(self) -> list[str]:
+        """Return the settings that decide which training samples this run holds out as its test.
 
-    def _split_keys(self) -> list[str]:
-        """Return the settings that determine each client's local test samples."""
+        If the saved run has the same values, it has held out the same samples.
+        """
+        data = self.run.data
+        if data.validation:  # The run is scored on validation samples, and never on a test set.
+            return []
+        if data.client_splits.local_test:  # Each client holds out its own test samples.
+            return self._client_split_keys()
+        if self.run.flat().get("data.test_client"):  # The named clients' samples are the test set.
+            return ["data.test_client"]
+        return []  # The run uses the dataset's usual test set.
+
+    def _validation_sample_keys(self) -> list[str]:
+        """Return the settings that decide which samples this run holds out for validation."""
+        data = self.run.data
+        if self.run.early_stopping:
+            return ["data.validation", *self._client_split_keys(), "early_stopping.fraction"]
+        if not data.validation:  # The run has no validation samples.
+            return []
+        if data.client_splits.local_test:  # Each client holds out its own validation samples.
+            return ["data.validation", *self._client_split_keys()]
+        return ["data.validation"]
+
+    def _client_split_keys(self) -> list[str]:
+        """Return the settings that decide which samples each client gets and holds out."""
         keys = [key for key in self.run.flat() if key.startswith("data.")]
         split_keys = [key for key in keys if key.removeprefix("data.") not in _NOT_SPLIT_KEYS]
         return [*split_keys, "seed"]
 
-    def _changed(self, keys: list[str]) -> str:
-        """Return "KEY=SAVED VALUE" for the first of `keys` that this run changes, or else ""."""
+    def _first_changed(self, keys: list[str]) -> str:
+        """Return the first of the settings `keys` in which the two runs differ, or "" if none does.
+
+        The setting is written with the saved run's value, as in "data.clients=10".
+        """
         before = self.saved.settings
         now = self.run.flat()
         for key in keys:
@@ -179,21 +205,14 @@ class StartingWeights:
                 return f"{key}={before.get(key, 'none')}"
         return ""
 
+    def _differs_in(self, keys: list[str]) -> bool:
+        """Return whether the two runs differ in any of the settings `keys`."""
+        return self._first_changed(keys) != ""
+
     def _has_seen_validation_samples(self) -> bool:
         """Return whether the saved run used the same data without holding out the same samples."""
-        keys = self._validation_keys()
-        return self._shares_samples() and bool(self._changed(keys))
-
-    def _validation_keys(self) -> list[str]:
-        """Return the settings that determine this run's validation samples, if it has any."""
-        data = self.run.data
-        if self.run.early_stopping:
-            return ["data.validation", *self._split_keys(), "early_stopping.fraction"]
-        if not data.validation:
-            return []
-        if data.client_splits.local_test:
-            return ["data.validation", *self._split_keys()]
-        return ["data.validation"]
+        keys = self._validation_sample_keys()
+        return self._shares_samples() and self._differs_in(keys)
 
     def warnings(self) -> list[str]:
         """Return what a reader of the run's results must know about its start."""
@@ -209,13 +228,14 @@ class StartingWeights:
             texts.append(
                 "the saved clients have different models, so the run starts from their average"
             )
-        # These prefixes mark `client.state`, `server.state` and feature statistics.
+        # `other_state` names what the saved run stored besides its models. The three prefixes mark
+        # an algorithm's `client.state` and `server.state`, and the clients' feature statistics.
         if any(name.startswith((CLIENT, SERVER, STATS)) for name in saved.other_state):
             texts.append(
                 "the saved method's own state, such as personal models, is left out, whereas a "
                 "file from --save-model has the models that were evaluated"
             )
-        # `names_used` has the names that appear in the code of a class.
+        # `names_used` returns the names that appear in the code of a class.
         if run.algorithm and "new_model" in names_used(type(run.algorithm)):
             texts.append(
                 "the models that this algorithm creates with new_model() do not get the saved "
@@ -228,7 +248,7 @@ class StartingWeights:
                 "the saved run was trained on this run's validation samples, so validation scores "
                 "are optimistic"
             )
-        if self._shares_samples() and self._changed(_READING_KEYS):
+        if self._shares_samples() and self._differs_in(_READING_KEYS):
             texts.append(
                 "the saved run read this dataset differently, so a test set that is held out "
                 "automatically may overlap its training samples"
@@ -245,6 +265,6 @@ def _datasets(settings: Mapping[str, Any]) -> set[str]:
     its content hash.
     """
     name = settings["data.name"]
-    sources = (domain.name for domain in CATALOGUE.get(name, ()))
-    built_in = {_SUBSET_OF.get(source, source) for source in sources}
-    return built_in or {name, settings.get("data.sha256") or name}
+    if domains := CATALOGUE.get(name, ()):  # `CATALOGUE` lists each built-in dataset's domains.
+        return {_SUBSET_OF.get(domain.name, domain.name) for domain in domains}
+    return {name, settings.get("data.sha256") or name}

@@ -1,9 +1,10 @@
 """Decide which tensors clients send and which, such as personalized layers, stay local.
 
-Each component (`Part`) lists in its `not_sent` hook the name patterns of what stays local. Tensors
-have fedscale's own names, such as `head.weight`; a path is the tensor's key in the model's
-`state_dict`. The name prefix `SENT` marks algorithm state that is communicated, `KEPT` state that
-never is, and `BUFFERS` the model's buffers.
+Each component of a run, such as its algorithm, has a method `not_sent` that returns patterns for
+what stays local. `sent_entries` matches these patterns against a client's tensors (entries).
+
+A pattern can refer to a tensor in two ways. The tensor's name is the one that fedscale gives it,
+such as `head.weight`. Its path is its key in the model's `state_dict`, such as `fc2.weight`.
 """
 
 from __future__ import annotations
@@ -37,26 +38,27 @@ def sent_entries(run: RunConfig, learner: Learner, step: Step, entries: Iterable
     paths = _module_paths(learner, names)
     personal: set[str] = set()
     for part in run.parts:
-        with attribute_errors(part, "not_sent"):
+        with attribute_errors(part, "not_sent"):  # An exception then names a custom component.
             patterns = part.not_sent(step)
         if isinstance(patterns, str):
             patterns = (patterns,)
-        # A pattern is `BATCH_NORM`, the start of tensor names (such as "head"), or the user's name
-        # for a layer (such as "fc1"). Any other pattern has no effect.
         for pattern in patterns:
-            if pattern == BATCH_NORM:
+            if pattern == BATCH_NORM:  # This special pattern stands for all BatchNorm layers.
                 personal.update(_batch_norm_entries(part, learner))
             elif matches := [name for name in names if name.startswith(pattern)]:
                 personal.update(matches)
-            elif _is_layer_name(run, part, step, pattern):
+            elif _must_name_layer(run, part, step, pattern):  # such as a user's "fc1"
                 personal.update(_layer_entries(part, pattern, paths))
+            # Any other pattern has no effect.
     personal.update(_entries_of_personal_layers(paths, personal))
+    # The prefix `KEPT` ("kept.") marks algorithm state that never leaves its client.
     return [name for name in names if name not in personal and not name.startswith(KEPT)]
 
 
 def _entries_of_personal_layers(paths: dict[str, str], personal: set[str]) -> list[str]:
     """Return the parameters and buffers of the layers whose parameters are all `personal`."""
     layer_of = {name: path.rpartition(".")[0] for name, path in paths.items()}
+    # The names of buffers start with `BUFFERS`.
     parameters = {name for name in layer_of if not name.startswith(BUFFERS)}
     with_personal = {layer_of[name] for name in parameters & personal}
     with_shared = {layer_of[name] for name in parameters - personal}
@@ -66,29 +68,35 @@ def _entries_of_personal_layers(paths: dict[str, str], personal: set[str]) -> li
 
 def _module_paths(learner: Learner, names: Sequence[str]) -> dict[str, str]:
     """Map fedscale's parameter and buffer names to the model's `state_dict` keys."""
-    # A learner that wraps an `nn.Module` knows the path of each trainable parameter.
+    # The learner is fedscale's wrapper of the model. If that is an `nn.Module`, `network.entries`
+    # maps each trainable parameter's name to its path. Otherwise, the name serves as the path.
     parameter_paths = getattr(getattr(learner, "network", None), "entries", {})
-    return {
-        name: parameter_paths.get(name, name.removeprefix(f"{BUFFERS}."))
-        for name in names
-        # Algorithm state has no path. `BUFFERS` is tested first, because it starts with `SENT`.
-        if name.startswith(BUFFERS) or not name.startswith((SENT, KEPT))
-    }
+    paths = {}
+    for name in names:
+        # A buffer is named "sent.buffers.PATH". Any other name that starts with `SENT` ("sent.") or
+        # `KEPT` ("kept.") belongs to an algorithm's state, which has no path in the model.
+        is_buffer = name.startswith(BUFFERS)
+        is_parameter = not name.startswith((SENT, KEPT))
+        if is_buffer or is_parameter:
+            paths[name] = parameter_paths.get(name, name.removeprefix(f"{BUFFERS}."))
+    return paths
 
 
-def _is_layer_name(run: RunConfig, part: Part, step: Step, pattern: str) -> bool:
-    """Return whether a pattern that starts no tensor name is to be looked up among the layers.
+def _must_name_layer(run: RunConfig, part: Part, step: Step, pattern: str) -> bool:
+    """Return whether a pattern that matches no tensor's name must match a layer's path instead.
 
-    This holds for the patterns that a user has written, unless they may refer to state that is
-    created later. A typo in them then causes an error.
+    This is required of the patterns that a user has written, so that a typo causes an error. A
+    built-in component's patterns may match nothing, and so may those for an algorithm's state.
     """
-    is_user_hook = has_custom_hook(part, "not_sent")
-    if not is_user_hook or pattern.startswith(KEPT):
+    if not has_custom_hook(part, "not_sent"):  # The method is built in.
         return False
-    # The feature statistics of a closed-form head are created only after training has begun.
+    if pattern.startswith(KEPT):  # Such state stays on the client in any case.
+        return False
+    # A closed-form classifier head is fitted from feature statistics, whose names start with
+    # `SENT`. They may not exist yet, because they are created only after training has begun.
     if run.head.from_statistics and pattern.startswith(SENT):
         return False
-    # The user has not written the patterns that the class inherits from a built-in one.
+    # A user's method may pass on the patterns of its built-in base class through `super()`.
     bases = type(part).__mro__
     built_in: Any = next(base for base in bases if base.__module__.startswith("fedscale."))
     inherited_patterns = built_in.not_sent(part, step)
@@ -98,25 +106,37 @@ def _is_layer_name(run: RunConfig, part: Part, step: Step, pattern: str) -> bool
 def _layer_entries(part: Part, pattern: str, paths: dict[str, str]) -> list[str]:
     """Return the names of the parameters and buffers in the layers that match `pattern`.
 
-    `paths` maps tensor names to `state_dict` keys. A full path such as "layer1.0" matches from the
-    model's root, and a name such as "bn" at any depth. Raise a ConfigError if nothing matches.
+    `paths` maps tensor names to paths. In a model with the layers bn1, layer1.0.bn1 and
+    layer1.0.bn2, for example:
+
+    - "bn" matches all three, because a pattern of only letters matches at any depth.
+    - "bn1" matches only the first, because it is the full path of that layer.
+    - "bn2" matches the third. It is not a full path, so it is looked for at any depth.
+
+    Raises:
+        ConfigError: no layer matches.
     """
-    prefix = f"{pattern.rstrip('.')}."
-    from_root = [name for name, path in paths.items() if f"{path}.".startswith(prefix)]
+    # The added dots make the pattern match only at the start of a part of the path.
     at_any_depth = [name for name, path in paths.items() if f".{pattern}" in f".{path}"]
     if not at_any_depth:
-        examples = ", ".join(list(paths)[:_MAX_EXAMPLES])
-        if len(paths) > _MAX_EXAMPLES:
-            examples += ", …"
-        raise ConfigError(
-            f"{part.as_setting}: not_sent returned {pattern!r}, which matches no parameter or "
-            "buffer; to keep a layer on the clients, return its name or a prefix of its tensor "
-            f"names ({examples})"
-        )
-    # A pattern of only letters, such as "bn", matches at any depth even if the root has such a
-    # layer. Others, such as "bn1", do so only if the root has none.
-    is_full_path = bool(from_root) and not pattern.isalpha()
-    return from_root if is_full_path else at_any_depth
+        raise _no_match_error(part, pattern, list(paths))
+    if pattern.isalpha():
+        return at_any_depth
+    # The final dots keep "layer1" from matching "layer10".
+    prefix = f"{pattern.rstrip('.')}."
+    by_full_path = [name for name, path in paths.items() if f"{path}.".startswith(prefix)]
+    return by_full_path or at_any_depth
+
+
+def _no_match_error(part: Part, pattern: str, names: Sequence[str]) -> ConfigError:
+    examples = ", ".join(names[:_MAX_EXAMPLES])
+    if len(names) > _MAX_EXAMPLES:
+        examples += ", …"
+    return ConfigError(
+        f"{part.as_setting}: not_sent returned {pattern!r}, which matches no parameter or "
+        "buffer; to keep a layer on the clients, return its name or a prefix of its tensor "
+        f"names ({examples})"
+    )
 
 
 def _batch_norm_entries(part: Part, learner: Learner) -> tuple[str, ...]:

@@ -1,8 +1,10 @@
 """The base class of local training algorithms, and their learning rate schedules.
 
-A local update is a component (`Part`) in the configuration slot `local`. Its hooks receive a group
-of `Clients`, whose `trained` parameters are a `Payload`: a dict of tensors with a row per client.
-`clients.fit` runs the training loop, and `Near` holds the models that the clients have received.
+`Local` is the component (`Part`) that decides how clients train in a round. It also holds the
+training settings, such as `local.lr`. Its methods work on many clients at once, so their tensors
+come in a `Payload`: a dict of tensors with one row per client.
+
+The learning rate of a round is the product of `Local.rate` and `schedule_factor`.
 """
 
 from __future__ import annotations
@@ -34,9 +36,10 @@ class Local(Part):
         'completed'
     """
 
-    slot: ClassVar[str] = "local"
+    slot: ClassVar[str] = "local"  # the prefix of the settings, as in `local.lr`
     _privacy_conflict: ClassVar[str] = ""
-    """What the rule does that differential privacy cannot cover, as the rest of a sentence."""
+    """A phrase that says what the rule does that differential privacy cannot cover, for the error
+    message that rejects the combination. It is "" if there is no conflict."""
     _synchronous_only: ClassVar[bool] = False
     """Whether the rule needs synchronous rounds with a server or with undirected gossip."""
 
@@ -81,19 +84,24 @@ class Local(Part):
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
         """Return the learning rate settings that have no effect in this run, each with a reason."""
         ignored = {}
-        # `held` is the number of prompts that each client stores.
-        if not (run.prompts and run.prompts.held):
+        # `run.prompts.held` is the number of prompts that each client stores.
+        trains_prompts = run.prompts and run.prompts.held
+        if not trains_prompts:
             ignored["prompt_lr"] = "no prompts are trained"
-        reasons = {}
+
+        unused_schedule_settings = {}
         if self.lr_schedule != "step":
-            names = ("lr_step_rounds", "lr_step_factor")
-            reasons = dict.fromkeys(names, f"local.lr_schedule={self.lr_schedule}")
+            reason = f"local.lr_schedule={self.lr_schedule}"
+            unused_schedule_settings = {"lr_step_rounds": reason, "lr_step_factor": reason}
         if training_rounds(run) == 1:
-            reasons["lr_schedule"] = "the schedule advances per round, and there is only one"
-        for name in reasons.keys() & self.model_fields_set:
-            # A subclass that declares a setting of the same name gives it its own meaning.
-            if declaring_class(type(self), name) is Local:
-                ignored[name] = reasons[name]
+            reason = "the schedule advances per round, and there is only one"
+            unused_schedule_settings["lr_schedule"] = reason
+        # A schedule setting is reported only if it was set explicitly (`model_fields_set`). A
+        # subclass that declares a setting of the same name gives it its own meaning.
+        for name in unused_schedule_settings.keys() & self.model_fields_set:
+            is_inherited = declaring_class(type(self), name) is Local
+            if is_inherited:
+                ignored[name] = unused_schedule_settings[name]
         return ignored
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
@@ -106,6 +114,8 @@ class Local(Part):
 
         Each tensor has one row per client; the rows of inactive clients are ignored.
         """
+        # `clients.trained` holds the current trainable parameters. `fit` runs the training loop
+        # from them, and its result has the new ones in `params`.
         return clients.fit(clients.trained).params
 
     def receive(self, neighbourhood: Near, merged: Payload) -> Payload:
@@ -113,6 +123,7 @@ class Local(Part):
 
         This hook also runs for clients that did not train.
         """
+        # A subclass finds the models that the clients have received in `neighbourhood`.
         return Payload()
 
 
@@ -124,7 +135,8 @@ class Train(Local):
 
 def training_rounds(run: RunSettings) -> int:
     """Return the number of rounds with local training, which the learning rate schedule spans."""
-    # Some protocols train only in their first `train_rounds` rounds; 0 means in all.
+    # `run.regime` is the communication protocol. Some protocols train only in their first
+    # `train_rounds` rounds, and the value 0 sets no limit.
     limit = getattr(run.regime, "train_rounds", 0)
     return min(run.rounds, limit) if limit else run.rounds
 
@@ -141,10 +153,12 @@ def schedule_factor(local: Local, round: int, rounds: int) -> float:
         return round / local.warmup_rounds
     elapsed = round - 1 - local.warmup_rounds
     if local.lr_schedule == "cosine":
+        # `max` keeps the angle below π, and the duration positive, in a round beyond `rounds`.
         duration = max(rounds, round) - local.warmup_rounds
         return (1 + math.cos(math.pi * elapsed / duration)) / 2
     if local.lr_schedule == "step":
         reductions = elapsed // local.lr_step_rounds
-        # The floor keeps `Fit.mean_gradient` finite in float32.
+        # Some methods recover the mean gradient by dividing the parameter change by the learning
+        # rate. The lower limit keeps that quotient finite in float32.
         return max(1e-20, local.lr_step_factor**reductions)
     return 1.0

@@ -1,13 +1,9 @@
 """The validated plan of a sweep: its runs, their saved results and the state of its search.
 
-A `Sweep` defines an experiment, a `Request` holds the options of one invocation, and `Plan.make`
-combines them. A reference is a baseline with a label of its own, and a case is a named group of
-overrides. In a search, a point is one trial's hyperparameter values, and `study.told` maps the
-numbers of finished trials to their scores.
-
-A task's score is its primary metric, such as accuracy. The local score is that metric on each
-client's own test data. A configuration's `parts` are its components, `own_parts` the custom ones,
-and `total_steps` its number of communication rounds.
+A `SweepSpec` defines an experiment, a `Request` holds the options of one invocation, and
+`Plan.make` combines them. The runs come either from a grid, which is known in advance, or from a
+search, in which Optuna chooses the hyperparameters of one trial after another. Both kinds of sweep
+can also have reference runs, which are baselines with a label of their own.
 
 The members of `Plan` come in four groups: building and validating the plan, choosing the metric
 that ranks the runs, reusing or deleting saved results, and resuming a search.
@@ -82,7 +78,8 @@ class Plan:
     planned: int = 0
     """Number of grid and reference runs, including reused ones."""
     reasons: dict[str, str] = field(default_factory=dict)
-    """Failure reasons by run ID, for failures that may be missing from the saved results."""
+    """Failure reasons by run ID, for failures that may be missing from the saved results. A failure
+    of the whole sweep has a key such as `ABORTED` instead."""
     findings: list[str] = field(default_factory=list)
     """Summary lines of a finished search."""
     notes: tuple[str, ...] = ()
@@ -94,7 +91,7 @@ class Plan:
     untested: list[str] = field(default_factory=list)
     """A message for each grid point at which tuning found no working configuration."""
     attempt: Attempt = field(default_factory=Attempt)
-    """What the sweep shares with the other attempts of its Slurm job."""
+    """The state that the sweep shares with its other attempts if Slurm requeues its job."""
     _reports_other_runs = True
     """Whether the sweep's report also shows saved runs that are not planned."""
 
@@ -106,7 +103,7 @@ class Plan:
             ConfigError: A configuration is invalid or does not fit on this machine.
         """
         request = _with_absolute_results(request)
-        sweep = sweep._at_scale(request.scale)
+        sweep = sweep._at_scale(request.scale)  # `--scale`, such as "paper", selects the axes.
         sweep.check(request)
         # Tuned and untuned runs never share a folder, so a request that switches tuning on or off
         # renames the sweep.
@@ -114,22 +111,24 @@ class Plan:
             sweep = copy.copy(sweep)
             sweep.name += "-tuned" if request.tune else "-untuned"
 
-        with fingerprint.cache_fingerprints():
+        with fingerprint.cache_fingerprints():  # Custom code is hashed only once for all run IDs.
+            # Each of the `points` is a method with the values of its swept settings.
             points = sweep.reference_points()
             if request.search == "grid":
                 points += sweep.points(request.scale)
+            # `resolve_runs` builds a configuration for each point and seed. Its four results
+            # become the plan's fields of the same names.
             base, grid, notes, space = resolve_runs(sweep, request, points)
             address = sessions.resolve(request.address)
             plan = Plan(sweep, request, base=base, space=space, address=address, grid=grid)
             plan._check_metric()
             plan.notes = (*notes, *plan._metric_notes())
-            # The runs need not fit on this machine if they are not trained now (`download` only
-            # fetches data), or if a dry run may be planning for a cluster.
-            may_be_for_cluster = request.dry_run and request.address == "auto"
-            if request.train and not (may_be_for_cluster or request.download):
+            if _must_fit_this_machine(request):
                 plan._preflight()
+            # `plan.every` has the configurations to validate, and `parts` their components. Custom
+            # components must be serializable to reach the workers, and `far` says that the workers
+            # may be on other machines.
             for parts in dict.fromkeys(config.parts for config in plan.every):
-                # Custom components must reach the workers, which may be `far`: on other machines.
                 serialization.check_serializable(parts, far=address != "local")
         plan.set_grid(grid)
         return plan
@@ -144,6 +143,16 @@ class Plan:
         self.run_ids = {config.run_id for config, _ in grid}
         self.planned = len(self.run_ids)
         self.labels = {config.run_id: label for config, label in grid if label}
+
+    @property
+    def every(self) -> list[RunConfig]:
+        """The run configurations to validate and to use for resource estimates.
+
+        These are the unfinished grid runs and sample configurations from the search space.
+        """
+        searched = self.space.examples() if self.space else []
+        runs = [*searched, *(config for config, _ in self.grid)]
+        return runs or [self.base]
 
     def _preflight(self) -> None:
         """Raise ConfigError if a run needs more CPUs or GPUs than this machine has."""
@@ -161,47 +170,30 @@ class Plan:
         for run in layouts.values():
             sessions.preflight(run, self.address)
 
-    def _check_metric(self) -> None:
-        """Raise ConfigError unless every run records the metric by which the sweep ranks runs."""
-        if not self.metric and (self.space or self.request.tune):  # The tasks' scores differ.
-            task_settings = " and ".join(dict.fromkeys(run.task.as_setting for run in self.every))
-            raise ConfigError(
-                f"{task_settings}: a search cannot compare different tasks, because their metrics "
-                "differ; run a separate sweep for each task"
-            )
-        runs = self.every
-        optional_columns = _optional_columns(runs)
-
-        # Most runs record the same columns, so each distinct kind of run is checked only once.
-        for table, custom_columns, measure_names in dict.fromkeys(map(_column_sources, runs)):
-            score, *other_measures = measure_names.split()
-            built_in = [*_numeric_columns(table), *optional_columns]
-            # The schemas call every task's score "accuracy".
-            allowed = [name.replace("accuracy", score) for name in built_in]
-            allowed += [*other_measures, *custom_columns]
-            if self.metric and self.metric not in allowed:
-                raise ConfigError(
-                    f"{self._metric_setting}: the runs do not record this metric; choose from "
-                    f"{', '.join(allowed)}, or list a value that you log in your class's `columns`"
-                )
-
-    # The column that ranks the runs, `metric`, is the first of these that applies:
-    #   1. the request's `--objective`;
-    #   2. the sweep's own `metric`, which only tuning and searches use;
-    #   3. the local score, if a method is personalized;
-    #   4. the task's score.
-    # Tables rank by `objective`, which is the same column in cases 1 and 3, and otherwise "".
+    # Tables rank the runs by the result column `objective`, and tuning and searches by `metric`.
+    # The first row that applies determines both:
+    #
+    #   condition                       objective          metric
+    #   the user gives --objective      that column        that column
+    #   the sweep defines a metric      ""                 the sweep's metric
+    #   a method is personalized        the local score    the local score
+    #   otherwise                       ""                 the task's score
+    #
+    # The task's score is its primary metric, such as accuracy, and the objective "" stands for it.
+    # The local score is the same metric on each client's own test data.
 
     @cached_property
     def _requested_objective(self) -> _Objective:
         """The column and the mode of `--objective`; each is "" unless the user gave it."""
         from fedscale.report._objective import parse
 
-        return _Objective(*parse(self.request.objective, self.base.task.main_measure.name))
+        # `parse` needs the name of the task's score to expand "accuracy" to "accuracy_mean".
+        score_name = self.base.task.main_measure.name
+        return _Objective(*parse(self.request.objective, score_name))
 
     @property
     def _metric_setting(self) -> str:
-        """The metric under the name of the argument that chose it, for messages."""
+        """The metric with the argument that chose it, for messages, as in `objective='loss'`."""
         argument = "objective" if self.request.objective else "metric"
         return f"{argument}={self.metric!r}"
 
@@ -212,13 +204,15 @@ class Plan:
         A personalized method makes it the local score. With `data.local_test`, the task's score is
         already local.
         """
-        if self.request.objective or self.sweep.metric:
-            return self._requested_objective.column  # "" if only the sweep has a metric
-        scores = {run.task.main_measure.name for run in self.every}
+        if self.request.objective:
+            return self._requested_objective.column
+        if self.sweep.metric:
+            return ""
+        score_names = {run.task.main_measure.name for run in self.every}
         has_local_test = any(run.data.client_splits.local_test for run in self.every)
-        prefers_local_score = len(scores) == 1 and any(run.personalized for run in self.every)
+        prefers_local_score = len(score_names) == 1 and any(run.personalized for run in self.every)
         if prefers_local_score and not has_local_test:
-            return f"{scores.pop()}_own_mean"
+            return f"{score_names.pop()}_own_mean"  # the column of the local score
         return ""
 
     @cached_property
@@ -239,10 +233,14 @@ class Plan:
 
         The value is None if the direction is unknown or differs between runs.
         """
-        if not (self.objective or self.sweep.metric):
-            return "max"  # true of every task's primary score
+        uses_task_score = not (self.objective or self.sweep.metric)
+        if uses_task_score:
+            return "max"  # Every task's score is higher for better models.
+        # A run without rounds (`total_steps` is 0) only clusters its clients. It records SSD-FL's
+        # convergence bound in a column named "score", for which lower is better.
         if self.metric == "score" and not any(run.total_steps for run in self.every):
-            return "min"  # Without training, the column "score" is SSD-FL's clustering objective.
+            return "min"
+        # The direction can depend on a run's components, because a custom metric declares its own.
         components = dict.fromkeys(run.parts for run in self.every)
         directions = {measures.direction(self.metric, parts) for parts in components}
         return directions.pop() if len(directions) == 1 else None
@@ -252,9 +250,9 @@ class Plan:
         """Whether the sweep looks for the highest ("max") or lowest ("min") value of its metric."""
         if self._requested_objective.mode:
             return self._requested_objective.mode
-        # The sweep's mode belongs to its metric, which an objective replaces.
-        is_replaced = self.sweep.metric and self.objective
-        if self.sweep.mode and not is_replaced:
+        # `sweep.mode` refers to `sweep.metric`, so it is ignored if `--objective` replaces that.
+        is_sweep_metric_replaced = self.sweep.metric and self.objective
+        if self.sweep.mode and not is_sweep_metric_replaced:
             return self.sweep.mode
         return self._direction or "max"
 
@@ -263,13 +261,30 @@ class Plan:
         """The objective with its direction, such as "loss:min", or "" for the task's score."""
         return f"{self.objective}:{self.mode}" if self.objective else ""
 
-    def _metric_notes(self) -> Iterator[str]:
-        """Yield notes on the metric that ranks the sweep's runs.
+    def _check_metric(self) -> None:
+        """Raise ConfigError unless every run records the metric by which the sweep ranks runs."""
+        have_different_scores = not self.metric
+        if have_different_scores and (self.space or self.request.tune):
+            task_settings = " and ".join(dict.fromkeys(run.task.as_setting for run in self.every))
+            raise ConfigError(
+                f"{task_settings}: a search cannot compare different tasks, because their metrics "
+                "differ; run a separate sweep for each task"
+            )
+        runs = self.every
+        optional_columns = _optional_columns(runs)
+        # Most runs record the same columns, so each distinct kind of run is checked only once.
+        for sources in dict.fromkeys(map(_column_sources, runs)):
+            allowed = _recorded_columns(sources, optional_columns)
+            if self.metric and self.metric not in allowed:
+                raise ConfigError(
+                    f"{self._metric_setting}: the runs do not record this metric; choose from "
+                    f"{', '.join(allowed)}, or list a value that you log in your class's `columns`"
+                )
 
-        They say that its direction is unknown, that it is the local score, or that `--until`, which
-        adds seeds until results are conclusive, uses a different metric.
-        """
-        if not (self._requested_objective.mode or self.sweep.mode or self._direction):
+    def _metric_notes(self) -> Iterator[str]:
+        """Yield the notes that the user should see about the metric that ranks the runs."""
+        is_direction_known = self._requested_objective.mode or self.sweep.mode or self._direction
+        if not is_direction_known:
             yield (
                 f"{self._metric_setting}: its direction is unknown, so it is maximized; use the "
                 f"objective {self.metric}:min or :max, or set greater_is_better on the metric"
@@ -282,24 +297,16 @@ class Plan:
                 f"{self.objective}; for the global one, add --objective {score} (in Python: "
                 f"objective={score!r})"
             )
-        # The table ranks by the objective or the score, never by another metric of the sweep.
-        if self.request.until is not None and self.metric not in ("", self.objective, score):
+        # `--until` adds seeds until the table's results are conclusive. The table ranks by the
+        # objective or the task's score, even if the sweep defines another metric.
+        differs_from_table = self.metric not in ("", self.objective, score)
+        if self.request.until is not None and differs_from_table:
             yield f"--until adds seeds according to the table's score, {score}, not {self.metric}"
 
     @property
     def folder(self) -> str:
         """The folder or URI of this sweep's results."""
         return files.join(self.request.results, self.sweep.name)
-
-    @property
-    def every(self) -> list[RunConfig]:
-        """The run configurations to validate and to use for resource estimates.
-
-        These are the unfinished grid runs and sample configurations from the search space.
-        """
-        searched = self.space.examples() if self.space else []
-        runs = [*searched, *(config for config, _ in self.grid)]
-        return runs or [self.base]
 
     @cached_property
     def widest(self) -> RunConfig:
@@ -342,6 +349,7 @@ class Plan:
                 f"results={files.display_path(self.request.results)}: {error}; choose a writable "
                 "folder or URI for the results"
             ) from None
+        # Only a tuned sweep writes the file `tuning.NAME`.
         if not self.request.tune and files.read_bytes(self.folder, tuning.NAME):
             raise ConfigError(
                 f"sweep={self.sweep.name!r}: this folder holds a tuned comparison (results of a "
@@ -387,9 +395,10 @@ class Plan:
 
     def _on_lock_lost(self) -> None:
         """Stop the sweep gracefully because another process has locked its results folder."""
-        self.ledger.lost = True
+        self.ledger.lost = True  # The ledger then does not pack the folder's result files.
         self.reasons["stopped"] = "another sweep has taken over the results folder"
-        # The lock's thread calls this, and only the main thread handles signals.
+        # The sweep stops as it does after Ctrl-C. This method runs in the lock's background thread,
+        # so it sends the signal to the main thread, which alone handles signals.
         main_thread = threading.main_thread().ident
         if main_thread is not None:
             signal.pthread_kill(main_thread, signal.SIGINT)
@@ -403,11 +412,12 @@ class Plan:
         if not self.request.fresh:
             self.done = self.ledger._completed()
             self._copy_from_other_sweeps(console)
-        planned_runs = self.every  # These still include the completed runs.
+        planned_runs = self.every  # The completed runs are removed from `grid` only below.
         recorded = self.recorded()
         self._prefer_planned_versions(planned_runs, recorded)
         self._report_reused_runs(recorded, console)
 
+        # A reused run may have been saved with another label or case (the name of its scenario).
         complete = [(config, label) for config, label in self.grid if config.run_id in self.done]
         if new_names := reuse.find_relabelled_runs(complete, recorded):
             rename(self.request.results, self.sweep.name, new_names)
@@ -418,17 +428,23 @@ class Plan:
         ]
         for line in reuse.describe_code_changes(self.grid, recorded):
             console.print(line)
-        # A tuned table shows only the current winners.
+        # Warn if the report will also show earlier runs with other settings. The report of a tuned
+        # sweep does not, because it shows only the configurations that tuning selected.
         if self._reports_other_runs and not self.request.tune:
             for line in reuse.describe_other_settings(planned_runs, self.sweep.axes, recorded):
                 console.print(line)
 
     def _prefer_planned_versions(self, runs: list[RunConfig], recorded: pd.DataFrame) -> None:
-        """Make tables show `runs` instead of saved reruns with other code or evaluation."""
+        """Make tables show the planned `runs` if the folder has several versions of them.
+
+        Versions of a run differ only in the code of a custom component or in how they are
+        evaluated. `fedscale.load` returns one of them, and `prefer_code` saves which one that is.
+        """
         evaluation_settings = recorded.filter(["eval_every", "data.eval_size"])
         has_mixed_evaluation = (evaluation_settings.nunique() > 1).any()
-        # Only these runs can have several saved versions. `counted` shows the loop's progress.
+        # Only these runs can have several versions. `own_parts` are a run's custom components.
         versioned = [run for run in runs if has_mixed_evaluation or run.own_parts]
+        # `counted` yields the same runs, and shows the progress.
         configs = (run.json_text() for run in counted(versioned, "recording versions"))
         loading.prefer_code(self.folder, configs)
 
@@ -448,18 +464,19 @@ class Plan:
     def _copy_from_other_sweeps(self, console: Console) -> None:
         """Copy the results and checkpoints that other sweeps have of the planned runs."""
         place = files.display_path(self.request.results)
-        train = self.request.train  # With `--no-train`, the sweep only reports saved results.
+        only_reports = not self.request.train  # `--no-train` only reports saved results.
         missing = [config for config, _ in self.grid if config.run_id not in self.done]
-        # Without training, a started run cannot resume, so a completed copy replaces it.
-        if copied := self.ledger.copy(missing, self.labels, replace=not train):
+        # `copy` copies completed runs and returns their IDs. A run that this sweep has started
+        # normally resumes instead. Without training it cannot, so a completed copy replaces it.
+        if copied := self.ledger.copy(missing, self.labels, replace=only_reports):
             console.print(f"{len(copied)} runs were copied from other sweeps in {place}")
         self.done |= copied
 
-        # Training can resume other sweeps' incomplete runs. A report needs only the diverged ones.
-        missing = [config for config in missing if config.run_id not in copied]
-        if not train:
-            self.ledger._copy_incomplete(missing, self.labels, ended=["diverged"])
-        elif count := self.ledger._copy_incomplete(missing, self.labels):
+        still_missing = [config for config in missing if config.run_id not in copied]
+        if only_reports:  # Of the incomplete runs, a report needs only those that diverged.
+            self.ledger._copy_incomplete(still_missing, self.labels, ended=["diverged"])
+            return
+        if count := self.ledger._copy_incomplete(still_missing, self.labels):
             console.print(f"{count} runs resume from the checkpoints of other sweeps in {place}")
 
     def clear(self, console: Console) -> None:
@@ -470,10 +487,13 @@ class Plan:
         """
         runs = [config for config, _ in self.grid]
         if self.request.fresh and self.space is not None:
-            # `replaced` has the points of the saved search, which starts anew.
+            # The search starts anew, so the runs of the saved search are deleted too. `replaced`
+            # has its points, each of which is one trial's hyperparameter values.
             runs += [run for point in self.study.replaced for run in self.runs(point)]
             self.study.forget()
-        # `ready` does the deleting, and counts the runs that can extend a run with fewer rounds.
+        # `ready` deletes the results. It also lets a new run continue a completed one that has the
+        # same settings but fewer rounds, and returns the number of such runs. `restarts` counts, by
+        # reason, the runs that have such a shorter run but cannot continue it.
         if num_extended := self.ledger.ready(runs, self.done):
             console.print(f"{num_extended} runs resume from the checkpoints of shorter runs")
         for reason, count in self.ledger.restarts.items():
@@ -531,35 +551,40 @@ class Plan:
             seed=self.request.seeds[0],
             about=self._search_identity(space),
             fresh=self.request.fresh,
-            applies=space.applies,
+            applies=space.applies,  # says whether a trial uses a given hyperparameter
             prune=self.request.prune,
             rounds=self.base.total_steps,
-            startup=startup_trials(self.request.num_samples),
+            startup=startup_trials(self.request.num_samples),  # the initial random trials
         )
+        # `told` maps the numbers of the finished trials to their scores. Only a resumed search has
+        # any at this point.
         if study.told:
             self.restore_search_runs(study, self.runs, self.recorded())
         return study
 
     def _search_identity(self, space: Space) -> dict[str, Any]:
         """Return the settings outside the search space that a saved search must have to resume."""
-        about: dict[str, Any] = {
+        # `content` returns the settings of a configuration that affect its results.
+        identity: dict[str, Any] = {
             "metric": self.metric,
             "seeds": list(self.request.seeds),
             **self.base.content(),
         }
         # Each method has a base configuration, and the first one is `self.base`.
         for method, base in list(space.bases.items())[1:]:
-            about |= {f"{method}: {key}": value for key, value in base.content().items()}
-        # The space holds only the names of components and datasets, so add their content hashes.
-        digests = {
+            identity |= {f"{method}: {key}": value for key, value in base.content().items()}
+        # A search can also choose among custom components or datasets, which the space knows only
+        # by name. Their content hashes go under "chosen", so that editing one starts a new search.
+        hashes = {
             str(value)
             for run in space.examples()
             for key, value in run.flat().items()
             if key.endswith((".code", ".sha256")) and value
         }
-        if other_digests := sorted(digests - {str(value) for value in about.values()}):
-            about["chosen"] = other_digests
-        return about
+        already_included = {str(value) for value in identity.values()}
+        if new_hashes := sorted(hashes - already_included):
+            identity["chosen"] = new_hashes
+        return identity
 
     def failed_points(self) -> set[int]:
         """Return the indices of the search trials that have a failed or diverged run."""
@@ -584,29 +609,39 @@ class Plan:
 
         Pruned runs that a crash left with the status "running" are marked as pruned.
         """
-        recorded = set(runs["run_id"])
-        unfinished = set(runs.loc[runs["status"] == "running", "run_id"])
+        # `runs` is the table of saved runs, and `runs_of` returns a point's configurations.
+        saved_ids = set(runs["run_id"])
+        running_ids = set(runs.loc[runs["status"] == "running", "run_id"])
         for number in study.told:
-            trial_ids = [run.run_id for run in runs_of(study.points[number])]
+            trial_run_ids = [run.run_id for run in runs_of(study.points[number])]
             if number in study.pruned:
-                trial_ids = trial_ids[:1]  # a pruned point ran only one seed
-                for run_id in unfinished.intersection(trial_ids):
+                trial_run_ids = trial_run_ids[:1]  # A pruned trial ran only its first seed.
+                for run_id in running_ids.intersection(trial_run_ids):
                     reason = study.pruning_reason(number)
                     store.set_status(
                         self.request.results, self.sweep.name, run_id, "pruned", reason
                     )
-            self.run_ids |= set(trial_ids) & recorded  # another search may have removed some
+            # Another search in the same folder may have deleted some of the trial's runs.
+            self.run_ids |= set(trial_run_ids) & saved_ids
 
 
 def _with_absolute_results(request: Request) -> Request:
     """Return the request with its results folder as an absolute path or a URI."""
-    # A file:// URI implies --shared-path.
+    # `--shared-path` says that all machines of a cluster see the folder. A file:// URI implies it.
     is_shared = request.shared_path or request.results.startswith("file://")
     try:
         results = files.absolute_path(request.results)
         return replace(request, results=results, shared_path=is_shared)
     except files.StoreError as error:
         raise ConfigError(f"results={files.display_path(request.results)}: {error}") from None
+
+
+def _must_fit_this_machine(request: Request) -> bool:
+    """Return whether the runs' CPUs and GPUs must be available now."""
+    if not request.train or request.download:  # The sweep only reports results or fetches data.
+        return False
+    may_plan_for_cluster = request.dry_run and request.address == "auto"
+    return not may_plan_for_cluster
 
 
 def _optional_columns(runs: list[RunConfig]) -> list[str]:
@@ -618,12 +653,32 @@ def _optional_columns(runs: list[RunConfig]) -> list[str]:
     return []
 
 
-def _column_sources(run: RunConfig) -> tuple[str, tuple[str, ...], str]:
-    """Return what determines a run's result columns: its table, custom columns and measures."""
+class _ColumnSources(NamedTuple):
+    """What determines the result columns of a run."""
+
+    table: str
+    """The name of the result table that has the run's metrics."""
+    custom_columns: tuple[str, ...]
+    """The columns that the run's components declare."""
+    measure_names: str
+    """The names of the task's metrics, joined by spaces. The first is its score."""
+
+
+def _column_sources(run: RunConfig) -> _ColumnSources:
     # A run without rounds only clusters its clients.
     table = "rounds" if run.total_steps else "clusters"
     custom_columns = tuple(name for part in run.parts for name in part.columns)
-    return table, custom_columns, run.task.measures  # The measures' names are joined by spaces.
+    return _ColumnSources(table, custom_columns, run.task.measures)
+
+
+def _recorded_columns(sources: _ColumnSources, optional_columns: list[str]) -> list[str]:
+    """Return the numeric result columns of a run, any of which can rank it."""
+    score, *other_measures = sources.measure_names.split()
+    built_in = [*_numeric_columns(sources.table), *optional_columns]
+    # These names call every task's score "accuracy". If the score is "r2", for example, the run
+    # records "r2_mean" instead of "accuracy_mean".
+    renamed = [name.replace("accuracy", score) for name in built_in]
+    return [*renamed, *other_measures, *sources.custom_columns]
 
 
 def _numeric_columns(table: str) -> list[str]:

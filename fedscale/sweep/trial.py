@@ -1,16 +1,11 @@
 """The Ray Tune trainable that trains one configuration of a sweep with each of its seeds.
 
-Each call of `step` trains until the next evaluation. Worker processes are reused between trials.
-Checkpoints are saved with the sweep's results, so a trial that Tune restarts resumes from its last
-saved round.
+A trial thus consists of one run per seed. Each call of `Trial.step` trains the current run until
+its next evaluation. Checkpoints are saved with the sweep's results, so a trial that Tune restarts
+resumes from its last saved round.
 
-A single CPU worker runs inside the trial's own actor, which saves a process and every transfer to
-it. After a restart it gets an actor of its own, so that code that crashes its process fails only
-its run.
-
-A `RoundOrchestrator` executes the rounds of one run on a `Pool` of workers, each of which has one
-of the `config.blocks()` of clients. It saves results through a `Sink`, and `committed` is its last
-saved round. A `Problem` is a run's loaded data and pretrained weights.
+A `Trial` lives in a Ray actor. It coordinates the run, while a pool of workers trains the clients.
+Both the actor and its workers are reused between trials.
 """
 
 from __future__ import annotations
@@ -54,20 +49,22 @@ class TrialContext:
     gpus: float
     """The GPUs, or the fraction of one, that each worker reserves."""
     problems: Mapping[tuple[Any, ...], Any]
-    """Object references to the loaded data and weights, by `problem_key`."""
+    """Ray's object references to each `Problem`, which is a run's loaded data and pretrained
+    weights. Runs with the same `problem_key` share one."""
     arrays: Mapping[str, UserData]
     """In-memory datasets, which trials need when the search varies `data.*` settings."""
     axes: tuple[str, ...]
     """The keys that the sweep varies; they appear in run titles."""
     labels: Mapping[str, str]
-    """Labels of reference runs, by run ID."""
+    """The display names of the sweep's baseline runs, by run ID."""
 
     def title(self, config: RunConfig) -> str:
         """Return a run's title for progress lines: its method, swept values and seed."""
         flat = config.flat()
         words = [self.labels.get(config.run_id) or config.method]
         for axis in ("case", *self.axes, "seed"):
-            key = axis if axis in flat else f"{axis}.name"  # An axis can be a whole component.
+            # An axis can be a whole component, such as "merge", which is shown as "merge.name".
+            key = axis if axis in flat else f"{axis}.name"
             value = flat.get(key, "")
             if isinstance(value, float):
                 words.append(f"{key}={value:g}")
@@ -82,10 +79,10 @@ def resources(config: RunConfig, gpus: float, memory: int = 0) -> tune.Placement
     Each worker gets one resource bundle. The actor that coordinates the workers reserves nothing.
     """
     worker = capacity.worker_bundle(config.cpus, gpus, memory)
-    if not config.uses_ray:
+    if not config.uses_ray:  # With `workers=0`, the trial's actor is itself the only worker.
         return tune.PlacementGroupFactory([worker])
     orchestrator: dict[str, float] = {}
-    workers = [worker] * len(config.blocks())
+    workers = [worker] * len(config.blocks())  # Each worker trains one block of clients.
     return tune.PlacementGroupFactory([orchestrator, *workers], strategy="PACK")
 
 
@@ -94,16 +91,18 @@ class Trial(tune.Trainable):
 
     def setup(self, config: dict[str, Any], shared: TrialContext | None = None) -> None:
         """Initialize the Ray actor with the sweep's shared data and its first trial's runs."""
+        # Tune's `config` is a dict with the trial's runs, each of which is a `RunConfig`.
         assert shared is not None
         output.ignore_write_errors()
         self._use_context(shared)
         self.shared_reference: Any = None
-        """Ray's object reference to `shared`, once a later stage of the sweep has replaced it."""
+        """Ray's object reference to `self.shared`, or None while that is the one passed here."""
         self.pool: pools.Pool | None = None
         self.pool_key: tuple[Any, ...] = ()
+        """The layout of the workers in `pool`, which decides whether a run can reuse them."""
         self.failed = False
         """Whether a run has failed on the current workers."""
-        self.capture = OutputCapture()
+        self.capture = OutputCapture()  # collects what this process prints, for the run's log
         self._begin(config)
 
     def reset(self, *args: Any, **kwargs: Any) -> Any:
@@ -123,26 +122,27 @@ class Trial(tune.Trainable):
         self.shared = shared
         loading.held.update(shared.arrays)  # The data loader looks for in-memory datasets there.
 
-    def _begin(self, config: dict[str, Any]) -> None:
-        """Forget the previous trial, and take the runs of the trial with this configuration."""
+    def _begin(self, tune_config: dict[str, Any]) -> None:
+        """Forget the previous trial, and take the runs of the trial that Tune has assigned."""
         import ray
 
-        # `setup` receives the context of the sweep's first stage. Trials of later stages bring a
-        # reference to their own.
-        reference: Any = config.get("shared")
+        # A sweep can have several stages, each with its own `TrialContext`. `setup` receives that
+        # of the first stage. A trial of a later stage has a reference to its context in "shared".
+        reference: Any = tune_config.get("shared")
         if reference != self.shared_reference:
             self.shared_reference = reference
             context: Any = ray.get(reference)
             self._use_context(context)
-        self.waiting: list[RunConfig] = list(config["runs"])
+        self.waiting: list[RunConfig] = list(tune_config["runs"])
         """The trial's unfinished runs. The first is the current one."""
-        self.restarted = bool(config.get("restarted"))
+        self.restarted = bool(tune_config.get("restarted"))
         """Whether Tune has restarted this trial after an error."""
         self.scores: list[float] = []
         """The final scores of the trial's finished runs."""
         self.conclusive = True
         """False once the infrastructure, and not the hyperparameters, has made a run fail."""
         self.current: RoundOrchestrator | None = None
+        """The object that executes the current run's rounds; None until that run starts."""
 
     def _start_run(self, config: RunConfig) -> RoundOrchestrator:
         """Return the orchestrator of a run, which resumes from its checkpoint if it has one."""
@@ -150,6 +150,9 @@ class Trial(tune.Trainable):
 
         if self.failed and self.shared.gpus:  # some errors leave a GPU unusable to the process
             self._discard_workers(config.uses_ray)
+        # A single CPU worker runs inside this actor, which saves a process and the data transfers.
+        # After a restart it gets an actor of its own, so that code that crashes its process fails
+        # only its run. With `workers=0` (not `uses_ray`), the worker always stays in this actor.
         needs_actors = len(config.blocks()) > 1 or self.shared.gpus > 0 or self.restarted
         has_actors = config.uses_ray and needs_actors
         pool = self._pool_for(config, has_actors)
@@ -159,27 +162,31 @@ class Trial(tune.Trainable):
         # Workers in other processes fetch the data from Ray's object store themselves.
         problem_or_ref = reference if has_actors and reference is not None else problem
         label = self.shared.labels.get(config.run_id, "")
-        sink = Sink(self.shared.root, self.shared.sweep, label)
+        sink = Sink(self.shared.root, self.shared.sweep, label)  # where the results are saved
         return RoundOrchestrator(config, problem_or_ref, problem.dataset, pool, sink, resume=True)
 
     def _pool_for(self, config: RunConfig, has_actors: bool) -> pools.Pool:
         """Return the previous run's workers if they suit this run, and otherwise replace them."""
         key = (has_actors, len(config.blocks()), config.cpus)
         if self.pool is not None:
-            # A pool whose workers did not start is empty.
+            # `workers` is empty if they did not start.
             if key == self.pool_key and self.pool.workers:
                 return self.pool
             self.pool.close()
         gpus = self.shared.gpus
         if has_actors:
             self.pool = pools.make_pool(config, gpus)
-        else:
+        else:  # The only worker runs in this process.
             self.pool = pools.InlinePool(config.cpus, "cuda" if gpus else "cpu")
         self.pool_key = key
         return self.pool
 
     def _load(self, config: RunConfig) -> Problem:
-        """Load a problem that the driver has not shared, because a search chose its data."""
+        """Load a run's data and weights in this process.
+
+        The driver, which is the process that started the sweep, normally shares them. It cannot do
+        so in advance if a search has chosen the run's data settings.
+        """
         import ray
 
         # The weights file of a warm start may exist only on the driver. Take the weights from any
@@ -198,12 +205,17 @@ class Trial(tune.Trainable):
         self.failed = False
         self.cleanup()
         self.pool = None
-        # Only a trial without finished runs exits; any other would restart forever.
-        if not uses_ray and not self.scores:
-            from fedscale.engine import devices
+        if uses_ray:  # The GPU was used by the workers' processes, which have now ended.
+            return
+        # A restarted trial begins again with its first run. If one of its own runs has broken the
+        # GPU, it would break it again and exit forever. So only a trial that has finished no run,
+        # and has inherited the failure from the previous trial, may exit.
+        if self.scores:
+            return
+        from fedscale.engine import devices
 
-            if not devices.is_usable("cuda"):
-                os._exit(1)
+        if not devices.is_usable("cuda"):
+            os._exit(1)
 
     def step(self) -> dict[str, Any]:
         """Train the current run up to its next evaluation and return a result dict for Ray Tune.
@@ -227,67 +239,77 @@ class Trial(tune.Trainable):
 
     def _advance(self, config: RunConfig) -> dict[str, Any]:
         """Train a run up to its next evaluation. An error in the run ends it, but not the trial."""
-        seed_index = len(self.scores)
         metric = self.shared.metric or config.task.main_measure.mean  # such as "accuracy_mean"
-        status = "running"
-        reason = ""
+        # Two round numbers tell the progress bar how far this call has come. After an error,
+        # `reached` keeps the run's total, so that the bar skips the remaining rounds.
         rounds_before = 0
-        reached = config.total_steps  # After an error, the progress bar skips the other rounds.
+        reached = config.total_steps
         try:
             if self.current is None:
                 self.current = self._start_run(config)
                 self.latest = math.nan  # the current run's most recent score
             run = self.current
-            rounds_before = run.committed
+            rounds_before = run.committed  # `committed` is the last round that has been saved.
             if not run.done:
                 run.advance()
             self._update_latest(run, metric)
             reached = run.committed
-            if run.done:
-                status = "completed"
-        except (RayError, pools.WorkerStartError):  # a node was lost; Tune reschedules the trial
+            status = "completed" if run.done else "running"
+            reason = ""
+        except (RayError, pools.WorkerStartError):  # A node was lost; Tune reschedules the trial.
             raise
-        except RUN_ERRORS as error:  # these have a complete message for the user
-            reason = str(error)
-            status = "diverged" if isinstance(error, DivergedError) else "failed"
-            self.traceback = traceback.format_exc() if status == "failed" else ""
-            # The other errors, such as a lost worker, say nothing about the hyperparameters.
-            self.conclusive &= isinstance(error, DivergedError | ClientFailedError)
-        except Exception as error:  # retrying would raise it again
-            self.traceback = traceback.format_exc()
-            status = "failed"
-            reason = files.describe_error(error)
-            self.conclusive &= not isinstance(error, OSError)
+        except Exception as error:  # Retrying would raise it again, so the run ends.
+            status, reason = self._record_error(error)
 
         self.failed |= status == "failed"
-        value = self.shared.penalty if status in ("failed", "diverged") else self.latest
-        scores_so_far = [*self.scores, value]
+        run_score = self.shared.penalty if status in ("failed", "diverged") else self.latest
+        seed_index = len(self.scores)
+        scores_so_far = [*self.scores, run_score]
         has_ended = status != "running"
         if has_ended:
-            self.scores.append(value)
+            self.scores.append(run_score)
             self.current = None
             self.waiting.pop(0)
         return {
             "score": sum(scores_so_far) / len(scores_so_far),
             "metric": metric,
-            "latest": value,
+            "latest": run_score,
             "run_id": config.run_id,
             "title": self.shared.title(config),
             "status": status,
             "reason": reason,
             "conclusive": self.conclusive,
-            "rounds_done": reached - rounds_before,  # The rounds since the previous result
-            "reached": reached,  # The last finished round, or the total after an error
+            "rounds_done": reached - rounds_before,
+            "reached": reached,
             "seed_index": seed_index,
-            "done": has_ended and not self.waiting,
+            "done": has_ended and not self.waiting,  # True makes Tune end the trial.
         }
+
+    def _record_error(self, error: Exception) -> tuple[str, str]:
+        """Set `traceback` and `conclusive` for the error that has ended the current run.
+
+        Return the run's status and the reason to show to the user.
+        """
+        if isinstance(error, DivergedError):
+            return "diverged", str(error)
+        self.traceback = traceback.format_exc()
+        if isinstance(error, ClientFailedError):  # The training code raised an exception.
+            return "failed", str(error)
+        # The other `RUN_ERRORS`, such as a lost worker, also have a complete message for the user.
+        # They say nothing about the hyperparameters, and neither does an `OSError`.
+        if isinstance(error, RUN_ERRORS):
+            self.conclusive = False
+            return "failed", str(error)
+        if isinstance(error, OSError):
+            self.conclusive = False
+        return "failed", files.describe_error(error)
 
     def _update_latest(self, run: RoundOrchestrator, metric: str) -> None:
         """Set `latest` to the run's current score, if it has one.
 
         NaN counts only at the end of the run, so that an undefined final score ranks last.
         """
-        score = run.last().get(metric)
+        score = run.last().get(metric)  # `last` returns the latest row of results.
         if score is None:
             return
         if not math.isnan(score):

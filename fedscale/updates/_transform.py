@@ -1,12 +1,10 @@
 """The stages at which a component can change updates between local training and aggregation.
 
-The engine keeps a run's transforms in an ordered list and knows none of them by name. Clients apply
-them in that order. Receivers undo the wrapping, so their stages run in reverse order.
-
-A `Payload` is a dict of tensors with one row per client. Names that start with `sent.` mark state
-that is communicated but not trained, such as the feature statistics from which a closed-form
-classifier is fitted. A `Step` is the plan of a round. The `neighbourhood` (`Near`) describes an
-aggregation, with the senders' tensors in `received`; "merge" means aggregation.
+A transform is a component such as differential privacy, an attack or a compressor. Each one derives
+from `UpdateTransform`, whose methods are the stages. The engine calls a stage on all of a run's
+transforms: in the order of `transforms(run)` on the senders, and in reverse order on the receivers.
+`Outgoing` carries the clients' updates from one transform to the next. `Transform` is the simple
+subclass that users extend.
 """
 
 from __future__ import annotations
@@ -31,30 +29,36 @@ if TYPE_CHECKING:
 
 
 class Hooks(Protocol):
-    """The engine's context managers that seed custom code and report where it failed."""
+    """The engine's context managers for calling a method of a component (`Part`)."""
 
     @property
     def seed_hook(self) -> Callable[..., AbstractContextManager[None]]:
-        """Seeds the generators while a component's method runs."""
+        """`seed_hook(part, name, clients)` seeds the random generators inside its block.
+
+        The seed depends on `name`, so that different uses get different random numbers.
+        """
 
     @property
     def attribute_errors(self) -> Callable[..., AbstractContextManager[None]]:
-        """Adds a component's name and method to an exception."""
+        """`attribute_errors(part, method)` adds a custom component's name to an exception."""
 
 
 def parameters(sent: Sequence[str]) -> list[str]:
     """Return the sorted names of the trainable parameters among the tensors that clients send."""
+    # The prefix `SENT` ("sent.") marks state that is communicated but not trained, such as buffers.
     return sorted(name for name in sent if not name.startswith(SENT))
 
 
 def statistics(sent: Sequence[str]) -> list[str]:
     """Return the sorted names of the feature statistics, e.g. Gram matrices, that clients send."""
+    # Some methods fit a classifier in closed form from these statistics, instead of training it.
     return sorted(name for name in sent if name.startswith(f"{STATS}."))
 
 
 def has_server(run: RunSettings, step: Step) -> bool:
     """Return whether clients upload to a server in this round, instead of to their peers."""
-    # A protocol that otherwise gossips can have rounds with a server.
+    # `run.regime` is the communication protocol, and `step` is its plan for one round. A protocol
+    # that otherwise gossips can have rounds with a server.
     return bool(run.regime.server) or step.phase == "server"
 
 
@@ -68,15 +72,20 @@ class Outgoing:
     """The updates of a group of clients on their way through a run's transforms.
 
     Attributes:
-        before, after: the clients' tensors before training, and with all changes so far.
+        clients: the group, with the clients' `ids`, the mask `active` and the round's `step`.
+        before, after: the clients' tensors before training, and with all changes so far. Each is a
+            `Payload`, which is a dict of tensors with one row per client.
         sent: the names of the tensors that the clients send.
-        sent_in: returns the names that they would send in the round that a `Step` plans.
-        cache, warnings: values and messages that last as long as the run.
-        altered: which clients' updates `replace` or a compressor has changed.
+        sent_in: a function that returns these names for another round.
+        hooks: the context managers in which a transform calls custom code.
+        cache: values that a transform keeps for the whole run.
+        warnings: the run's warnings for the user, to which a transform may add.
+        altered: a mask of the clients whose updates `replace` or a compressor has changed.
         changed: the tensors that the transforms have modified.
-        parameter_bytes: the size of one client's encoded parameters; None if they are not encoded.
-        audience: how many peers get each client's encoded parameters, which can be more than get
-            its message in this round; None if only those get them.
+        parameter_bytes: the size of one client's compressed parameters; None without compression.
+        audience: the number of copies of each client's compressed parameters that count as traffic;
+            None means one per message of this round. Compressed gossip needs more, because the
+            peers that may mix with a client in a later round must get every change too.
     """
 
     clients: Clients
@@ -106,16 +115,18 @@ class Outgoing:
     ) -> None:
         """Replace the update of each client in the mask `selected` by `change(update, client ID)`.
 
-        An update is the flattened change in the tensors `names` during this round; feature
-        statistics are passed as they are.
+        `names` has either only parameters or only feature statistics. For parameters, the update is
+        their flattened change during this round. For statistics, it is their flattened value.
+        `part` is the transform that makes the change.
         """
         if not names or not selected.any():
             return
-        values = flatten(self.after, names)
+        values = flatten(self.after, names)  # (clients, values per client)
+        are_statistics = bool(statistics(names))
+        # Seeding by the first name gives parameters and statistics different random numbers.
         with self.hooks.seed_hook(part, names[0], self.clients):
             for row in np.flatnonzero(selected).tolist():
-                # `names` holds either only statistics or only parameters.
-                start = 0 if statistics(names) else flat_row(self.before, names, row)
+                start = 0 if are_statistics else flat_row(self.before, names, row)
                 values[row] = start + change(values[row] - start, int(self.clients.ids[row]))
         self.store(unflatten(values, self.after, names))
         self.altered = self.altered | selected
@@ -128,27 +139,35 @@ class UpdateTransform(Part):
     """
 
     _covers_message: ClassVar[bool] = False
-    """Whether the transform must act on everything that clients send, and even in a round without
-    active clients. Differential privacy does."""
+    """Whether the transform must act on everything that clients send. This holds for differential
+    privacy, which must add its noise even in a round without active clients."""
     _per_receiver: ClassVar[bool] = False
-    """Whether peers with equal mixing weights can still get different aggregates."""
+    """Whether the transform can give different aggregates to receivers that have equal mixing
+    weights, so that the engine cannot compute one aggregate for all of them."""
 
     # What the transform requires of a run, and which clients and rounds it affects
 
     def _needs_average(self, run: RunSettings) -> str:
-        """Return why the transform cannot work with a custom aggregation of raw updates, or ""."""
+        """Return the reason why the transform needs the default aggregation, or "" if it does not.
+
+        An algorithm with its own `aggregate` method is refused with this reason.
+        """
         return ""
 
     def _check_message(self, run: RunSettings, sent: Sequence[str]) -> None:
         """Raise a ConfigError if the transform cannot act on the tensors that clients send."""
-        if not parameters(sent) and not run.head.from_statistics:
+        sends_statistics = run.head.from_statistics  # The classifier is fitted in closed form.
+        if not parameters(sent) and not sends_statistics:
             raise ConfigError(
                 f"{self.as_setting}: this setting acts on model updates, but clients send no "
                 "trained parameters; share at least one layer, or remove the setting"
             )
 
     def _faulty(self, run: RunSettings) -> np.ndarray | None:
-        """Return a mask of the clients that losses and scores leave out, or None for none."""
+        """Return a mask of the Byzantine clients, or None if the transform defines none.
+
+        The reported losses and scores leave these clients out.
+        """
         return None
 
     def _is_active(self, round: int) -> bool:
@@ -175,19 +194,21 @@ class UpdateTransform(Part):
         """Change the updates on the clients, after local training."""
 
     def _stand_ins(self, run: RunSettings, step: Step, sent: Sequence[str]) -> dict[str, str]:
-        """Map names in `sent` to those of the tensors that neighbours aggregate in their place.
+        """Return the tensors that neighbours aggregate in place of those named in `sent`.
 
-        Compressed gossip, for example, maps each parameter to the neighbours' estimate of it.
+        The result maps a name in `sent` to the name of its replacement. In compressed gossip, for
+        example, neighbours know only an estimate of each parameter, and aggregate that instead.
         """
         return {}
 
-    # Stages that act on the receivers
+    # Stages that act on the receivers. "Merge" means aggregation. The argument `neighbourhood`
+    # describes one aggregation, and has the senders' tensors in `received`.
 
     def _on_arrival(self, outgoing: Outgoing) -> None:
         """Change each update on the server, before it is added to the others."""
 
     def _reads_all_updates(self) -> bool:
-        """Return whether `_before_merge` needs the separate updates of one receiver at a time."""
+        """Return whether `_before_merge` must see one receiver at a time, with all its updates."""
         return False
 
     def _before_merge(self, neighbourhood: Near, hooks: Hooks) -> Payload:
@@ -198,7 +219,7 @@ class UpdateTransform(Part):
         """Replace the models that one receiver passes to a custom `Algorithm.aggregate`."""
 
     def _after_merge(self, neighbourhood: Near, merged: Payload, hooks: Hooks) -> Payload:
-        """Return replacements for the aggregation rule's result `merged`, and new state."""
+        """Return the tensors that overwrite those of the aggregate `merged`, and any new state."""
         return Payload()
 
     def _round_columns(self, run: RunSettings, step: Step, hooks: Hooks) -> dict[str, float]:
@@ -253,17 +274,17 @@ class Transform(UpdateTransform):
 
     def check(self, run: RunSettings) -> None:
         """Raise a ValueError if `apply` is missing, or if clients send no model updates."""
-        refuse(
-            self, {"the class is incomplete; implement apply()": not overrides_hook(self, "apply")}
-        )
+        has_apply = overrides_hook(self, "apply")
+        # `refuse` raises a ValueError with the message if the condition beside it is true.
+        refuse(self, {"the class is incomplete; implement apply()": not has_apply})
         require_updates(self, run)
 
     def _on_send(self, outgoing: Outgoing) -> None:
         clients = outgoing.clients
         change = self._per_client(outgoing, "apply")
-        outgoing.replace(
-            self, parameters(outgoing.sent), clients.active & clients.step.train, change
-        )
+        # `step.train` is a single bool, which is False in a round that only aggregates.
+        has_trained = clients.active & clients.step.train
+        outgoing.replace(self, parameters(outgoing.sent), has_trained, change)
 
 
 def transforms(run: Any) -> list[UpdateTransform]:
@@ -280,7 +301,8 @@ def is_faulty(run: Any, ids: np.ndarray) -> np.ndarray:
     """Return a boolean mask of the Byzantine clients among `ids`; all False without an attack."""
     masks = (transform._faulty(run) for transform in transforms(run))
     selected = [mask[ids] for mask in masks if mask is not None]
-    return np.logical_or.reduce([np.zeros(len(ids), bool), *selected])
+    nobody = np.zeros(len(ids), bool)  # the result if there are no masks
+    return np.logical_or.reduce([nobody, *selected])
 
 
 def count_honest(run: Any, clients: range) -> int:

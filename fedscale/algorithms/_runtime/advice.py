@@ -1,8 +1,8 @@
 """Warn about mistakes in an `Algorithm` with which a run would complete with misleading results.
 
 The engine reports the constants below when it observes the mistake. `update_warnings` infers other
-mistakes from what a call of `client_update` has read and trained. An exchange is one pass of
-`broadcast`, `client_update` and `aggregate`; a round may have several.
+mistakes from what a call of `client_update` has read and trained, and `structure_warnings` from
+what `initialize` has changed in the model.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ UNATTACKED = (
     "a node trained in aggregate(), but the attack falsifies only the change that client_update() "
     "makes; train in client_update(), or use attack.name=label_flip"
 )
+# An exchange is one pass of `broadcast`, `client_update` and `aggregate`. A round may have several.
 MISSED_MODEL = (
     "a client started a later exchange from the initial weights, because it had received no model "
     'in that round; send "model" to each client in its first exchange'
@@ -41,77 +42,97 @@ def update_warnings(client: Client, sent: bool, is_unchanged: bool) -> list[str]
 
     Args:
         client: the client, after the call.
-        sent: whether its update has a "model".
-        is_unchanged: whether that model equals the received one, and the client has not left its
-            step to a later hook either.
+        sent: whether the update that the call returned has a "model".
+        is_unchanged: whether that model equals the received one. It is False for a client that has
+            deliberately left its gradient step to a later hook, such as `aggregate`.
     """
     run: Any = client.config
-    # The activity counts the samples, batches, optimizers and backward passes of this call.
+    local = run.local  # the training settings, such as `local.epochs`
+    # `activity` records what this call did, such as how many samples and batches it read.
     activity = client._activity
-    local = run.local
-    # `position.batch` numbers the round's mini-batches from 1 under regime.mix_after=batch, and is
-    # otherwise 0. `position.exchanges` is the number of exchanges per round or mini-batch.
+    # `position` says where in the round this call took place.
     position = client._step._position
-    has_gradients = bool(activity.optimizers) or activity.meter.passes
-    # The warnings concern training. With several exchanges, a call that sends no model may well
-    # compute only a gradient, so it does not count as training.
+
+    # The warnings concern only calls that trained. A call that sends no model counts as training if
+    # it created an optimizer or ran a backward pass. The exception is a round with several
+    # exchanges, in which such a call may compute only a gradient.
+    has_gradients = bool(activity.optimizers) or activity.meter.passes > 0
     is_training = sent or (has_gradients and position.exchanges == 1)
     if not activity.samples or not is_training:
         return []
+    warnings = []
 
-    own_loop = not activity.losses  # Only `client.train` records losses.
-    num_samples = client.num_samples
-    has_read_one_epoch_at_most = activity.samples <= num_samples
-    has_read_whole_epoch = activity.samples >= num_samples
-    sample_limit = local.steps * local.batch_size  # 0 for no limit
-    limit_allows_second_epoch = not 0 < sample_limit <= num_samples
-    limit_shortens_first_epoch = 0 < sample_limit < num_samples
-    # A loss of zero leaves nothing to learn, as with a balanced softmax over a single class.
-    is_fitted = not own_loop and max(map(abs, activity.losses)) < 1e-6
+    # `client.train` records its losses and obeys `local.epochs` and `local.steps`. A call without
+    # recorded losses has a training loop of its own, which may ignore both settings.
+    has_own_loop = not activity.losses
+    epoch_size = client.num_samples
+    sample_limit = local.steps * local.batch_size
+    has_limit = sample_limit > 0  # `local.steps=0` sets no limit.
+
+    limit_allows_second_epoch = not has_limit or sample_limit > epoch_size
+    should_read_second_epoch = local.epochs > 1 and limit_allows_second_epoch
+    if has_own_loop and should_read_second_epoch and activity.samples <= epoch_size:
+        warnings.append(
+            f"local.epochs={local.epochs}, but client_update() reads its data only once; repeat "
+            "its loop client.config.local.epochs times, or set local.epochs=1"
+        )
+
+    should_stop_within_first_epoch = has_limit and sample_limit < epoch_size
+    if has_own_loop and should_stop_within_first_epoch and activity.samples >= epoch_size:
+        warnings.append(
+            f"local.steps={local.steps}, but client_update() reads more batches; use "
+            "client.train(), or stop its loop after client.config.local.steps steps"
+        )
+
+    # With regime.mix_after=batch, `client_update` is called for each mini-batch, and
+    # `position.batch` is the number of that batch, from 1. Otherwise, it is 0.
+    is_called_per_batch = position.batch > 0
     # The client gets this attribute when it loads the current mini-batch.
     has_drawn_current_batch = "_has_drawn_batch" in vars(client)
+    if is_called_per_batch and not has_drawn_current_batch and activity.batches > 1:
+        warnings.append(
+            "regime.mix_after=batch, but client_update() trains on other batches than the current "
+            "one; call client.loader() without arguments, or client.train() without a loader"
+        )
+    # `has_new_moments` means that an optimizer of the user's has started from an empty state, which
+    # is expected only for the round's first mini-batch.
+    if position.batch > 1 and activity.has_new_moments:
+        warnings.append(LOST_MOMENTUM)
 
-    # Each warning maps to whether it applies.
-    mistakes = {
-        f"local.epochs={local.epochs}, but client_update() reads its data only once; repeat its "
-        "loop client.config.local.epochs times, or set local.epochs=1": (
-            own_loop
-            and local.epochs > 1
-            and has_read_one_epoch_at_most
-            and limit_allows_second_epoch
-        ),
-        f"local.steps={local.steps}, but client_update() reads more batches; use client.train(), "
-        "or stop its loop after client.config.local.steps steps": (
-            own_loop and limit_shortens_first_epoch and has_read_whole_epoch
-        ),
-        "regime.mix_after=batch, but client_update() trains on other batches than the current "
-        "one; call client.loader() without arguments, or client.train() without a loader": (
-            position.batch and not has_drawn_current_batch and activity.batches > 1
-        ),
-        # `has_new_moments` means that an optimizer of the user's has started from an empty state.
-        LOST_MOMENTUM: position.batch > 1 and activity.has_new_moments,
-        "client_update() returned the weights that it received; return the state_dict() of the "
-        "model that it trained": is_unchanged and not is_fitted,
-    }
-    return [text for text, applies in mistakes.items() if applies]
+    # An unchanged model is no mistake if the loss was zero, as with a balanced softmax over a
+    # single class.
+    has_zero_loss = not has_own_loop and max(map(abs, activity.losses)) < 1e-6
+    if is_unchanged and not has_zero_loss:
+        warnings.append(
+            "client_update() returned the weights that it received; return the state_dict() of the "
+            "model that it trained"
+        )
+    return warnings
 
 
 def structure(model: nn.Module) -> dict[str, Any]:
-    """Return what defines a model's layers besides their tensors: classes, options and hooks."""
-    # The keys are phrases for the warning, such as "server.model.0.p" or "a hook of server.model".
+    """Describe what defines a model's layers besides their tensors: classes, options and hooks.
+
+    The keys are phrases for the warning of `structure_warnings`, and the values are only compared
+    with those of another call. For example, a dropout layer gives {"server.model.0": nn.Dropout,
+    "server.model.0.p": "0.5", …}, and two hooks on it add {"a hook of server.model.0": 2}.
+    """
     found: dict[str, Any] = {}
     for path, layer in model.named_modules(prefix="server.model"):
         found[path] = type(layer)
+        hooks_key = f"a hook of {path}"
         for name, value in vars(layer).items():
+            # PyTorch keeps each kind of hook in a dict of its own, such as `_forward_hooks`.
             if name.endswith("_hooks") and value:
-                found[f"a hook of {path}"] = found.get(f"a hook of {path}", 0) + len(value)
-            elif name != "training" and not name.startswith("_"):
-                if isinstance(value, bool | int | float | str | None):
-                    found[f"{path}.{name}"] = repr(value)
-                elif callable(value):
-                    found[f"{path}.{name}"] = getattr(value, "__qualname__", type(value))
-    for path, value in model.named_parameters(prefix="server.model"):
-        found[f"a hook of {path}"] = len(value._backward_hooks or ())
+                found[hooks_key] = found.get(hooks_key, 0) + len(value)
+                continue
+            is_option = name != "training" and not name.startswith("_")
+            if is_option and isinstance(value, bool | int | float | str | None):
+                found[f"{path}.{name}"] = repr(value)
+            elif is_option and callable(value):  # such as an activation function
+                found[f"{path}.{name}"] = getattr(value, "__qualname__", type(value))
+    for path, parameter in model.named_parameters(prefix="server.model"):
+        found[f"a hook of {path}"] = len(parameter._backward_hooks or ())
     return found
 
 

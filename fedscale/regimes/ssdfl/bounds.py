@@ -4,10 +4,13 @@ The theorems assume one gradient step per training round, bounded gradient norms
 The gradient norms, smoothness constants and losses are estimated, so the bounds are indicative
 rather than guaranteed. A bound is recorded as null when its assumptions fail.
 
-An SSD-FL cycle is a training phase, whose rounds (the paper's instances) mix models within each
-cluster, followed by `tau_r` rounds of gossip over the whole graph. A gap is the Euclidean distance
-of the clients' parameters from their mean. For each round, the engine calls `Bounds.surveys` before
-it, runs `Bounds.watch` on a worker, and passes the result to `Bounds.columns`.
+An SSD-FL cycle has two phases. In the training phase, each round (an "instance" in the paper)
+trains the models and mixes them within each cluster. In the gossip phase, each round only mixes
+them, over the whole graph. A gap is the Euclidean distance of the clients' parameters from their
+mean.
+
+After every round, `measure_step` computes the gaps and gradient norms on a worker, and
+`Bounds.columns` turns these measurements into a result row that has the bounds beside them.
 """
 
 from __future__ import annotations
@@ -44,7 +47,7 @@ def measure_step(
     before: Mapping[str, np.ndarray],
     after: Mapping[str, np.ndarray],
 ) -> dict[str, Any]:
-    """Measure how much the client models disagree and how far they moved in one step.
+    """Measure how much the client models disagree and how far they moved in one round.
 
     Args:
         clusters: the client IDs of each cluster.
@@ -53,16 +56,19 @@ def measure_step(
         before, after: the trainable parameters of all clients, before and after the round.
 
     Returns:
-        `gap` is the distance of all clients' parameters from their mean after the round. The other
-        values have one element per cluster: `start_gaps` and `cluster_gaps` are that distance
-        within the cluster before and after the round, `squares` is the squared norm of the update
-        divided by eta², and `coupling` is the disagreement penalty in Eq. 15 of the SSD-FL paper.
+        A dict in which `gap` is a number, and the other values have one element per cluster:
+
+        - `gap`: the gap of all clients after the round.
+        - `start_gaps`, `cluster_gaps`: the cluster's gap before and after the round.
+        - `squares`: the squared norm of the gradient, which is estimated as the update / eta.
+        - `coupling`: the penalty on disagreement that Eq. 15 of the paper adds to the loss.
     """
-    old = _stacked(before)
+    old = _stacked(before)  # (clients, parameters)
     new = _stacked(after)
     # Use the sparse mixing matrix if the step has one.
     weights = step.weights if step.mixing.matrix is None else step.mixing.matrix
-    # One inner product per client (m), over the parameters (p).
+    # With the mixing matrix W, the penalty of client m is ⟨θ_m, θ_m − (Wθ)_m⟩ / (2 eta), where θ is
+    # `old`. It is 0 if the client agrees with the weighted mean of its neighbours.
     coupling = np.einsum("mp,mp->m", old, old - weights @ old) / (2 * eta)
     squares = np.square((old - new) / eta).sum(axis=1)
     groups = [list(cluster) for cluster in clusters]
@@ -84,6 +90,18 @@ def _gap(theta: np.ndarray) -> float:
     return float(np.linalg.norm(theta - theta.mean(axis=0)))
 
 
+def _local_steps_per_round(run: RunSettings, client_stats: ClientStats) -> int:
+    """Return the largest number of SGD steps that a client takes in one round."""
+    regime: Any = run.regime
+    if regime.mix_after == "batch":  # Every mini-batch is a round of its own.
+        return 1
+    local = run.local
+    batches_per_epoch = max(1, math.ceil(max(client_stats["samples"]) / local.batch_size))
+    steps: int = local.epochs * batches_per_epoch
+    step_limit: int = local.steps or steps  # `local.steps=0` sets no limit.
+    return min(steps, step_limit)
+
+
 class Bounds:
     """Tracks model disagreement and gradient norms, and their bounds from the SSD-FL paper."""
 
@@ -91,38 +109,45 @@ class Bounds:
         self, run: RunSettings, clusters: Sequence[Sequence[int]], client_stats: ClientStats
     ) -> None:
         """Precompute the constants of SSD-FL's convergence bounds for the given client clusters."""
-        regime: Any = run.regime  # It is a `Cycles`, whose module imports this one.
-        local = run.local
+        # The regime is the protocol with SSD-FL's settings. Its class, `Cycles`, cannot be imported
+        # here because its module imports this one.
+        regime: Any = run.regime
         self.eta = run.local.lr
         self.clusters = clusters
-        self.length = regime._training_steps(run) + regime.tau_r  # rounds per cycle
-        # This is the communication graph; `part` returns a cluster of it as a `Subgraph`.
+        # A cycle has `length` rounds: the training rounds, and then `tau_r` gossip rounds.
+        training_rounds = regime._training_steps(run)
+        self.length = training_rounds + regime.tau_r
+
+        # `partitions` holds the communication graph. With `regime.lazy`, its mixing matrices are
+        # (I + W) / 2 instead of W.
         self.partitions = Partitions(run.graph.network(run), regime.lazy)
-        # With `mix_after=batch`, each mini-batch counts as one of the paper's τ_a instances.
-        constants = formation.bound_constants(run, client_stats) | {
-            "tau_a": regime._training_steps(run)
-        }
-        unused = ("tau_r", "gradients")  # Only the clustering needs these.
+        # `bound_constants` estimates the paper's constants from measurements on the clients.
+        constants = formation.bound_constants(run, client_stats)
+        # The paper's τ_a must count the training rounds. They exceed the setting `tau_a` if the
+        # clients mix after every mini-batch.
+        constants["tau_a"] = training_rounds
+        del constants["tau_r"], constants["gradients"]  # Only the clustering needs these.
         # `problem` holds the validated constants, such as the learning rate `eta` and the gradient
         # norm bound `B`.
-        self.problem = make_score_inputs(
-            self.partitions, **{key: value for key, value in constants.items() if key not in unused}
-        )
+        self.problem = make_score_inputs(self.partitions, **constants)
+        # Each of the `parts` is one cluster as a `Subgraph`, with the IDs of its clients in
+        # `devices` and the eigenvalues of its mixing matrix.
         self.parts = [self.partitions.part(tuple(sorted(cluster))) for cluster in clusters]
-        # The bounds within clusters hold only if no links are dropped at random.
+
+        # The bounds within clusters hold only if the links are fixed. `half_links` drops each link
+        # with probability ½ in training rounds, and `link_drop` is the probability of a failure.
         self.fixed = not regime.half_links and not run.graph.link_drop
-        # `local_steps` is the largest number of SGD steps that a client takes in one round.
-        batches_per_epoch = max(1, math.ceil(max(client_stats["samples"]) / local.batch_size))
-        steps = local.epochs * batches_per_epoch
-        step_limit = local.steps or steps  # `local.steps=0` sets no limit.
-        self.local_steps = 1 if regime.mix_after == "batch" else min(steps, step_limit)
-        # An optimizer without this setting is given the largest momentum of `optimizer.name=mixed`.
+        self.local_steps = _local_steps_per_round(run, client_stats)
+        # `optimizer.name=mixed` draws each client's momentum from `MOMENTUM`. The largest of these
+        # values is assumed for every optimizer that has no setting `momentum`.
         momentum = getattr(run.optimizer, "momentum", max(MOMENTUM))
-        # The total weight that momentum gives one gradient over all later steps.
+        # Momentum applies each gradient with the total weight 1 + momentum + momentum² + …
         self.kept = 1 / (1 - momentum) if momentum < 1 else math.inf
-        self.gap = 0.0  # the gap after the latest training round
-        self.factor = 0.0  # the bound's contraction of that gap by the gossip rounds since then
+
+        # `columns` updates these attributes in every round.
         self.instances = 0  # the training rounds so far in this phase; 0 during gossip
+        self.gap = 0.0  # the gap after the latest training round
+        self.factor = 0.0  # During gossip, the bound on the gap is `factor * gap`.
 
     @property
     def watch(self) -> Any:
@@ -142,9 +167,11 @@ class Bounds:
 
     def _begin_training_phase(self, watched: Mapping[str, Any], client_losses: np.ndarray) -> None:
         """Record the gap and the loss with which each cluster starts a training phase."""
+        # The arrays `start`, `total` and `losses` have one element per cluster.
         self.start = watched["start_gaps"]
-        self.total = np.zeros(len(self.parts))  # the summed squared gradient norms
+        self.total = np.zeros(len(self.parts))  # the sum of this phase's squared gradient norms
         cluster_losses = [client_losses[list(part.devices)].sum() for part in self.parts]
+        # The loss in the bound includes the penalty on disagreement.
         self.losses = np.array(cluster_losses) + watched["coupling"]
         self.instances = 0
 
@@ -165,12 +192,10 @@ class Bounds:
         """
         row: dict[str, float | None] = {**dict.fromkeys(COLUMNS), "gap": watched["gap"]}
         if not step.train:
-            # The factor is 1 in the first gossip round, and shrinks by `rho` in each further one.
-            follows_training = self.instances > 0
-            self.factor = 1.0 if follows_training else self.factor * rho
-            self.instances = 0
-            return row | {"gap_bound": self.factor * self.gap}
-        if self.surveys(step):
+            return row | {"gap_bound": self._advance_gossip_bound(rho)}
+
+        starts_training_phase = self.surveys(step)
+        if starts_training_phase:
             assert client_stats is not None
             self._begin_training_phase(watched, client_stats["loss"])
         self.instances += 1
@@ -180,20 +205,35 @@ class Bounds:
             "cluster_gap": float(watched["cluster_gaps"].mean()),
             "stationarity": float(self.total.mean()),
         }
-        if not self.fixed:  # Links are dropped at random.
-            return row
+        if self.fixed:
+            row |= self._cluster_bounds()
+        return row
+
+    def _advance_gossip_bound(self, rho: float) -> float:
+        """Account for one more gossip round, and return the bound on the gap of all clients.
+
+        The bound starts at the gap that training has left. Each further gossip round multiplies it
+        by `rho`, so successive rounds have the bounds gap, rho · gap, rho² · gap and so on.
+        """
+        is_first_gossip_round = self.instances > 0  # The previous round has trained.
+        self.factor = 1.0 if is_first_gossip_round else self.factor * rho
+        self.instances = 0
+        return self.factor * self.gap
+
+    def _cluster_bounds(self) -> dict[str, float | None]:
+        """Return the columns with the bounds of a training round, averaged over the clusters."""
         gap_bounds = [
             self._cluster_gap_bound(part, start)
             for part, start in zip(self.parts, self.start, strict=True)
         ]
-        row["cluster_gap_bound"] = _finite_mean(gap_bounds)
+        bounds = {"cluster_gap_bound": _finite_mean(gap_bounds)}
         if self.local_steps == 1:  # Eq. 28 assumes one gradient step per round.
             stationarity_bounds = [
                 stationarity_bound(self.problem, self.partitions, part, loss, self.instances)
                 for part, loss in zip(self.parts, self.losses, strict=True)
             ]
-            row["stationarity_bound"] = _finite_mean(stationarity_bounds)
-        return row
+            bounds["stationarity_bound"] = _finite_mean(stationarity_bounds)
+        return bounds
 
     def _cluster_gap_bound(self, part: Subgraph, start: float) -> float:
         """Bound the disagreement between a cluster's models by Eq. 31 of the SSD-FL paper.
@@ -205,16 +245,19 @@ class Bounds:
         round, and it uses absolute eigenvalues, since Metropolis matrices can have negative ones.
         """
         eta = self.problem.eta
-        q = self.instances
+        q = self.instances  # the training rounds so far in this phase
         size = len(part.devices)  # the cluster's number of clients
         # This is the second largest absolute eigenvalue of the cluster's mixing matrix.
         radius = max(part.lambda2, -part.lambda_min) if size > 1 else 0.0
         if eta >= 1 - radius:
             return math.inf
-        # This replaces the paper's number of steps q, and equals it if a round has one local step.
-        # `kept` is 1 / (1 − momentum).
-        effective_steps = self.local_steps * max(q, min(q * self.local_steps, self.kept))
+        # `effective_steps` replaces the paper's factor q, and equals it with one step per round.
+        # A round applies `local_steps` gradients. The total weight that momentum gives a gradient
+        # exceeds neither the number of steps so far nor `kept`, which is 1 / (1 − momentum).
+        momentum_weight = min(q * self.local_steps, self.kept)
+        effective_steps = self.local_steps * max(q, momentum_weight)
         drift = 2 * eta * effective_steps * self.problem.B * math.sqrt(size)
+        # Mixing shrinks the initial gap (first term), while training adds to it (second term).
         return (radius + eta) ** (q - 1) * float(start) + drift / (1 - eta - radius)
 
 
