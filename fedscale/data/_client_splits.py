@@ -1,11 +1,12 @@
 """Divide the training set into public data and each client's training and held-out samples.
 
-A `Partition` is a sequence of arrays of sample indices, one per part, stored as `indices` and
-`offsets`. While it is being built, a single `Partition` holds up to three consecutive groups of
-parts. With M clients that train and N unseen clients, which are only evaluated, these are M + N
-training parts, M + N held-out parts, and M validation parts for early stopping.
+A run has M clients that train, and may have N unseen clients, which are only evaluated.
+`partition_clients` sets aside the public samples, divides the rest among these M + N clients, and
+then holds out some of each client's samples for evaluation and for early stopping.
 
-`data.origin` is set if the partitioning scheme is custom, in which case its parts may overlap.
+The samples are described by a `Partition`, which is a sequence of parts. Each part is an array of
+sample indices, and `indices` is the concatenation of all parts. A slice of a `Partition` is another
+`Partition`.
 """
 
 from __future__ import annotations
@@ -29,10 +30,12 @@ class ClientPartition(Partition):
 
     Attributes:
         training: each client's training samples.
-        held_out: the samples that each client is evaluated on: its local validation set under
-            `data.validation`, and otherwise its local test set.
-        validation: the samples on which early stopping chooses a round; only of the M clients.
-        groups: each client's group, which determines its distribution shift.
+        held_out: the samples that each client is evaluated on. They are its local test set, or the
+            set that replaces it while hyperparameters are tuned (`data.validation`).
+        validation: the samples on which early stopping chooses a round. They are unrelated to
+            `data.validation`, and only the M clients that train have them.
+        groups: each client's group. The clients of a group share a distribution shift, such as a
+            rotation of their images.
     """
 
     def __init__(
@@ -60,12 +63,17 @@ def partition_clients(data: Data, train: Split, seed: int, validation: float = 0
     splits = data.client_splits
     holds_out_samples = splits.local_test or splits.public_size or validation
     if not holds_out_samples and not data.client_shift.active:
-        return data.partition_of(train, seed)
-    # `train.partition` usually calls the function with `train` itself. A tokenized split passes its
-    # whole texts instead, so that no text has sequences in both a training and a held-out part.
-    parts = train.partition(
-        lambda examples: _with_validation(_divide(data, examples, seed), data, seed, validation)
-    )
+        return data.partition_of(train, seed)  # This applies just the scheme `data.partition`.
+
+    def all_parts(examples: Split) -> Partition:
+        """Return M + N training parts, M + N held-out parts, and any M validation parts."""
+        training_and_held_out = _divide(data, examples, seed)
+        return _with_validation(training_and_held_out, data, seed, validation)
+
+    # `train.partition` usually just returns `all_parts(train)`. A tokenized split passes its whole
+    # texts instead, so that no text has sequences in both a training and a held-out part. The
+    # function must return one `Partition`, so the three kinds of parts are separated afterwards.
+    parts = train.partition(all_parts)
     clients = data.clients + splits.unseen_clients  # M + N
     return ClientPartition(
         training=parts[:clients],
@@ -78,7 +86,8 @@ def partition_clients(data: Data, train: Split, seed: int, validation: float = 0
 
 def public_rows(data: Data, train: Split, seed: int) -> np.ndarray:
     """Return the sorted indices of the training samples that `data.public` keeps from clients."""
-    # The public samples are the only part of a partition, which keeps tokenized texts whole.
+    # The draw goes through `train.partition` as a partition with a single part. It thus selects
+    # whole texts of a tokenized split, as it does in `partition_clients`.
     return train.partition(lambda examples: Partition.of([_draw_public(data, examples, seed)]))[0]
 
 
@@ -91,26 +100,30 @@ def shift_training_set(data: Data, dataset: Dataset, parts: Partition, seed: int
     assert isinstance(parts, ClientPartition)
     sample_groups = np.zeros(len(dataset.train), np.int32)  # Each sample gets its client's group.
     for partition in (parts.training, parts.held_out, parts.validation):
-        client_groups = parts.groups[: len(partition)]
+        client_groups = parts.groups[: len(partition)]  # `validation` lacks the unseen clients.
         sample_groups[partition.indices] = np.repeat(client_groups, partition.sizes)
+    # Rotations and label permutations affect all samples, but label noise only the training ones.
     train = shift.apply(dataset.train, sample_groups, classes)
     train = shift.add_noise(train, parts.training.indices, sample_groups, classes, seed)
     return replace(dataset, train=train)
 
 
 def client_names(data: Data, dataset: Dataset, parts: Partition) -> list[str]:
-    """Return the name of each client that trains, or [] unless the clients are the data's own.
+    """Return the name of each client that trains, or [] unless the clients are natural.
 
-    A run may use a random selection of the data's clients, so their samples identify them. A
-    selected client without samples gets the name "".
+    Natural clients are those that the data itself defines, such as writers or hospitals. A run may
+    use a random selection of them, so each one is identified by its samples. A selected client
+    without samples gets the name "".
     """
     names = np.asarray(dataset.client_names)
     if not (data._keeps_natural_clients and len(names)) or dataset.train.clients is None:
         return []
-    # `owners` has each client's index in `names`, or -1 if it is unknown. If the run uses all of
-    # the data's clients, they keep their order. Otherwise, only a client's first sample tells.
+    # `owners` has each client's index in `names`. A run that uses all natural clients keeps their
+    # order. In any other run, the index starts as -1, which means that it is unknown.
     uses_all_clients = len(parts) == len(names)
     owners = np.arange(len(parts)) if uses_all_clients else np.full(len(parts), -1)
+    # A client that has samples is identified by the first one. `offsets[:-1]` says where each part
+    # starts in `indices`, and `train.clients` has the owner of each sample.
     has_samples = parts.sizes > 0
     first_samples = parts.indices[parts.offsets[:-1][has_samples]]
     owners[has_samples] = dataset.train.clients[first_samples]
@@ -138,13 +151,15 @@ def unscored_warning(data: Data, parts: ClientPartition) -> str:
 
 def check_evaluated(data: Data, parts: Partition, evaluated: np.ndarray) -> None:
     """Raise a ValueError if none of the evaluated clients has held-out samples to be scored on."""
-    if (
-        data.client_splits.local_test
-        and not cast(ClientPartition, parts).held_out.sizes[evaluated].any()
-    ):
+    if not data.client_splits.local_test:
+        return
+    held_out_sizes = cast(ClientPartition, parts).held_out.sizes[evaluated]
+    if not held_out_sizes.any():
+        # A client needs a training sample and a test sample, and a third one for `data.validation`.
+        min_samples = 3 if data.validation else 2
         raise ValueError(
             f"data.local_test={data.local_test:g}: every evaluated client has fewer than "
-            f"{3 if data.validation else 2} samples, too few to split; use fewer clients"
+            f"{min_samples} samples, too few to split; use fewer clients"
         )
 
 
@@ -158,12 +173,16 @@ def check_validated(parts: Partition, evaluated: np.ndarray) -> None:
 
 
 def _with_validation(parts: Partition, data: Data, seed: int, fraction: float) -> Partition:
-    """Move a fraction of the first M clients' samples to M further parts, unless it is 0."""
+    """Append M parts for early stopping, which take a fraction of the first M parts' samples.
+
+    `parts` is returned unchanged if the fraction is 0.
+    """
     if not fraction:
         return parts
     rng = seeds.component_stream(seed, "<early stopping>")
     training, validation = partitioning.hold_out_rows(parts[: data.clients], fraction, rng)
-    if data.origin and np.isin(validation.indices, training.indices).any():
+    is_custom_scheme = bool(data.origin)  # Only a custom scheme can make parts overlap.
+    if is_custom_scheme and np.isin(validation.indices, training.indices).any():
         raise ValueError(
             f"{data.as_setting}: some samples belong to several clients, so early stopping cannot "
             "hold them out; assign each sample to at most one client"
@@ -178,6 +197,7 @@ def _joined(*partitions: Partition) -> Partition:
 
 
 def _draw_public(data: Data, train: Split, seed: int) -> np.ndarray:
+    """Return the sorted indices of the public samples, which depend only on the seed and sizes."""
     size = data.client_splits.public_size
     if size >= len(train):
         raise ValueError(
@@ -190,35 +210,39 @@ def _draw_public(data: Data, train: Split, seed: int) -> np.ndarray:
 
 
 def _divide(data: Data, train: Split, seed: int) -> Partition:
-    """Return the training samples of all clients, followed by their held-out samples."""
+    """Return the M + N training parts, followed by the M + N held-out parts."""
     splits = data.client_splits
     parts = _partition_private(data, train, seed)
     needs_disjoint_parts = splits.local_test or data.client_shift.active
-    if needs_disjoint_parts and data.origin and np.bincount(parts.indices).max(initial=0) > 1:
+    is_custom_scheme = bool(data.origin)  # Only a custom scheme can make parts overlap.
+    if needs_disjoint_parts and is_custom_scheme and np.bincount(parts.indices).max(initial=0) > 1:
         raise ValueError(
             f"{data.as_setting}: some samples belong to several clients, so they cannot be "
             "held out or shifted per client; assign each sample to at most one client"
         )
     if splits.unseen_clients:
         parts = _move_unseen_last(parts, data, seed)
-    if not splits.local_test:  # Every client gets an empty held-out part.
+    if not splits.local_test:  # Padding the sizes with zeros appends an empty part per client.
         return Partition.from_sizes(parts.indices, np.pad(parts.sizes, (0, len(parts))))
     _check_sizes(data, parts.sizes)
     rng = seeds.component_stream(seed, "<local test>")
     parts, held_out = partitioning.hold_out_rows(parts, splits.local_test, rng)
-    if data.validation:  # While tuning, a validation set replaces the test set, which is unused.
+    if data.validation:
+        # Tuning must not see the local test sets. They are discarded, and a second set is held out
+        # of the remaining training samples to take their place.
         parts, held_out = partitioning.hold_out_rows(parts, data.validation, rng)
     return _joined(parts, held_out)
 
 
 def _partition_private(data: Data, train: Split, seed: int) -> Partition:
     """Divide the samples that are not public among all M + N clients."""
-    everyone = data.with_unseen_clients()
+    everyone = data.with_unseen_clients()  # In these settings, `clients` is M + N.
     if not data.client_splits.public_size:
         return everyone.partition_of(train, seed)
     private = np.delete(np.arange(len(train)), _draw_public(data, train, seed))
     parts = everyone.partition_of(train.at(private), seed)
-    return Partition(private[parts.indices], parts.offsets)  # with indices into `train` again
+    # The parts hold positions in `private`, which are converted back to indices into `train`.
+    return Partition(private[parts.indices], parts.offsets)
 
 
 def _move_unseen_last(parts: Partition, data: Data, seed: int) -> Partition:

@@ -36,7 +36,8 @@ class FlowerPartition(Data):
         from datasets import Dataset
 
         order = seeds.stream(seed, "partition").permutation(len(labels))
-        # The partitioner may ask for any of the usual names of a label column, so all are provided.
+        # The partitioner may ask for the labels under any of the usual column names (`LABELS`), or
+        # under `data.label` if the user has set it. The table has a copy under each of these names.
         label_names = filter(None, [*LABELS, self.label])
         columns = dict.fromkeys(label_names, labels[order])
         partitioner = deepcopy(self.source[0])
@@ -55,6 +56,7 @@ class FlowerPartition(Data):
                 f"data.clients={self.clients}: {self.display_name} makes {count} partitions; set "
                 f"data.clients={count}"
             )
+        # `rows` has each client's sample indices in shuffled order, and `sort_rows` sorts them.
         return partitioning.sort_rows(Partition.of(rows))
 
 
@@ -71,16 +73,25 @@ def class_for(value: Any) -> type[Data] | None:
             f"data.partition={type(value).__name__}: the partitioner already has a dataset; pass "
             "it as data=partitioner to use that dataset, or pass a new partitioner"
         )
-    # The property `num_partitions` needs a dataset, so the count is read from the attributes. If
-    # that fails, `_partition_samples` later tells the user the right value of `data.clients`.
-    count = getattr(value, "_num_partitions", None) or vars(value).get("num_partitions")
-    # These class attributes make the partitioner's count the default of `data.clients`.
-    clients_field = {"clients": count, "__annotations__": {"clients": Annotated[int, Field(ge=1)]}}
     cls = type(value)
+    class_attributes = _clients_default(value)
+    # This creates a subclass of `FlowerPartition` with the name and the module of the partitioner's
+    # class. The copy of the partitioner becomes its `source[0]`.
     return make_component_class(
-        FlowerPartition,
-        deepcopy(value),
-        cls.__name__,
-        cls.__module__,
-        **(clients_field if count else {}),
+        FlowerPartition, deepcopy(value), cls.__name__, cls.__module__, **class_attributes
     )
+
+
+def _clients_default(partitioner: Any) -> dict[str, Any]:
+    """Return the class attributes that make the partitioner's count the default of `data.clients`.
+
+    There are none if the count is unknown. `_partition_samples` then tells the user the right value
+    of `data.clients`, should it differ.
+    """
+    # Flower's property `num_partitions` needs a dataset, so the count is read from the attribute
+    # behind it, or else from a plain instance attribute of that name.
+    count = getattr(partitioner, "_num_partitions", None) or vars(partitioner).get("num_partitions")
+    if not count:
+        return {}
+    # These attributes equal the Pydantic field `clients: Annotated[int, Field(ge=1)] = count`.
+    return {"clients": count, "__annotations__": {"clients": Annotated[int, Field(ge=1)]}}

@@ -1,17 +1,16 @@
 """Guess the roles of a folder's names when `data.layout` does not state them.
 
-These guesses keep the readings of earlier releases. Add none: `_roles` offers patterns for every
-other layout. A site is any natural client, such as a hospital or an image domain.
+The roles of a file are its split, its client and its class. A guess is an `Assignment`, which has
+one `Entry` with these roles per file. Each entry also has the `data.layout` pattern that describes
+its path, such as {client}/{label}/*, so that messages can show how the path was read.
 
-The roles of a file are its split, client and class. An `Entry` holds them with the `data.layout`
-pattern that describes the path, such as {client}/{label}/*, and an `Assignment` holds all entries.
-`TRAINS` and `TESTS` list the names of the splits, starting with "train" and "test".
+`guess_tables` handles tables, and `guess_samples` handles folders with one image or text per file.
+The hard case of the latter is OUTER/INNER/FILE, which may mean SITE/CLASS/FILE or
+CLASS/SUBFOLDER/FILE. A site is a client that the data itself defines, such as a hospital or an
+image domain; such clients are also called natural.
 
-`guess_tables` handles tables, and `guess_samples` folders with one image or text per file. The hard
-case of the latter is OUTER/INNER/FILE, which may mean SITE/CLASS/FILE or CLASS/SUBFOLDER/FILE. A
-"reading" is one such interpretation. `_parse` divides each path, `_choose_reading` finds the
-clients' folder level, `_plain_entries` or `_site_entries` assigns the roles, and `_doubts` explains
-why they may be wrong.
+These guesses exist so that folders are read as in earlier releases. Do not add further guesses:
+for every other layout, `_roles` suggests patterns to the user.
 """
 
 from __future__ import annotations
@@ -56,14 +55,15 @@ _SYNONYMS = {"training": "train", "testing": "test", "validation": "val", "valid
 _SITE = re.compile(
     r"(client|site|hospital|cent(er|re)|domain|silo|node|party|institution)(\d.*|[\W_].+)", re.I
 )
+"""Matches names that suggest a site, such as client3 or hospital_north."""
 _RECORDING = re.compile(
     r"(clip|vid(eo)?|seq(uence)?|take|session|scan|slide|study|series|case|patient|subject|batch)"
     r"([\W_]*\d.*|[\W_][a-z]\d*)|clip[\W_].+",
     re.I,
 )
-"""Matches names such as clip_3 or patient07, which are hardly classes; see `_doubts`."""
+"""Matches names that are unlikely to be classes, such as clip_3 or patient07."""
 _LIST = re.compile(r"(.+)_(train|test)\.txt")
-"""Matches the name of a list of a domain's images, as in DomainNet."""
+"""Matches files such as DomainNet's clipart_train.txt, which list a domain's images in a split."""
 
 
 def guess_tables(files: Sequence[File]) -> Assignment:
@@ -75,9 +75,11 @@ def guess_tables(files: Sequence[File]) -> Assignment:
         LayoutError: some files belong to no split although others do, or none is for training.
     """
     entries = [_locate_table(file) for file in files]
-    # A single file is the training set, unless its name starts with a split.
+    # `TRAINS` lists the names of the training split, and `TRAINS[0]` is "train". A single file is
+    # the training set, unless its name starts with a split; its pattern then ends with {split}*.
     if len(entries) == 1 and not entries[0].pattern.endswith(f"{SPLIT}*"):
-        return Assignment([Entry(files[0], TRAINS[0], "", "", literal(files[0].name))])
+        pattern = literal(files[0].name)  # This pattern matches the file's own name.
+        return Assignment([Entry(files[0], TRAINS[0], client="", label="", pattern=pattern)])
     no_split = [entry.file.name for entry in entries if not entry.split]
     has_training_split = any(entry.split in TRAINS for entry in entries)
     if has_training_split and no_split:
@@ -105,36 +107,45 @@ def without_clients(guess: Assignment) -> Assignment:
 
 
 def _locate_table(file: File) -> Entry:
-    """Return the split and the client that a table's path names, and the path's pattern."""
+    """Return the split and the client that a table's path names, and the path's pattern.
+
+    For example, eu/north_train.csv has the split "train", the client "eu/north" and the pattern
+    {client}/{client}_{split}.csv. The split is "" if the path names none.
+    """
     *folders, name = file.name.split("/")
     stem = name[: name.lower().rindex(delimited.file_extension(name))]
     extension = literal(name[len(stem) :])
-    # `whole_split` gives the split that a name denotes, or "". `literal` gives a name's pattern.
-    parts = [literal(folder) if whole_split(folder) else CLIENT for folder in folders]
-    client = [folder for folder in folders if not whole_split(folder)]
+    # `whole_split` gives the split that a whole name denotes, or "". Every other folder is a part
+    # of the client's name. `literal` gives the pattern that matches a fixed name.
+    pattern_parts = [literal(folder) if whole_split(folder) else CLIENT for folder in folders]
+    client_parts = [folder for folder in folders if not whole_split(folder)]
+    # These are the words in the stem that denote a split, each with the text `before` it.
     words = split_words(stem)
     split = ""
     if words and words[0].is_prefix:  # train.csv, train-0.csv
         split = words[0].split
-        parts.append(f"{SPLIT}*")
-    elif words and words[-1].is_suffix:  # CLIENT_train.csv
+        pattern_parts.append(f"{SPLIT}*")
+    elif words and words[-1].is_suffix:  # CLIENT_train.csv, where `before` is "CLIENT_"
         split = words[-1].split
         separator = words[-1].before[-1]
-        client.append(words[-1].before[:-1])
-        parts.append(CLIENT + literal(separator) + SPLIT + extension)
+        client_parts.append(words[-1].before[:-1])
+        pattern_parts.append(CLIENT + literal(separator) + SPLIT + extension)
     else:  # CLIENT.csv, train/CLIENT.csv
-        client.append(stem)
-        parts.append(CLIENT + extension)
-        if depths := [depth for depth, folder in enumerate(folders) if whole_split(folder)]:
-            split = whole_split(folders[depths[-1]])
-            parts[depths[-1]] = SPLIT
-    return Entry(file, split, "/".join(client), "", "/".join(parts))
+        client_parts.append(stem)
+        pattern_parts.append(CLIENT + extension)
+        split_depths = [depth for depth, folder in enumerate(folders) if whole_split(folder)]
+        if split_depths:  # The innermost folder that names a split decides.
+            split = whole_split(folders[split_depths[-1]])
+            pattern_parts[split_depths[-1]] = SPLIT
+    client = "/".join(client_parts)
+    return Entry(file, split, client, label="", pattern="/".join(pattern_parts))
 
 
 def _doubtful_tables(entries: Sequence[Entry], has_training_split: bool) -> str:
-    """Describe the files, such as val_thorens.csv, whose split may be a part of a client's name.
+    """Return a warning about the files whose split may have been misread, or "" if there are none.
 
-    `has_training_split` says whether the training files are named as such.
+    For example, val_thorens.csv is read as validation data, but Val Thorens may be a client.
+    `has_training_split` says whether the path of any file names the training split.
     """
     clients = {entry.client for entry in entries if entry.split in TRAINS}
     doubtful = []
@@ -142,7 +153,10 @@ def _doubtful_tables(entries: Sequence[Entry], has_training_split: bool) -> str:
         *folders, name = entry.file.name.split("/")
         is_training = entry.split in TRAINS
         folder_splits = [whole_split(folder) for folder in folders if whole_split(folder)]
+        # A folder may contradict the file's name, as in train/val_thorens.csv.
         contradicted = any((split in TRAINS) != is_training for split in folder_splits)
+        # Otherwise, the split is credible if the dataset names its training files, the file lies in
+        # a split's folder, its whole stem is a split (val.csv), or its client has training data.
         confirmed = has_training_split or folder_splits or whole_split(name.partition(".")[0])
         if contradicted or not (confirmed or entry.client in clients):
             doubtful.append(f"{entry.file.name} is read as a {entry.split} file")
@@ -150,16 +164,18 @@ def _doubtful_tables(entries: Sequence[Entry], has_training_split: bool) -> str:
 
 
 class _Path(NamedTuple):
-    """The folders above a file, divided into its split and those that may be clients or classes.
+    """What the folders above a file say before its client and its class are known.
 
     For north/train/cat/1.png, the split is "train", `folders` is ("north", "cat"), `split_depth` is
-    1, and `parts` is ("", "{split}", "", "*").
+    1, and `parts` is ("", "{split}", "", "*"). The images of one folder have equal paths.
 
     Attributes:
-        folders: the folders that may be clients or classes. Their levels count from 1.
+        split: the split that the path names, or "".
+        folders: the folders that may be clients or classes. Level 1 is `folders[0]`.
         split_depth: how many of those lie above the split's folder.
-        in_clients: whether the path has the folder clients/.
-        parts: the pattern of each folder and of the file's name; "" for those in `folders`.
+        in_clients: whether the file lies below the folder clients/.
+        parts: the pattern of each folder and of the file's name. Each of `folders` leaves a gap
+            (""), which `_pattern` fills once the folder's role is known.
     """
 
     split: str
@@ -170,10 +186,12 @@ class _Path(NamedTuple):
 
 
 _Located = tuple[File, _Path]
+"""A file with its parsed path."""
 
 
 @lru_cache(maxsize=256)  # The files are sorted, so those of one folder follow each other.
 def _parse_folder(name: str) -> _Path:
+    """Parse the folder part of a file's name, such as "north/train/cat"."""
     split = ""
     split_depth = 0
     in_clients = False
@@ -181,13 +199,16 @@ def _parse_folder(name: str) -> _Path:
     parts = []
     for folder in name.split("/") if name else ():
         if not split and (word := whole_split(folder)):
+            # Only the outermost folder that is named like a split counts as one.
             split = _SYNONYMS.get(word, word)
             split_depth = len(folders)
             parts.append(SPLIT)
-        elif not (in_clients or folders) and folder == _CLIENTS_NAME:
+        elif folder == _CLIENTS_NAME and not in_clients and not folders:
+            # The folder clients/ counts only once, and only above all clients and classes.
             in_clients = True
             parts.append(folder)
         elif folder.lower() in IMAGE_FOLDERS and (split or folders):
+            # A folder such as images/ has no role if it lies below a split, a client or a class.
             parts.append(folder)
         else:
             folders.append(folder)
@@ -212,28 +233,39 @@ def _parse(file: File) -> _Path:
     )
 
 
-@lru_cache(maxsize=256)
-def _pattern(prefix: str, parts: tuple[str, ...], roles: tuple[str, ...]) -> str:
-    """Return a path's pattern. The gaps in `parts` get the `roles` in order, and then *."""
-    remaining = iter(roles)
-    names = [part or next(remaining, "*") for part in parts]
-    while len(names) > 1 and names[-1] == "*" and names[-2].lower() in ("*", *IMAGE_FOLDERS):
-        del names[-2]  # A final * also matches folders.
-    return prefix + "/".join(names)
-
-
 def enclosing_pattern(files: Sequence[File], inside: Sequence[File]) -> str:
-    """Return the pattern of the folders that `strip_enclosing_folders` removed from `files`."""
+    """Return the pattern of the outer folders that enclose all `files`, such as "pets/".
+
+    `inside` holds the same files after `strip_enclosing_folders` has removed those folders from
+    their names, so that pets/cat/1.png has become cat/1.png.
+    """
     return literal(files[0].name.removesuffix(inside[0].name)) if files else ""
+
+
+class _Reading(NamedTuple):
+    """An interpretation of OUTER/INNER/FILE, which says which folders are clients.
+
+    Attributes:
+        client_level: 1 if the outer folders are clients, and 2 if the inner ones are. With 0, the
+            outer folders are classes, or the layout is clients/CLIENT/CLASS/FILE.
+        two_readings: whether the outer folders are clients in a run that asks for natural clients,
+            and classes in any other run.
+        disputed: whether some releases took the outer folders for classes, and others for sites.
+    """
+
+    client_level: int
+    two_readings: bool = False
+    disputed: bool = False
 
 
 def guess_samples(
     samples: Sequence[File], files: Sequence[File], client: str, natural: bool, texts: bool = False
 ) -> tuple[Assignment, bool]:
-    """Guess the split, client and class of each image or text. Also return if the layout is plain.
+    """Guess the split, client and class of each image or text.
 
-    The plain layouts are CLASS/FILE and clients/CLIENT/CLASS/FILE, optionally under train/ and
-    test/. Their readers check them.
+    Return the guess, and whether the layout is plain. The plain layouts are CLASS/FILE and
+    clients/CLIENT/CLASS/FILE, optionally under train/ and test/. They are validated further by the
+    code that reads the files.
 
     Args:
         samples: the image or text files.
@@ -247,43 +279,57 @@ def guess_samples(
     """
     inside = strip_enclosing_folders(samples)
     prefix = enclosing_pattern(samples, inside)
-    listed, lists = listed_splits(inside, files)
-    located = [(file, _parse(file)) for file in inside if not listed or file.name in listed]
-    if listed:
-        located = [(file, path._replace(split=listed[file.name])) for file, path in located]
-    # The number of training files in each folder.
+    # Some datasets list the samples of each split in text files. Only the listed samples are then
+    # used, and the lists determine their splits.
+    split_by_name, list_paths = listed_splits(inside, files)
+    located = [
+        (file, _parse(file)) for file in inside if not split_by_name or file.name in split_by_name
+    ]
+    if split_by_name:
+        located = [(file, path._replace(split=split_by_name[file.name])) for file, path in located]
+    # This counts the training files of each path. `TESTS` names the test and validation splits.
     training = Counter(path for _, path in located if path.split not in TESTS)
-    if not training or client not in ("", *LEVELS, NO_CLIENTS):
+    is_valid_for_folders = client in ("", *LEVELS, NO_CLIENTS)
+    if not training or not is_valid_for_folders:  # There is nothing to guess from.
         return Assignment(_plain_entries(inside, prefix, texts)), True
 
     if client in LEVELS:
         reading = _Reading(client_level=int(client))
     elif client == NO_CLIENTS:
         reading = _Reading(client_level=0)
-    elif lists:  # The lists name the outer folders as domains.
+    elif list_paths:  # The lists name the outer folders as domains.
         reading = _Reading(client_level=1)
     else:
         reading = _choose_reading(located, training, natural)
+
     level = reading.client_level
-    is_plain = not level and not _have_inner_splits({path for _, path in located})
+    is_plain = level == 0 and not _have_inner_splits({path for _, path in located})
     if is_plain:
         guess = Assignment(_plain_entries(inside, prefix, texts))
     else:
-        # The revision enters the dataset's hash, so runs on an earlier misreading are not reused.
-        revision = LAYOUT_REVISION
-        if reading.two_readings and not level:
-            revision += 1  # Releases that refused this folder gave its other reading the same hash.
         guess = Assignment(
             _site_entries(located, prefix, level, texts),
-            revision=revision,
-            level=str(level) if level else "",
-            numeric_clients=True,
-            lists=lists,
+            revision=_revision(reading),
+            level=str(level) if level else "",  # the value of `data.client` for this reading
+            numeric_clients=True,  # Clients that are named by numbers are sorted as numbers.
+            lists=list_paths,
         )
-    if not client:
-        doubt, unclear = _doubts(training, reading)
-        guess = replace(guess, doubt=doubt, unclear=unclear, two_readings=reading.two_readings)
+    if not client:  # The user has not chosen the reading, so it may be wrong.
+        warning, error = _doubts(training, reading)
+        guess = replace(guess, doubt=warning, unclear=error, two_readings=reading.two_readings)
     return guess, is_plain
+
+
+def _revision(reading: _Reading) -> int:
+    """Return the number that enters the dataset's hash if the layout is not plain.
+
+    Earlier releases misread such layouts. The number keeps their stored runs from being reused.
+    """
+    if reading.two_readings and reading.client_level == 0:
+        # Some releases read these outer folders only as clients, and stored those runs under
+        # `LAYOUT_REVISION`. Reading them as classes therefore needs another number.
+        return LAYOUT_REVISION + 1
+    return LAYOUT_REVISION
 
 
 def folder_clients(files: Sequence[File], level: int) -> np.ndarray:
@@ -300,7 +346,8 @@ def listed_splits(
 ) -> tuple[dict[str, str], frozenset[str]]:
     """Take the splits from files such as clipart_train.txt, if they list every domain's images.
 
-    Return the split of each listed sample by name, and the paths of the lists.
+    A sample's domain is its top folder. Return the split of each listed sample by name, and the
+    paths of the lists. Both are empty unless there are several domains, each with a training list.
     """
     lists = []  # (file, domain, split)
     for file in files:
@@ -325,44 +372,36 @@ def listed_splits(
     return listed, paths_of(file for file, _, _ in lists)
 
 
-class _Reading(NamedTuple):
-    """Which folders are read as clients.
-
-    Attributes:
-        client_level: 1 for the outer folders, or 2 for the inner ones. 0 leaves the outer folders
-            to be classes, or to the plain layout clients/CLIENT/CLASS/FILE.
-        two_readings: whether the level depends on the run's request for natural clients.
-        disputed: whether some releases took the outer folders for classes, and others for sites.
-    """
-
-    client_level: int
-    two_readings: bool = False
-    disputed: bool = False
-
-
 def _choose_reading(
     located: Sequence[_Located], training: Counter[_Path], natural: bool
 ) -> _Reading:
     """Decide whether the outer folders are sites. `training` counts the files of each path."""
     if all(path.in_clients for path in training):
+        # The clients are known. A plain layout has the level 0, because `_plain_entries` finds its
+        # clients itself.
         return _Reading(client_level=0 if _are_plain_clients(located) else 1)
 
     # Sites need most files to lie in OUTER/INNER/, with several names at both levels.
     nested = Counter({path: count for path, count in training.items() if len(path.folders) > 1})
     pairs = {path.folders[:2] for path in nested}
     outer = {outer_name for outer_name, _ in pairs}
+    # For each inner name, this is the number of outer folders that contain it.
     inner = Counter(inner_name for _, inner_name in pairs)
     if 2 * nested.total() <= training.total() or len(outer) < 2 or len(inner) < 2:
         return _Reading(client_level=0)
-    if all(_SITE.fullmatch(name) for name in inner):
+    if all(_SITE.fullmatch(name) for name in inner):  # In cat/site1/, the outer folder is a class.
         return _Reading(client_level=0)
 
-    # Three signs point to sites: the inner names recur, as classes do; the outer folders are named
-    # like sites; and they lie above the splits' folders.
-    shared = sum(count for path, count in nested.items() if inner[path.folders[1]] > 1)
-    recurring = 2 * shared >= nested.total()
+    # Three signs suggest that the outer folders are sites. First, at least half of the nested files
+    # have an inner name that recurs in several outer folders, as a class does.
+    num_recurring = sum(count for path, count in nested.items() if inner[path.folders[1]] > 1)
+    recurring = 2 * num_recurring >= nested.total()
+    # Second, the outer folders are named like sites.
     named_sites = all(_SITE.fullmatch(name) for name in outer)
+    # Third, they lie above the splits' folders, as in north/train/cat/.
     above_splits = all(path.split_depth == 1 for path in nested)
+
+    # The first sign and another one settle the question. With weaker evidence, the run decides.
     if recurring and (named_sites or above_splits):
         return _Reading(client_level=1, disputed=not named_sites)
     if recurring or named_sites or above_splits:
@@ -371,19 +410,22 @@ def _choose_reading(
 
 
 def _doubts(training: Counter[_Path], reading: _Reading) -> tuple[str, str]:
-    """Return a warning that the reading may be wrong, and an error; either may be "".
+    """Return the texts of a warning and of an error that say why the reading may be wrong.
 
-    The error is raised later, and only for a run that does not ask for natural clients.
+    Either may be "". The error is raised later, and only for a run that does not ask for natural
+    clients.
     """
     has_uncertain_clients = reading.client_level and (reading.two_readings or reading.disputed)
     if not has_uncertain_clients:
         return _doubtful_classes(training, reading.client_level), ""
 
     inner_names = _folder_names(training, 1)
+    # `join_first` lists the first four names, as in "a, b, c, d and 2 more".
     outer = join_first(_folder_names(training, 0), 4)
     inner = join_first(inner_names, 4)
     warning = f"the folders {outer} are read as clients, and {inner} as classes"
     error = ""
+    # In cat/train/clip_1/, for example, the supposed classes look like recordings of a class.
     if reading.disputed and all(map(_RECORDING.fullmatch, inner_names)):
         error = (
             f"the folders {outer} contain the folders {inner}, so either could be the classes; set "
@@ -395,8 +437,10 @@ def _doubts(training: Counter[_Path], reading: _Reading) -> tuple[str, str]:
 
 def _doubtful_classes(training: Counter[_Path], client_level: int) -> str:
     """Return a warning if most files lie in several folders below their classes, or else ""."""
-    class_index = client_level  # in `_Path.folders`; the classes follow the clients
-    if not client_level and all(path.in_clients for path in training):
+    # This is the position of the class in `_Path.folders`. It is 0 without clients, and 1 if the
+    # clients come first.
+    class_index = client_level
+    if not client_level and all(path.in_clients for path in training):  # clients/CLIENT/CLASS/
         class_index = 1
     deeper = sum(count for path, count in training.items() if len(path.folders) > class_index + 1)
     subfolder_names = _folder_names(training, class_index + 1)
@@ -413,14 +457,16 @@ def _folder_names(paths: Iterable[_Path], index: int) -> list[str]:
 
 
 def _are_plain_clients(located: Sequence[_Located]) -> bool:
-    """Return whether clients/ is at the top, or always directly inside a split's folder."""
+    """Return whether the layout is clients/CLIENT/CLASS/FILE, optionally inside split folders."""
     paths = {path for _, path in located}
-    above_clients = {file.name.partition(CLIENTS_FOLDER)[0] for file, _ in located}
-    if above_clients != {""}:  # as in train/clients/…
-        in_splits = all(top.endswith("/") and whole_split(top[:-1]) for top in above_clients)
+    # These are the texts that precede "clients/" in the files' names, such as "" or "train/".
+    prefixes = {file.name.partition(CLIENTS_FOLDER)[0] for file, _ in located}
+    if prefixes != {""}:  # Only a split's folder may lie above clients/.
+        in_splits = all(prefix.endswith("/") and whole_split(prefix[:-1]) for prefix in prefixes)
         return in_splits and all(path.in_clients for path in paths)
-    # A split below clients/ is allowed only as a class that is named like one. It then takes the
-    # class folder's place, and other paths have no split.
+    # The folder clients/ is at the top. A real split below it, as in clients/a/test/cat/1.png, is
+    # not plain. In clients/a/test/1.png, however, "test" may be a class. It is taken for one if
+    # some other paths have no split, and those with a split have no class in `folders`.
     with_split = [path for path in paths if path.split]
     return len(with_split) < len(paths) and all(len(path.folders) < 2 for path in with_split)
 
@@ -428,22 +474,29 @@ def _are_plain_clients(located: Sequence[_Located]) -> bool:
 def _have_inner_splits(paths: set[_Path]) -> bool:
     """Return whether the layout is CLASS/train/FILE and CLASS/test/FILE."""
     splits = {path.split for path in paths}
-    inner = all(path.split_depth and not path.in_clients for path in paths)
-    return inner and TRAINS[0] in splits and len(splits) > 1
+    are_splits_inside = all(path.split_depth > 0 and not path.in_clients for path in paths)
+    return are_splits_inside and TRAINS[0] in splits and len(splits) > 1
 
 
 def _plain_entries(files: Sequence[File], prefix: str, texts: bool) -> list[Entry]:
-    """Assign the files of a plain layout. Texts may lack the class folder."""
+    """Assign the files of a plain layout. Texts may lack the class folder.
+
+    `prefix` is the pattern of the enclosing folders, with which each entry's pattern starts.
+    """
+    # `split_files` removes any train/ and test/ from the names. `test` is None without a test set.
     train, test = split_files(files)
-    if train and train[0] not in files:  # `split_files` has removed train/ from the names.
+    has_split_folders = train and train[0] not in files  # The first file has been renamed.
+    if has_split_folders:
         prefix += f"{SPLIT}/"
+    # Among images, clients/ is an ordinary class folder unless it holds all training files.
     may_have_clients = texts or all(file.name.startswith(CLIENTS_FOLDER) for file in train)
 
     @lru_cache(maxsize=256)
     def roles(folder: str) -> tuple[str, str, str]:
         """Return the client, the class and the pattern of the files in a folder."""
         first, *others = folder.split("/")
-        if not (may_have_clients and first.lower() == _CLIENTS_NAME):
+        is_in_clients = may_have_clients and first.lower() == _CLIENTS_NAME
+        if not is_in_clients:  # The layout is CLASS/FILE, or just FILE if `first` is "".
             return "", first, (f"{prefix}{LABEL}/*" if first else f"{prefix}*")
         client = others[0] if others else ""
         label = others[1] if len(others) > 1 else ""
@@ -465,7 +518,8 @@ def _plain_entries(files: Sequence[File], prefix: str, texts: bool) -> list[Entr
 
 def _site_entries(located: Sequence[_Located], prefix: str, level: int, texts: bool) -> list[Entry]:
     """Assign the files of a layout with clients at `level`, or with splits inside its classes."""
-    if texts and level == 1 and not any(path.folders for _, path in located):  # CLIENT.txt
+    # If texts have no folders that could be clients, their names are the clients: CLIENT.txt.
+    if texts and level == 1 and not any(path.folders for _, path in located):
         located = [(file, _named_after(file, path)) for file, path in located]
     paths = {path for _, path in located}
     no_split = [file.name for file, path in located if not path.split]
@@ -476,7 +530,8 @@ def _site_entries(located: Sequence[_Located], prefix: str, level: int, texts: b
         )
     assigned = _assign_paths(paths, prefix, level, texts)
 
-    # Of several test-like splits only the first is read, so the others may have misplaced files.
+    # Of several evaluation splits, such as test and val, only the first in `TESTS` is read. A file
+    # with too few folders is an error, unless it belongs to one of the unused splits.
     splits = {path.split for path in paths}
     unused = [split for split in TESTS if split in splits][1:]
     strays = [
@@ -495,12 +550,15 @@ def _assign_paths(
 ) -> dict[_Path, tuple[str, str, str, str] | None]:
     """Return each path's (split, client, class, pattern), or None if it has too few folders."""
     training = (path for path in paths if path.split not in TESTS)
+    # Texts have no classes if no training path has a folder below its client.
     unlabelled = texts and client_level == 1 and all(len(path.folders) < 2 for path in training)
     label_roles = () if unlabelled else (LABEL,)
-    # The roles of a path's `folders`, from the outermost.
+    # The roles are the placeholders of a path's `folders`, from the outermost to the innermost.
     roles_by_level = {0: label_roles, 1: (CLIENT, *label_roles), 2: (*label_roles, CLIENT)}
     all_roles = roles_by_level[client_level]
-    # A test folder that holds only class folders belongs to no client.
+    # A test set may be shared by all clients, as test/cat/1.png is beside north/train/cat/2.png.
+    # A split is divided among clients instead if any of its paths has folders other than just the
+    # class, has a folder above the split, or lies in clients/.
     splits_with_clients = {
         path.split
         for path in paths
@@ -510,6 +568,7 @@ def _assign_paths(
     for path in paths:
         is_shared_test = path.split in TESTS and path.split not in splits_with_clients
         roles = label_roles if is_shared_test else all_roles
+        # An example is {CLIENT: "north", LABEL: "cat"}. Any deeper folders get no role.
         names = dict(zip(roles, path.folders, strict=False))
         if len(names) < len(roles):
             assigned[path] = None
@@ -518,6 +577,21 @@ def _assign_paths(
         pattern = _pattern(prefix, path.parts, roles)
         assigned[path] = (split, names.get(CLIENT, ""), names.get(LABEL, ""), pattern)
     return assigned
+
+
+@lru_cache(maxsize=256)
+def _pattern(prefix: str, parts: tuple[str, ...], roles: tuple[str, ...]) -> str:
+    """Return a path's pattern. The gaps in `parts` get the `roles` in order, and then *.
+
+    For example, the parts ("", "{split}", "", "*") and the roles ("{client}", "{label}") give
+    {client}/{split}/{label}/*.
+    """
+    remaining = iter(roles)
+    names = [part or next(remaining, "*") for part in parts]
+    # A final * also matches folders, so the endings */* and images/* are shortened to *.
+    while len(names) > 1 and names[-1] == "*" and names[-2].lower() in ("*", *IMAGE_FOLDERS):
+        del names[-2]
+    return prefix + "/".join(names)
 
 
 def _named_after(file: File, path: _Path) -> _Path:

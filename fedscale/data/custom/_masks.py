@@ -1,13 +1,11 @@
 """Read segmentation masks from arrays and image files, and convert them to class indices.
 
-`read_pairs` pairs the image and mask files of a folder without decoding them. `encode_masks` later
-decodes the masks of all splits, resolves palettes and 1-bit images, and maps the pixel values to
-classes. A `RawSplit` holds the images in `items` and the masks in `labels`. A `MaskEncoding` holds
-the user's `data.mask_classes` and `data.mask_ignore`.
+There are two stages. `read_pairs` pairs the image and mask files of a folder without decoding them.
+`encode_masks` later decodes the masks of all splits to one integer value per pixel, resolves
+palettes and 1-bit images, and maps the values to classes.
 
-A decoded `Mask` has one integer per pixel in `pixels`, and the number of pixels of each value in
-`counts`. A value is a palette index, a grey level, or an RGB colour that `colour_values` has packed
-into one integer. `VOID` is 255, which is both white and the conventional value of ignored pixels.
+The user may state which values form each class with `data.mask_classes`, and which to ignore with
+`data.mask_ignore`. The argument `encoding` holds these two settings as `classes` and `ignore`.
 """
 
 from __future__ import annotations
@@ -66,6 +64,8 @@ log = logging.getLogger(__name__)
 
 _MANY_MASKS = 500
 """Decoding more masks than this takes long enough to deserve a message."""
+_WHITE = 255
+"""The grey level of white. It equals `VOID`, the conventional value of ignored pixels."""
 _IMAGE_FOLDERS = {"images", "image", "imgs", "img"}
 _MASK_FOLDERS = {"masks", "mask", "labels", "annotations"}
 _PAIR_FOLDERS = _IMAGE_FOLDERS | _MASK_FOLDERS
@@ -82,9 +82,15 @@ def read_pairs(
 ) -> tuple[RawSplit, RawSplit | None] | None:
     """Pair the files in images/ with those in masks/; return None for any other folder layout.
 
-    Split folders and clients/CLIENT/ may lie above or below these two folders. If `client`, the
-    value of `data.client`, is 1, the first other folder names the client. A `layout` states the
-    roles of the images' paths instead.
+    Split folders and clients/CLIENT/ may lie above or below these two folders. The result is the
+    training split and any test split, with the images in `items` and the masks in `labels`.
+
+    Args:
+        files: all files of the dataset.
+        client: the value of `data.client`. With "1", the first folder that has no other role
+            names the client.
+        layout: the user's `data.layout`, if any. It states which parts of an image's path name its
+            split and its client, so that these are not guessed.
 
     Raises:
         BadDataError: a file has no partner or several.
@@ -95,22 +101,30 @@ def read_pairs(
         return None  # Most files lie elsewhere, so the folder names are a coincidence.
     _check_partners(images, masks, kind="images", partner="mask")
     _check_partners(masks, images, kind="masks", partner="image")
-    partners = {image.path: masks[key][0] for key, (image,) in images.items()}
-    samples = [image for (image,) in images.values()]
-    # The assignment gives each image's split and client. "unlabelled" means that its path names no
-    # class.
-    assignment = assign_roles(samples, "unlabelled", layout, lambda: _guess(samples, client))
+    # Each key now has exactly one image and one mask.
+    mask_of_image = {image.path: masks[key][0] for key, (image,) in images.items()}
+    image_files = [image for (image,) in images.values()]
+    # The assignment has an `Entry` with the split and the client of each image. They come from
+    # `layout` if there is one, and otherwise from the guess. "unlabelled" means that the paths name
+    # no classes.
+    assignment = assign_roles(
+        image_files, "unlabelled", layout, lambda: _guess(image_files, client)
+    )
 
-    def encoded(members: Sequence[File]) -> Any:
-        return EncodedImages(len(members), lambda n: members[n].path, lambda n: members[n].name)
+    def undecoded(members: Sequence[File]) -> Any:
+        """Return the files as a sequence of images that are decoded later."""
+        return EncodedImages(
+            count=len(members), get=lambda n: members[n].path, name=lambda n: members[n].name
+        )
 
     def read_split(entries: Sequence[Entry]) -> tuple[RawSplit, Sequence[int]]:
         """Return the split of the given images, and the index in `entries` of each sample."""
         inputs = [entry.file for entry in entries]
-        labels = [partners[file.path] for file in inputs]
-        split = RawSplit(encoded(inputs), encoded(labels), files=paths_of([*inputs, *labels]))
+        labels = [mask_of_image[file.path] for file in inputs]
+        split = RawSplit(undecoded(inputs), undecoded(labels), files=paths_of([*inputs, *labels]))
         return split, range(len(inputs))
 
+    # `read_samples` calls `read_split` for the training and test entries, and adds their clients.
     return read_samples(assignment, read_split)
 
 
@@ -122,11 +136,13 @@ def _group_by_sample(files: Sequence[File]) -> tuple[_FilesBySample, _FilesBySam
     images: _FilesBySample = {}
     masks: _FilesBySample = {}
     for file in files:
+        # `name_key` normalizes a name, so that "Train Set" becomes "train_set".
         parts = [name_key(part) for part in os.path.splitext(file.name)[0].split("/")]
         *folders, stem = parts
         depths = [depth for depth, name in enumerate(folders) if name in _PAIR_FOLDERS]
         if not depths:
             continue
+        # The innermost such folder decides whether the file is a mask. It is not part of the key.
         role_folder = folders.pop(depths[-1])
         key = (*folders, _MASK_SUFFIX.sub("", stem))
         found = masks if role_folder in _MASK_FOLDERS else images
@@ -154,10 +170,14 @@ def _guess(images: Sequence[File], client: str) -> Assignment:
 
     In clients/a/test/images/1.png, the client is "a" and the split is "test". If `client` is "1",
     the first folder without another role names the client, as in a/test/images/1.png.
+
+    Each entry also gets a pattern in the syntax of `data.layout`, which tells the user how the path
+    was read. For the first example, it is clients/{client}/{split}/images/*.
     """
     clients_folder = CLIENTS_FOLDER.strip("/")
-    # This many outer folders enclose the whole dataset, so they cannot name a client.
-    first_depth = enclosing_pattern(images, strip_enclosing_folders(images)).count("/")
+    # Outer folders that enclose the whole dataset cannot name a client. If all files lie in
+    # archive/data/, that text is the enclosing pattern, and there are two such folders.
+    num_enclosing = enclosing_pattern(images, strip_enclosing_folders(images)).count("/")
     entries = []
     for file in images:
         *folders, _ = file.name.split("/")
@@ -166,13 +186,14 @@ def _guess(images: Sequence[File], client: str) -> Assignment:
         has_role = [
             key in (*_IMAGE_FOLDERS, clients_folder) or bool(whole_split(key)) for key in keys
         ]
-        candidates = [depth for depth in range(first_depth, len(folders)) if not has_role[depth]]
-        # The pattern tells the user how the path was read, in the syntax of `data.layout`.
+        free_depths = [depth for depth in range(num_enclosing, len(folders)) if not has_role[depth]]
+        # A folder without a role starts as * in the pattern, and any other as its own name. The
+        # placeholders `SPLIT` and `CLIENT` then replace up to two of them.
         pattern = [
-            "*" if depth in candidates else literal(name) for depth, name in enumerate(folders)
+            "*" if depth in free_depths else literal(name) for depth, name in enumerate(folders)
         ]
 
-        split = TRAINS[0]  # "train"
+        split = TRAINS[0]  # An image outside any split folder belongs to "train".
         split_depths = [depth for depth, key in enumerate(keys) if whole_split(key)]
         if split_depths:
             split = keys[split_depths[0]]
@@ -180,7 +201,7 @@ def _guess(images: Sequence[File], client: str) -> Assignment:
 
         client_depth = None
         if client == "1":
-            client_depth = candidates[0] if candidates else None
+            client_depth = free_depths[0] if free_depths else None
         elif clients_folder in folders[:-1]:
             client_depth = folders.index(clients_folder) + 1
         owner = ""
@@ -192,6 +213,7 @@ def _guess(images: Sequence[File], client: str) -> Assignment:
         )
     if not any(entry.split in TRAINS for entry in entries):
         raise LayoutError("there are only test images and masks; add a train folder")
+    # `level` records the value of `data.client` if that setting has found any clients.
     uses_client_level = client == "1" and any(entry.client for entry in entries)
     return Assignment(entries, level="1" if uses_client_level else "")
 
@@ -202,7 +224,10 @@ def are_masks(labels: Any) -> bool:
 
 
 def _sites(splits: Sequence[RawSplit]) -> list[str]:
-    """Return each sample's `Mask.site`, a text that identifies its split and its client."""
+    """Return each sample's site, which is a text that identifies its split and its client.
+
+    Later checks compare the sites, because each of them may encode its masks differently.
+    """
     sites = []
     for number, split in enumerate(splits):
         clients = [""] * len(split.labels) if split.clients is None else split.clients
@@ -211,10 +236,11 @@ def _sites(splits: Sequence[RawSplit]) -> list[str]:
 
 
 def _decode(splits: Sequence[RawSplit], side: int) -> tuple[list[Mask], dict[int, list[int]]]:
-    """Decode mask files, resized like their images: to `side`, or to the most common size.
+    """Decode the mask files of all splits, and return the masks and their palettes.
 
-    Also return the palettes: `palettes[n][i]` is the colour of the index i in mask n. Masks without
-    a palette have no entry.
+    Like their images, the masks are resized to `side` × `side` pixels, or to the most common size
+    if `side` is 0. In the second result, `palettes[n][i]` is the colour of the index i in mask n.
+    Masks without a palette have no entry.
     """
     parts = [part for split in splits for part in (split.items, split.labels)]
     if not all(isinstance(part, EncodedImages) for part in parts):
@@ -240,12 +266,13 @@ def _count_sizes(pairs: Sequence[_Pair]) -> Counter[tuple[int, int]]:
     sizes: Counter[tuple[int, int]] = Counter()
     for images, masks, n in pairs:
         try:
-            # `get` returns a file's path or bytes.
+            # `get` returns a file's path or bytes. If either file has neither, the handler below
+            # reports the pair as unreadable.
             if images.get(n) is None or masks.get(n) is None:
-                raise OSError  # The handler below names the files.
+                raise OSError
             size = inspect_image(images.get(n))[0]
             mask_size = inspect_image(masks.get(n))[0]
-        except (OSError, SyntaxError):
+        except (OSError, SyntaxError):  # Pillow raises SyntaxError for some damaged files.
             raise _unreadable(images.name(n), masks.name(n)) from None
         if size != mask_size:
             raise BadDataError(
@@ -259,7 +286,12 @@ def _count_sizes(pairs: Sequence[_Pair]) -> Counter[tuple[int, int]]:
 def _read_masks(
     pairs: Sequence[_Pair], sites: Sequence[str], height: int, width: int
 ) -> tuple[list[Mask], dict[int, list[int]]]:
-    """Decode and resize the mask of each pair; also return the palettes, by the mask's position."""
+    """Decode and resize the mask of each pair; also return the palettes, by the mask's position.
+
+    A `Mask` has one value per pixel in `pixels` (H, W). A value is a palette index, a grey level,
+    or an RGB colour that `colour_values` has packed into one integer. That function gives a grey
+    colour its grey level, so black is 0 and white is 255. A 1-bit image has boolean pixels.
+    """
     from PIL import Image, ImageOps
 
     decoded: list[Mask] = []
@@ -267,13 +299,13 @@ def _read_masks(
     for (images, masks, n), site in zip(pairs, sites, strict=True):
         try:
             with Image.open(_file(masks.get(n))) as file:
-                mask = np.atleast_3d(np.asarray(ImageOps.exif_transpose(file)))
+                mask = np.atleast_3d(np.asarray(ImageOps.exif_transpose(file)))  # (H, W, channels)
                 palette = file.getpalette()
                 lossy = file.format == "JPEG"
         except (OSError, SyntaxError):
             raise _unreadable(images.name(n), masks.name(n)) from None
         if palette:
-            # A file may list fewer than 256 RGB colours.
+            # The palette is a flat list of RGB triples, which is padded to 256 colours.
             colours = np.pad(palette, (0, 256 * 3 - len(palette))).reshape(-1, 3)
             palettes[len(decoded)] = colour_values(colours).tolist()
         is_rgb = mask.shape[2] > 2  # A second channel is only transparency.
@@ -294,49 +326,61 @@ def _resolve_palettes(
 ) -> bool:
     """Decide whether the indices or the colours of masks with a palette determine the classes.
 
-    The indices are replaced in place in two cases. If `encoding` lists the colours, they become
-    those colours. If the masks are black with a white foreground, they become 1-bit masks. Return
-    whether earlier releases read the masks differently.
+    The entries of `masks` are replaced in two cases. If `encoding` lists the colours, the pixels
+    become those colours. If the masks show a white foreground on black, they become 1-bit masks.
+    Otherwise, the pixels remain palette indices.
+
+    Return whether earlier releases read the masks differently.
     """
-    # For each mask with a palette, the colour of each index that occurs in it.
-    shown = {
+    # `used_palettes[n][i]` is the colour of the index i in mask n, for the indices that occur in
+    # that mask. Those are the keys of `Mask.counts`, which counts the pixels of each value.
+    used_palettes = {
         position: {index: palette[index] for index in masks[position].counts}
         for position, palette in palettes.items()
     }
-    colours = {colour for palette in shown.values() for colour in palette.values()}
-    first_colours, conflicting = _compare_palettes(shown)
+    colours = {colour for palette in used_palettes.values() for colour in palette.values()}
+    first_colours, conflicting = _compare_palettes(used_palettes)
 
-    # With conflicting palettes, the indices mean nothing, so the listed classes must be colours.
-    are_listed = bool(encoding.classes) and (bool(conflicting) or encoding.lists(colours))
-    is_black_and_white = colours <= {0, VOID}
-    index_255_is_white = first_colours.get(VOID) == VOID  # It may then mark ignored pixels.
-    is_binary = not encoding.classes and is_black_and_white and not index_255_is_white
-    if is_binary and not conflicting and first_colours.get(0) == VOID:
-        # Index 0 is white. If it covers most of the borders, it is the background, and the indices
-        # are already the classes.
-        border_share = np.mean([border(masks[position].pixels) == 0 for position in shown])
-        is_binary = border_share <= 0.5
+    # The user's classes refer to colours if the settings list all of them. They must also do so if
+    # the palettes conflict, because an index then has no fixed meaning.
+    if encoding.classes and (conflicting or encoding.lists(colours)):
+        for position, palette in palettes.items():
+            pixels = np.array(palette, np.int32)[masks[position].pixels]
+            masks[position] = replace(masks[position], pixels=pixels)
+        return False
 
-    if are_listed or is_binary:
-        for position in shown:
-            pixels = np.array(palettes[position], np.int32)[masks[position].pixels]
-            masks[position] = replace(masks[position], pixels=pixels > 0 if is_binary else pixels)
-    elif conflicting:
+    is_black_and_white = colours <= {0, _WHITE}
+    if not encoding.classes and is_black_and_white:
+        is_white_foreground = _is_white_foreground(
+            [masks[position] for position in palettes], first_colours, bool(conflicting)
+        )
+        if is_white_foreground:
+            for position, palette in palettes.items():
+                pixels = np.array(palette, np.int32)[masks[position].pixels]
+                masks[position] = replace(masks[position], pixels=pixels > 0)
+            # Earlier releases took the indices for the classes. That gave the same result only if
+            # the index 0 is black and the index 1 is white.
+            return any(colour != index * _WHITE for index, colour in first_colours.items())
+
+    if conflicting:
         raise AmbiguousMasksError(
             f"{masks[conflicting[0]].name} has a different palette, so its classes are unknown; "
             f"the masks show {format_values(sorted(colours))}; list these colours in "
             "data.mask_classes, background first and joined by +, or save all masks with one "
             "palette"
         )
-    # Earlier releases used the indices, which is the same if 0 is black and 1 is white.
-    return is_binary and any(colour != index * VOID for index, colour in first_colours.items())
+    return False
 
 
-def _compare_palettes(shown: dict[int, dict[int, int]]) -> tuple[dict[int, int], list[int]]:
-    """Return each index's colour in the first mask that has it, and the masks that disagree."""
+def _compare_palettes(palettes: dict[int, dict[int, int]]) -> tuple[dict[int, int], list[int]]:
+    """Find the masks whose palettes conflict with those of earlier masks.
+
+    Return the colour of each index in the first mask that uses it, and the positions of the masks
+    that give some index another colour.
+    """
     first_colours: dict[int, int] = {}
     conflicting = []
-    for position, palette in shown.items():
+    for position, palette in palettes.items():
         for index, colour in palette.items():
             if first_colours.setdefault(index, colour) != colour:
                 conflicting.append(position)
@@ -344,37 +388,62 @@ def _compare_palettes(shown: dict[int, dict[int, int]]) -> tuple[dict[int, int],
     return first_colours, conflicting
 
 
-def _resolve_bits(masks: list[Mask], encoding: MaskEncoding) -> bool:
-    """Give the white pixels of 1-bit masks the value that white has in the others, or else 1.
+def _is_white_foreground(
+    masks: Sequence[Mask], colour_of_index: dict[int, int], palettes_conflict: bool
+) -> bool:
+    """Return whether white is the foreground of masks whose palettes show only black and white."""
+    if colour_of_index.get(VOID) == _WHITE:  # The index 255 may mark ignored pixels.
+        return False
+    if palettes_conflict or colour_of_index.get(0) != _WHITE:
+        return True
+    # The index 0 is white. If it covers most of the masks' borders, white is the background, and
+    # the indices are already the classes.
+    white_border_share = np.mean([border(mask.pixels) == 0 for mask in masks])
+    return bool(white_border_share <= 0.5)
 
-    Return whether earlier releases read these masks differently.
+
+def _resolve_bits(masks: list[Mask], encoding: MaskEncoding) -> bool:
+    """Replace the 1-bit masks in `masks` by integer masks that agree with the rest of the dataset.
+
+    Their white pixels become 255 if that value is a class in the dataset, and otherwise 1. Return
+    whether they became 255, in which case earlier releases read these masks differently.
     """
     one_bit = [position for position, mask in enumerate(masks) if mask.pixels.dtype == bool]
     if not one_bit:
         return False
     others = [mask for mask in masks if mask.pixels.dtype != bool]
-    if encoding.classes:  # `lookup` gives a value's class, and a negative number if it has none.
-        white_is_255 = bool(encoding.lookup(np.array([VOID]))[0] >= 0)
-    else:
-        # Beside small values, which are class indices, 255 marks ignored pixels instead.
-        maxima = [max(mask.counts.keys() - {VOID}, default=0) for mask in others if not mask.lossy]
-        has_indices = any(1 <= maximum < 128 for maximum in maxima)
-        white_is_255 = any(VOID in mask.counts for mask in others) and not has_indices
-    white = np.uint8(VOID if white_is_255 else 1)
+    white_is_255 = _is_255_a_class(others, encoding)
+    white = np.uint8(_WHITE if white_is_255 else 1)
     for position in one_bit:
         masks[position] = replace(masks[position], pixels=masks[position].pixels * white)
     return white_is_255
 
 
+def _is_255_a_class(masks: Sequence[Mask], encoding: MaskEncoding) -> bool:
+    """Return whether the value 255 denotes a class, rather than being ignored or unused."""
+    if encoding.classes:  # `lookup` gives a value's class, and a negative number if it has none.
+        return bool(encoding.lookup(np.array([_WHITE]))[0] >= 0)
+    # Among class indices, as in {0, 1, 2, 255}, the value 255 marks ignored pixels. A mask is taken
+    # to hold class indices if its largest value apart from 255 lies between 1 and 127. JPEG masks
+    # (`lossy`) are left out, because compression noise also produces such values.
+    maxima = [max(mask.counts.keys() - {VOID}, default=0) for mask in masks if not mask.lossy]
+    has_indices = any(1 <= maximum < 128 for maximum in maxima)
+    return any(_WHITE in mask.counts for mask in masks) and not has_indices
+
+
 def fit_masks(masks: np.ndarray, height: int, width: int) -> np.ndarray:
-    """Centre-crop masks (N, H, W) as `fit_images` does, and resize them by nearest neighbour."""
+    """Centre-crop masks (N, H, W) like their images, and resize them by nearest neighbour."""
     if masks.shape[1:] == (height, width):
         return masks
     _, old_height, old_width = masks.shape
+    # One new pixel spans `scale` old pixels. The smaller ratio keeps one axis whole and crops the
+    # other.
     scale = min(old_height / height, old_width / width)
 
     def source_pixels(old: int, new: int) -> np.ndarray:
         """Return the old pixel under the centre of each new pixel, along one axis."""
+        # The centre of the new pixel i lies at i + 0.5. Its offset from the middle of the new axis
+        # is scaled, and then added to the middle of the old axis.
         from_centre = np.arange(new) + 0.5 - new / 2
         return (old / 2 + from_centre * scale).astype(np.intp)
 
@@ -385,6 +454,7 @@ def fit_masks(masks: np.ndarray, height: int, width: int) -> np.ndarray:
 
 def match_images(masks: np.ndarray, samples: np.ndarray, side: int) -> np.ndarray:
     """Check that masks have the size of image samples, and resize them to `side` unless it is 0."""
+    # Images are floating-point arrays with a channel axis, or bytes with the shape (N, H, W, …).
     are_float_images = _float_images.channel_axis(samples.dtype, samples.shape[1:]) is not None
     if are_float_images:
         samples = _float_images.channels_last(samples)
@@ -398,7 +468,7 @@ def match_images(masks: np.ndarray, samples: np.ndarray, side: int) -> np.ndarra
 
 
 def _join(splits: Sequence[RawSplit]) -> list[Mask]:
-    """Return the masks of all splits, which hold them as arrays."""
+    """Return the masks of splits whose labels are arrays rather than image files."""
     arrays = [_one_channel(np.asarray(split.labels)) for split in splits]
     shapes = {array.shape[1:] for array in arrays}
     are_valid = all(array.ndim == 3 and array.dtype.kind in "buif" for array in arrays)
@@ -411,8 +481,10 @@ def _join(splits: Sequence[RawSplit]) -> list[Mask]:
     masks = np.concatenate(arrays)
     if masks.dtype.kind == "f":
         masks = _integers(masks)
-    if masks.size and masks.min() >= 0 and masks.max() <= VOID:
+    fits_into_bytes = masks.size and masks.min() >= 0 and masks.max() <= 255
+    if fits_into_bytes:
         masks = masks.astype(np.uint8, copy=False)
+    # Messages call the training masks "mask 0", "mask 1", …, and any test masks "test mask 0", ….
     kinds = zip(("mask", "test mask"), arrays, strict=False)
     names = [f"{kind} {n}" for kind, array in kinds for n in range(len(array))]
     return list(map(Mask, masks, names, _sites(splits)))
@@ -426,11 +498,14 @@ def _one_channel(masks: np.ndarray) -> np.ndarray:
         return masks.squeeze(1)
     if masks.shape[3] == 1:
         return masks.squeeze(3)
+    # The remaining valid shapes are (N, H, W, 3) and (N, 3, H, W).
     channels_last = masks if masks.shape[3] == 3 else np.moveaxis(masks, 1, 3)
     if channels_last.shape[3] != 3 or masks.dtype.kind not in "buif":
         return masks
-    is_rgb = masks.dtype == np.uint8 and masks.max(initial=0) > 1  # and not one-hot
-    if is_rgb or (channels_last == channels_last[..., :1]).all():  # Equal channels are grey.
+    # Three channels may also be a one-hot encoding, which the caller rejects. They are read as
+    # colours only if they hold bytes above 1, or if all three are equal, as in a grey image.
+    is_rgb = masks.dtype == np.uint8 and masks.max(initial=0) > 1
+    if is_rgb or (channels_last == channels_last[..., :1]).all():
         return colour_values(channels_last)
     return masks
 
@@ -441,7 +516,7 @@ def _integers(masks: np.ndarray) -> np.ndarray:
     def is_whole(values: np.ndarray) -> bool:
         return np.allclose(values, np.rint(values), rtol=0, atol=1e-4)
 
-    for scale in (1, VOID):  # `ToTensor` divides by 255.
+    for scale in (1, 255):  # The second factor undoes torchvision's `ToTensor`.
         if all(is_whole(mask * scale) for mask in masks):
             return np.rint(masks * scale).astype(np.int32)
     raise BadDataError(
@@ -455,7 +530,8 @@ def encode_masks(
 ) -> EncodedLabels:
     """Convert the masks of all splits to int16 class indices, with `NO_LABEL` for ignored pixels.
 
-    For partitioning, an image belongs to the class that is most over-represented in it.
+    `splits` holds the training split, followed by any test split. Partitioning needs one class per
+    image, so each image is also assigned the class that is most over-represented in it.
 
     Raises:
         BadDataError: the masks are invalid, or their classes are unclear.
@@ -465,11 +541,12 @@ def encode_masks(
     else:
         masks = _join(splits)
         palettes = {}
+    # Both calls change `masks` in place, and return whether earlier releases read them differently.
     corrected_palettes = _resolve_palettes(masks, palettes, encoding)
     corrected_bits = _resolve_bits(masks, encoding)
     # `reading.classes` has the class of each distinct pixel value, and `apply` converts a mask.
     reading = find_classes(masks, encoding)
-    # The setting separates its classes with +.
+    # `data.mask_classes` separates its classes with +, and may list some that no mask contains.
     listed_count = encoding.classes.count("+") + 1
     num_classes = max(2, int(reading.classes.max()) + 1, listed_count)
     targets = np.empty((len(masks), *masks[0].pixels.shape), np.int16)
@@ -480,17 +557,21 @@ def encode_masks(
     areas = np.stack(
         [np.bincount(mask[mask != NO_LABEL], minlength=num_classes) for mask in targets]
     )
+    # Each area is divided by its class's total area in the training set. An image thus gets the
+    # class of which it holds the largest share, rather than the ubiquitous background.
     training_areas = areas[: len(splits[0].items)].sum(0).clip(min=1)
-    image_classes = (areas / training_areas).argmax(1)  # the classes for partitioning
+    image_classes = (areas / training_areas).argmax(1)
 
     notes = [reading.note]
-    if not encoding.classes:
+    if not encoding.classes:  # The check warns if class 0 does not seem to be the background.
         notes.append(check_background(masks, targets, areas, reading, encoding))
     notes += _coverage_notes(areas, num_classes)
 
+    # The dataset's own class names apply only if the user has not redefined the classes.
     has_names = len(splits[0].classes) == num_classes and not encoding.classes
     names = splits[0].classes if has_names else tuple(str(label) for label in range(num_classes))
-    # Masks that earlier releases read differently must not match the runs stored by those.
+    # The revision enters the dataset's hash. If earlier releases read these masks differently, a
+    # nonzero revision keeps their stored runs from being reused.
     corrected = corrected_palettes or corrected_bits or reading.corrected
     revision = REVISION if corrected else 0
     return EncodedLabels(names, image_classes, tuple(notes), targets=targets, revision=revision)
