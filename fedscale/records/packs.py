@@ -1,15 +1,13 @@
 """Compact the results of finished runs into packs: Parquet files that hold many runs each.
 
-A running experiment writes small files under `_live`. After it ends, `pack` moves its rows to
+A sweep's results are the tables `runs`, `rounds`, `clients` and `clusters`. A run in progress
+writes its rows to small files in the folder `_live/RUN_ID`. After it ends, `pack` moves them to
 `runs/pack-00001.parquet`, `rounds/pack-00001.parquet` and so on. Callers must hold the sweep's
 lock.
 
 Each file is written atomically and `runs` is written last, so a run is packed exactly when a pack
 of `runs` lists it. Until then its per-run files are authoritative, which makes a crash at any point
 safe. `clean_up` removes the leftovers.
-
-The tables are `runs`, `rounds`, `clients` and `clusters`. A `Listing` holds a sweep's files by
-table: its `packs` by file name, and its per-run files (`run_files`). `system` is the filesystem.
 """
 
 from __future__ import annotations
@@ -51,6 +49,9 @@ SIZE = 128
 ORDER = tuple(reversed(SCHEMAS))
 """The order in which tables are packed. Writing `runs`, the last one, commits the pack."""
 
+Rows = dict[str, list[pa.Table]]
+"""One run's results: table name → the Arrow tables with its rows, one for each file."""
+
 
 def pack(
     root: Place, sweep: str, run_ids: Collection[str] | None = None, alone: bool = False
@@ -69,9 +70,11 @@ def pack(
     Raises:
         StoreError: A read or write failed. No results are lost.
     """
-    system, folder = folder_of(root, sweep)
+    system, folder = folder_of(root, sweep)  # `system` is the Arrow filesystem of the folder.
+    # `listing.run_files[table]` lists a table's per-run files, and `listing.packs[table]` maps file
+    # names to its packs.
     listing = list_results(system, folder)
-    unpacked = {file.run_id for file in listing.run_files["runs"] if f"/{LIVE}/" in file.path}
+    unpacked = {file.run_id for file in listing.run_files["runs"] if _is_live(file)}
     if run_ids is not None:
         unpacked &= set(run_ids)
     if alone:
@@ -81,18 +84,30 @@ def pack(
     return Packer(listing).add(listing, unpacked) if unpacked else 0
 
 
+def _is_live(file: RunFile) -> bool:
+    """Return whether a per-run file lies under `_live`, which is required for packing it.
+
+    Releases without packs wrote their per-run files to the tables' folders, where they stay.
+    """
+    return f"/{LIVE}/" in file.path
+
+
 def _pack_alone(system: fs.FileSystem, folder: str, listing: Listing, run_id: str) -> None:
-    """Move a finished run into its own pack, unless only an earlier attempt there has completed."""
+    """Move a finished run into a pack of its own, which replaces that of any earlier attempt.
+
+    If the earlier attempt completed and the new one did not, the new results are discarded instead.
+    """
     name = f"run-{run_id}.parquet"
-    ended = _read_finished(listing, [run_id])
+    ended = _read_finished(listing, [run_id])  # It is empty if the run is in progress or damaged.
     earlier_status = ""
     if ended and name in listing.packs["runs"]:
         with suppress(DamagedFileError):  # A damaged pack is replaced.
             earlier_status = _status(read_file(system, "runs", listing.packs["runs"][name]))
+    # A run has a single file of the `runs` table, so the starred list has one element.
     if earlier_status == "completed" and _status(*ended[run_id]["runs"]) != "completed":
-        _remove(system, [f"{folder}/{LIVE}/{run_id}"])  # Discard the new results.
+        _remove(system, [f"{folder}/{LIVE}/{run_id}"])
     else:
-        write_pack(system, folder, name, set(), ended)
+        write_pack(system, folder, name, set(), ended)  # The new pack keeps no earlier rows.
 
 
 class Packer:
@@ -104,7 +119,7 @@ class Packer:
     def __init__(self, listing: Listing) -> None:
         self.system = listing.system
         self.folder = listing.folder
-        runs_by_pack = members(listing)
+        runs_by_pack = members(listing)  # This maps each pack's file name to its run IDs.
         self.packed = set[str]().union(*runs_by_pack.values())
         """The IDs of the runs in all packs."""
         self.number = last_number(runs_by_pack)
@@ -131,10 +146,6 @@ class Packer:
         return len(ended)
 
 
-Rows = dict[str, list[pa.Table]]
-"""One run's results: table name → the Arrow tables with its rows."""
-
-
 def write_pack(
     system: fs.FileSystem, folder: str, name: str, there: set[str], ended: dict[str, Rows]
 ) -> int:
@@ -151,13 +162,14 @@ def write_pack(
         rows = [part for run in ended.values() for part in run[table]]
         with files.as_store_error(path):
             exists = system.get_file_info(path).type == fs.FileType.File
-        if exists and there:
+        if exists and there:  # A Parquet file cannot grow, so its rows are written again.
             rows.insert(0, select_runs(read_file(system, table, RunFile(path)), there))
         if sum(map(len, rows)):
             combined = concatenate_tables(rows)
+            # `write_columns` records any new columns in the sweep's schema, for external programs.
             write_columns(system, folder, table, combined.schema)
             write(system, path, combined)
-        elif exists:
+        elif exists:  # The file has no rows that are to be kept.
             system.delete_file(path)
     _remove(system, (f"{folder}/{LIVE}/{run_id}" for run_id in ended))
     return len(ended)
@@ -165,15 +177,19 @@ def write_pack(
 
 def _read_finished(listing: Listing, run_ids: Collection[str]) -> dict[str, Rows]:
     """Read the result tables of the given runs, skipping runs that are in progress or damaged."""
-    by_run: dict[str, dict[str, list[RunFile]]] = {name: {t: [] for t in ORDER} for name in run_ids}
+    # `by_run[run_id][table]` lists the files with one run's rows of one table.
+    by_run: dict[str, dict[str, list[RunFile]]] = {
+        run_id: {table: [] for table in ORDER} for run_id in run_ids
+    }
     for table in ORDER:
         for file in listing.run_files[table]:
-            if file.run_id in by_run and f"/{LIVE}/" in file.path:
+            if file.run_id in by_run and _is_live(file):
                 by_run[file.run_id][table].append(file)
 
     def rows(run_id: str) -> Rows:
         """Return a run's results, or {} if it is to be skipped."""
         try:
+            # `without_overlaps` leaves out each file whose rounds another file also contains.
             tables = {
                 table: [
                     read_file(listing.system, table, file)
@@ -183,7 +199,9 @@ def _read_finished(listing: Listing, run_ids: Collection[str]) -> dict[str, Rows
             }
         except (DamagedFileError, files.MissingResultError):
             return {}
-        return tables if tables["runs"] and _status(*tables["runs"]) != "running" else {}
+        # A run has at most one file of the `runs` table.
+        has_ended = tables["runs"] and _status(*tables["runs"]) != "running"
+        return tables if has_ended else {}
 
     with ThreadPoolExecutor(8) as pool:
         rows_of_runs = zip(run_ids, pool.map(rows, run_ids), strict=True)
@@ -211,7 +229,8 @@ def clean_up(root: Place, sweep: str) -> set[str]:
     files.remove_partial(system, folder)
     listing = list_results(system, folder)
     packed = members(listing)
-    # In every table except `runs`, drop the rows of runs that `runs` does not list.
+    # An interrupted `write_pack` may have written a run's rows to the other tables, but not yet to
+    # `runs`. These orphaned rows are dropped; the run still has its per-run files.
     for table in ORDER[:-1]:
         for name, run_ids in members(listing, table).items():
             if orphans := run_ids - packed.get(name, set()):
@@ -241,14 +260,16 @@ def remove_or_unpack(
         rows = read_pack(listing, name)
         for run_id in sorted(run_ids & reopened):
             unpack_run(system, f"{folder}/{LIVE}/{run_id}", run_id, rows)
-        # `runs` comes first here, so the runs count as unpacked before their other rows go.
+        # The `runs` table is rewritten first. After a crash, the runs thus count as unpacked, and
+        # `clean_up` drops their rows from the other tables.
         for table in reversed(ORDER):
             if table in rows:
                 _drop_runs(system, listing.packs[table][name].path, rows[table], dropped)
     unpacked_files = (file for run_files in listing.run_files.values() for file in run_files)
-    _remove(
-        system, (file.path.rpartition("/")[0] for file in unpacked_files if file.run_id in deleted)
+    run_folders = (
+        file.path.rpartition("/")[0] for file in unpacked_files if file.run_id in deleted
     )
+    _remove(system, run_folders)
 
 
 def members(listing: Listing, table: str = "runs") -> dict[str, set[str]]:
@@ -289,14 +310,16 @@ def unpack_run(
             run_rows = with_run_id(
                 run_rows, pa.array([name] * len(run_rows)).cast(run_rows["run_id"].type)
             )
-        # The name of a file with per-round rows states its first and last round.
+        # If a table's rows are identified by their round, its file name states the first and last
+        # round, as in rounds-00001-00005.parquet. Other file names have no numbers.
         rounds = (1, pc.max(run_rows["round"]).as_py()) if "round" in ROW_KEYS[table] else ()
         write(system, f"{folder}/{file_name(table, *rounds)}", run_rows)
 
 
 def _drop_runs(system: fs.FileSystem, path: str, rows: pa.Table, run_ids: Collection[str]) -> None:
     """Rewrite a Parquet file without the runs in `run_ids`, deleting it if it becomes empty."""
-    rest = select_runs(rows, {name for name in rows["run_id"].to_pylist() if name not in run_ids})
+    kept_ids = {run_id for run_id in rows["run_id"].to_pylist() if run_id not in run_ids}
+    rest = select_runs(rows, kept_ids)
     if len(rest):
         write(system, path, rest)
     else:

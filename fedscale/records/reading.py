@@ -2,8 +2,7 @@
 
 The `runs` table has one row per run and one column per setting. The tables `rounds`, `clients` and
 `clusters` are joined with it by `run_id`. A run is packed once its rows have moved from its own
-files under `LIVE` into a pack, a Parquet file that holds many runs. A `Listing` has a sweep's
-`packs` and the `run_files` of single runs, each by table.
+files in the folder `_live` (`LIVE`) into a pack, which is a Parquet file that holds many runs.
 """
 
 from __future__ import annotations
@@ -61,15 +60,15 @@ def load(
     return _retry_read(lambda: _load(path_or_uri, table, where))
 
 
-def _retry_read(read: Callable[[], Answer]) -> Answer:
-    """Call `read`, retrying if it fails because another process is changing the result files.
+def _retry_read(attempt: Callable[[], Answer]) -> Answer:
+    """Call `attempt`, retrying if it fails because another process is changing the result files.
 
     An error that occurs twice in a row is raised.
     """
     previous = ""
     while True:
         try:
-            return read()
+            return attempt()
         except (DamagedFileError, files.MissingResultError) as error:
             if str(error) == previous:
                 raise
@@ -78,16 +77,19 @@ def _retry_read(read: Callable[[], Answer]) -> Answer:
 
 def _load(place: Place, table: str, where: Mapping[str, Any] | None) -> pd.DataFrame:
     """Read and filter the `runs` table, and join the matching rows of `table` with it."""
-    import pandas as pd  # takes a third of a second to load
+    import pandas as pd  # The import takes a third of a second, so it is done only when needed.
 
     try:
+        # The listing has the files of each table: `packs` by file name, and the `run_files` of
+        # single runs. `packed` holds the IDs of the runs that are in packs.
         listing = list_results(*files.locate(place))
         run_rows, packed = _runs(listing)
     except StoreError:
-        # A folder of sweeps that has one named `runs` looks like a sweep with a damaged table.
+        # `place` may be the parent folder of all sweeps. Standalone runs are stored there in a
+        # sweep called "runs", which has just been mistaken for a damaged `runs` table.
         if not is_sweep(join(place, RUNS)):
             raise
-        run_rows = ()  # The error below lists its sweeps.
+        run_rows = ()  # This leads to the clearer error below, which lists the sweeps.
     if not len(run_rows):
         sweep_names = sweeps(place)
         available_sweeps = f"; sweeps in it: {', '.join(sweep_names)}" if sweep_names else ""
@@ -103,6 +105,7 @@ def _load(place: Place, table: str, where: Mapping[str, Any] | None) -> pd.DataF
     if table != "runs":
         runs = runs[["run_id", *added_columns]]
     columns = list(dict.fromkeys([*SCHEMAS[table].names, *runs.columns]))
+    # The filter is applied to the runs first, and later to the columns of `table` itself.
     wanted = _wanted_values(where, table, columns)
     runs = _filter(runs, wanted).reset_index(drop=True)
     if table == "runs":
@@ -111,17 +114,21 @@ def _load(place: Place, table: str, where: Mapping[str, Any] | None) -> pd.DataF
     _check_runs_are_known(listing, table, packed)
     tables = _rows(listing, table, packed, set(runs["run_id"]))
     frame = concatenate_tables(tables or [SCHEMAS[table].empty_table()]).to_pandas()
-    # A custom metric may share its name with a run's column, such as `precision`.
+    # A custom metric that has the name of a run's column, such as `precision`, gets a suffix.
     frame = frame.rename(columns={name: f"{name}_metric" for name in added_columns})
     frame["run_id"] = frame["run_id"].astype(str)
 
-    # `_order` is the position of each row's run in `runs`; it serves to sort and to join.
+    # The temporary column `_order` has the position of each row's run in `runs`. The rows are
+    # sorted by it, and within a run by the table's `ROW_KEYS`, such as the round and the client.
     position_of_run = dict(zip(runs["run_id"], range(len(runs)), strict=True))
     frame = _filter(frame.assign(_order=frame["run_id"].map(position_of_run)), wanted)
     frame = frame.sort_values(["_order", *ROW_KEYS[table]], kind="stable").reset_index(drop=True)
+
+    # The join repeats each run's row once for every row of `frame` that belongs to it.
+    run_positions = frame.pop("_order").to_numpy(int)
+    run_of_each_row = runs.drop(columns="run_id").take(run_positions)
     # Columns outside the schema, such as custom metrics, come last.
-    extra = [name for name in frame.columns if name not in columns and name != "_order"]
-    run_of_each_row = runs.drop(columns="run_id").take(frame.pop("_order").to_numpy(int))
+    extra = [name for name in frame.columns if name not in columns]
     return pd.concat([frame, run_of_each_row.reset_index(drop=True)], axis=1)[columns + extra]
 
 
@@ -169,14 +176,17 @@ def _with_defaults(rows: pa.Table) -> pd.DataFrame:
             default = pa.scalar(LATER[key]).cast(rows[key].type).as_py()
         except pa.ArrowException:
             continue
-        if not isinstance(default, str) and default != LATER[key]:  # The cast changed the value.
+        # A cast may also succeed but change the value, as from 2 to True. The conversion to a text
+        # is accepted.
+        if not isinstance(default, str) and default != LATER[key]:
             continue
-        slot = key.partition(".")[0]
-        # Each run's choice of the component that has this setting, such as `regime.name`. Unlike
+        # The slot is the kind of component that has the setting, such as "regime". `selector_key`
+        # names the column with each run's choice of that component, such as `regime.name`. Unlike
         # indexing, `reindex` gives nulls if there is no such column.
+        slot = key.partition(".")[0]
         component = runs.reindex(columns=[selector_key(slot)]).iloc[:, 0]
         missing = runs[key].isna()
-        if key in ONLY_FOR:  # Only some choices have the setting.
+        if key in ONLY_FOR:  # Only the components that `ONLY_FOR` names have the setting.
             missing &= component.isin(ONLY_FOR[key])
         elif slot in SOMETIMES_EMPTY_SLOTS:  # A run may have no such component.
             missing &= component.notna()
@@ -185,29 +195,36 @@ def _with_defaults(rows: pa.Table) -> pd.DataFrame:
 
 
 def _filter(frame: pd.DataFrame, wanted: Mapping[str, list[Any]]) -> pd.DataFrame:
+    """Keep the rows with the `wanted` values, ignoring the columns that `frame` lacks."""
     for name, values in wanted.items():
         if name in frame.columns:
             # Some values are stored under another name, such as "classes" for "classification".
-            stored = [old for new, old in SPELLINGS.get(name, {}).items() if new in values]
-            frame = frame[frame[name].isin([*values, *stored])]
+            spellings = SPELLINGS.get(name, {})
+            aliases = [stored for documented, stored in spellings.items() if documented in values]
+            frame = frame[frame[name].isin([*values, *aliases])]
     return frame
 
 
 def _sort_runs(runs: pd.DataFrame) -> pd.DataFrame:
+    """Sort the runs by their label, the settings in which they differ, and their seed."""
     runs["run_id"] = runs["run_id"].astype(str)
     setting_names = [name for name in runs.columns if name not in SCHEMAS["runs"].names]
     varying = sorted(name for name in setting_names if runs[name].nunique() > 1)
     return runs.sort_values(["label", *varying, "seed", "run_id"], kind="stable")
 
 
+# The decorator updates the names of columns and methods that older releases have stored.
 @backward_compatible("records.runs")
 def _runs(listing: Listing, columns: Sequence[str] = ()) -> tuple[pa.Table, set[str]]:
     """Return the `runs` table and the IDs of the runs already compacted into multi-run files."""
     packs = read(listing.system, "runs", list(listing.packs["runs"].values()), columns)
     packed = {run_id for rows in packs for run_id in rows["run_id"].to_pylist()}
     run_files = listing.run_files["runs"]
+    # A packed run may still have leftover files of its own. `without_overlaps` selects the files of
+    # the given runs, and leaves out each file whose rounds another one also contains.
     unpacked = without_overlaps(run_files, {file.run_id for file in run_files} - packed)
     tables = [*packs, *read(listing.system, "runs", unpacked, columns)]
+    # `decode_run_ids` converts the dictionary-encoded column `run_id` to plain strings.
     return concatenate_tables(decode_run_ids(tables or [SCHEMAS["runs"].empty_table()])), packed
 
 
@@ -240,19 +257,24 @@ def _completed(listing: Listing) -> frozenset[str]:
     rows, packed = _runs(listing, ["run_id", "status", "steps"])
     runs = rows.filter(pc.equal(rows["status"], "completed"))
     steps = dict(zip(runs["run_id"].to_pylist(), runs["steps"].to_pylist(), strict=True))
-    done = set(steps)
-    # A run of `steps` rounds must have that many rows in `rounds`, and must have evaluated its
-    # clients in the last round.
-    for table, aggregate in (("rounds", "count_distinct"), ("clients", "max")):
-        tables = _rows(listing, table, packed, done, ["run_id", "round"])
-        stored_rounds = dict.fromkeys(steps, 0)
-        if tables:
-            by_run = concatenate_tables(tables).group_by("run_id").aggregate([("round", aggregate)])
-            stored_rounds |= zip(
-                by_run["run_id"].to_pylist(), by_run[f"round_{aggregate}"].to_pylist(), strict=True
-            )
-        done = {run_id for run_id in done if stored_rounds[run_id] == steps[run_id]}
-    return frozenset(done)
+
+    def aggregate_rounds(table: str, function: str, run_ids: set[str]) -> dict[str, int]:
+        """Apply an Arrow aggregate function to each run's `round` column, if the run has rows."""
+        tables = _rows(listing, table, packed, run_ids, ["run_id", "round"])
+        if not tables:
+            return {}
+        by_run = concatenate_tables(tables).group_by("run_id").aggregate([("round", function)])
+        values = by_run[f"round_{function}"].to_pylist()
+        return dict(zip(by_run["run_id"].to_pylist(), values, strict=True))
+
+    # `steps` is each run's number of rounds. All of them must be in the `rounds` table.
+    num_rounds = aggregate_rounds("rounds", "count_distinct", set(steps))
+    with_all_rounds = {run_id for run_id in steps if num_rounds.get(run_id, 0) == steps[run_id]}
+    # The `clients` table must have the evaluation of the last round.
+    last_evaluated = aggregate_rounds("clients", "max", with_all_rounds)
+    return frozenset(
+        run_id for run_id in with_all_rounds if last_evaluated.get(run_id, 0) == steps[run_id]
+    )
 
 
 def has_rounds(root: Place, sweep: str, run_id: str, last: int) -> bool:
@@ -264,6 +286,7 @@ def has_rounds(root: Place, sweep: str, run_id: str, last: int) -> bool:
     run_folder = f"{folder}/{LIVE}/{run_id}"
     if not list_live_files(system, run_folder, "runs"):  # The run may have been packed.
         return run_id in completed_run_ids(root, sweep)
+    # Each file holds the rounds `file.first` to `file.last`, and the files come in that order.
     covered = 0  # Rounds 1 to `covered` are stored without a gap.
     for file in without_overlaps(list_live_files(system, run_folder, "rounds"), [run_id]):
         if file.first == covered + 1:
@@ -292,12 +315,13 @@ def tables(folder: Place) -> list[str]:
 def is_sweep(folder: Place) -> bool:
     """Return whether a folder holds the results of one sweep."""
     system, path = files.locate(folder)
-    entries = set()
+    entries = set()  # This collects the names of all files and folders inside runs/ and _live/.
     for name in ("runs", LIVE):
         with files.as_store_error(path):
             selector = fs.FileSelector(f"{path}/{name}", allow_not_found=True)
             entries |= {info.base_name for info in system.get_file_info(selector)}
     has_results = bool(entries - {ALL_COLUMNS})  # `ALL_COLUMNS` is a file without rows.
-    # In a folder of sweeps, `runs` is the sweep of standalone runs, with these two folders in it.
+    # The parent folder of all sweeps may also have a runs/, which is the sweep of standalone runs.
+    # Unlike a table's folder, that sweep contains a runs/ or _live/ of its own.
     contains_sweep = bool(entries & {"runs", LIVE})
     return has_results and not contains_sweep

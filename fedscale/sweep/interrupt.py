@@ -38,6 +38,7 @@ class StopHandler:
     def __init__(self, console: Console) -> None:
         self.console = console
         self.requested = False
+        """Whether any of the `SIGNALS` has arrived."""
         # A Ctrl-C during interpreter shutdown must not change the exit status.
         atexit.register(signal.signal, signal.SIGINT, signal.SIG_IGN)
 
@@ -52,7 +53,8 @@ class StopHandler:
             yield
 
     def _stop_immediately(self, number: int, frame: FrameType | None) -> None:
-        if self.requested and number == signal.SIGHUP:  # the shell and the terminal both send it
+        # When the terminal closes, both it and the shell send SIGHUP, so a repetition is ignored.
+        if self.requested and number == signal.SIGHUP:
             return
         self.requested = True
         raise KeyboardInterrupt
@@ -68,27 +70,36 @@ class StopHandler:
 
         A second signal raises KeyboardInterrupt immediately.
         """
+        # With this variable, Tune leaves Ctrl-C to this class. It still installs a handler for
+        # SIGUSR1 when it starts, and shuts down its trials on that signal.
         os.environ["TUNE_DISABLE_SIGINT_HANDLER"] = "1"
-        # SIGUSR1 would end the process until Tune has installed its own handler.
+        # Until then, SIGUSR1 is ignored, because its default action would end the process.
         handlers = {signal.SIGUSR1: signal.SIG_IGN, **dict.fromkeys(SIGNALS, self._stop_gracefully)}
         with _signal_handlers(handlers):
             yield
 
     def _stop_gracefully(self, number: int, frame: FrameType | None) -> None:
-        if self.requested:  # Tune restores this handler after the first signal
-            if number == signal.SIGHUP:  # the shell and the terminal both send it
-                return
+        """Pass the first signal on to Tune as SIGUSR1; raise KeyboardInterrupt on a second one."""
+        if self.requested and number == signal.SIGHUP:  # A closing terminal causes two of these.
+            return
+        if self.requested:
             raise KeyboardInterrupt
         self.requested = True
-        if signal.getsignal(signal.SIGUSR1) is signal.SIG_IGN:  # Tune has not started yet
+        has_tune_started = signal.getsignal(signal.SIGUSR1) is not signal.SIG_IGN
+        if not has_tune_started:  # There are no trials to shut down.
             raise KeyboardInterrupt
-        # Rich would repeat an interrupted line, so a second Ctrl-C waits until it is printed.
-        deferred: list[int] = []
-        with _signal_handlers({signal.SIGINT: lambda number, _: deferred.append(number)}):
-            self.console.print("stopping gracefully (press Ctrl-C again to stop immediately) ...")
-        if deferred:
-            raise KeyboardInterrupt
+        self._announce_graceful_stop()
         signal.raise_signal(signal.SIGUSR1)
+
+    def _announce_graceful_stop(self) -> None:
+        """Print a message, and then raise KeyboardInterrupt if Ctrl-C was pressed meanwhile."""
+        # Rich would print the line again if an exception interrupted it. During the call, a Ctrl-C
+        # is therefore only recorded.
+        received: list[int] = []
+        with _signal_handlers({signal.SIGINT: lambda number, _: received.append(number)}):
+            self.console.print("stopping gracefully (press Ctrl-C again to stop immediately) ...")
+        if received:
+            raise KeyboardInterrupt
 
 
 @contextmanager
@@ -98,7 +109,9 @@ def _signal_handlers(handlers: Mapping[signal.Signals, Any]) -> Iterator[None]:
         yield
         return
     previous_handlers = {number: signal.getsignal(number) for number in handlers}
-    if previous_handlers.get(signal.SIGHUP) == signal.SIG_IGN:  # started with `nohup`
+    # A process that was started with `nohup` ignores SIGHUP, and must continue to do so. Without an
+    # entry in `previous_handlers`, that signal's handler is neither replaced nor restored.
+    if previous_handlers.get(signal.SIGHUP) == signal.SIG_IGN:
         del previous_handlers[signal.SIGHUP]
     for number in previous_handlers:
         signal.signal(number, handlers[number])
@@ -116,8 +129,11 @@ def _keeping_sigterm(session: AbstractContextManager[None]) -> Iterator[None]:
     Ray replaces the handler with one that exits without a message.
     """
     current = {signal.SIGTERM: signal.getsignal(signal.SIGTERM)}
-    # The inner block undoes Ray's change while the session lasts, and the outer one afterwards.
-    with _signal_handlers(current), session, _signal_handlers(current):
+    with (
+        _signal_handlers(current),  # This restores the current handler after the session has ended.
+        session,  # Ray installs its own handler here.
+        _signal_handlers(current),  # This reinstalls the current handler while the session lasts.
+    ):
         yield
 
 
@@ -131,16 +147,18 @@ def build_resume_command(fresh: bool) -> str:
     if not fresh:
         dropped.append("--fresh")
     program, *arguments = [word for word in _typed_arguments() if word not in dropped]
-    # `sys.argv[0]` does not say how Python was started: with -m, with -c, or with a script.
+    # `sys.argv` omits Python's own arguments, so they are reconstructed for each way of starting.
     spec = getattr(sys.modules["__main__"], "__spec__", None)
-    if spec and spec.origin == program:
+    if spec and spec.origin == program:  # With `python -m MODULE`, `program` is the module's file.
         python_arguments = ["-m", spec.name]
-    elif program == "-c":  # `sys.argv` omits the code, which precedes its arguments.
+    elif program == "-c":
+        # With `python -c CODE a b`, `sys.argv` is ["-c", "a", "b"]. `sys.orig_argv` has the whole
+        # command, and is longer by the number of Python's own arguments, here "-c" and CODE.
         num_python_arguments = len(sys.orig_argv) - len(sys.argv)
         python_arguments = sys.orig_argv[1 : 1 + num_python_arguments]
-    elif program == shutil.which("fedscale"):
+    elif program == shutil.which("fedscale"):  # The command on PATH needs no interpreter.
         return shlex.join(["fedscale", *arguments])
-    else:
+    else:  # The program is a script.
         python_arguments = [program]
     return qualify_commands(shlex.join(["python", *python_arguments, *arguments]))
 
@@ -148,7 +166,8 @@ def build_resume_command(fresh: bool) -> str:
 def _typed_arguments() -> list[str]:
     """Return `sys.argv` without the options that slurm.sh appends for the job's own cluster."""
     appended = ["--address", os.environ.get("RAY_ADDRESS"), "--shared-path"]
-    if "FEDSCALE_PROGRESS_FILE" in os.environ and sys.argv[-len(appended) :] == appended:
+    is_slurm_job = "FEDSCALE_PROGRESS_FILE" in os.environ  # slurm.sh exports this variable.
+    if is_slurm_job and sys.argv[-len(appended) :] == appended:
         return sys.argv[: -len(appended)]
     return list(sys.argv)
 
@@ -170,13 +189,16 @@ def qualify_commands(text: str) -> str:
 
     def locate(program: str) -> str:
         """Return the words that start `program` in the environment of this interpreter."""
-        # A system Python may be called python3 and have its scripts in another folder.
-        if os.path.isdir(bin_directory) and not shutil.which(program, path=bin_directory):
+        # The interpreter's folder may lack the program: a system Python may be called python3, and
+        # have its scripts elsewhere. Where possible, the interpreter itself is then started.
+        is_missing = os.path.isdir(bin_directory) and not shutil.which(program, path=bin_directory)
+        if is_missing:
             python = shlex.quote(f"{folder}/{interpreter}")
             replacements = {"python": python, "fedscale": f"{python} -m fedscale.cli"}
             return replacements.get(program, program)
         return program if is_environment_active else shlex.quote(f"{folder}/{program}")
 
-    # A command starts the text, or follows one of the phrases with which messages suggest it.
+    # A command starts the text, or follows one of the phrases with which messages suggest it, such
+    # as "run: " or ", or ". The program `hf` is the command-line client of Hugging Face.
     pattern = r"(?P<phrase>^|, or |run:? `?|alone: )(?P<program>python|fedscale|hf) "
     return re.sub(pattern, lambda match: f"{match['phrase']}{locate(match['program'])} ", text)

@@ -1,9 +1,8 @@
 """Compare planned runs with saved ones, and explain why runs are reused or repeated.
 
 A run ID covers the settings, the seed and the hashes of custom code, so a run is repeated when that
-code changes. `RerunKey` separates these three parts. A configuration's `own_parts` are its custom
-components, and a `slot` is the place of a component, such as "merge". `counted` iterates over
-its first argument and reports the progress.
+code changes. The argument `runs` always comes from the sweep's saved `runs` table, which has one
+row per run and one column per setting.
 """
 
 from __future__ import annotations
@@ -52,6 +51,7 @@ def find_relabelled_runs(grid: Grid, runs: pd.DataFrame) -> dict[str, tuple[str,
 
 def describe_code_changes(grid: Grid, runs: pd.DataFrame) -> list[str]:
     """Return a message for each custom component whose code changed since its runs were saved."""
+    # `own_parts` holds a configuration's custom components, whose code the user has written.
     custom = [config for config, _ in grid if config.own_parts]
     if not custom or runs.empty:
         return []
@@ -68,28 +68,41 @@ def describe_code_changes(grid: Grid, runs: pd.DataFrame) -> list[str]:
     return messages
 
 
+def _saved_codes(
+    runs: pd.DataFrame, excluded_ids: set[str]
+) -> dict[tuple[str, int], list[dict[str, str]]]:
+    """Group the saved runs by (settings, seed), and return the code hashes of each of them.
+
+    One run's hashes are a dict by slot, which is the place of a component in the configuration. An
+    example is {"merge": "3fa9…", "local": ""}, where only the `merge` component is custom.
+    """
+    codes: dict[tuple[str, int], list[dict[str, str]]] = {}
+    for config_text in runs.loc[~runs["run_id"].isin(excluded_ids), "config"]:
+        # `RerunKey.of` splits a configuration into its seed and two JSON texts, which hold the
+        # settings and the code hashes.
+        saved = RerunKey.of(config_text)
+        codes.setdefault((saved.settings, saved.seed), []).append(json.loads(saved.code))
+    return codes
+
+
 def _count_reruns(custom: Sequence[RunConfig], runs: pd.DataFrame) -> Counter[tuple[str, bool]]:
     """Count the planned runs that were saved with the same settings and seed, but other code.
 
-    The keys are (changed component, whether its saved hashes have an older format).
+    Each key is a pair: the name of a changed component, and whether its saved hashes have the
+    format of an older release. In that case, the code itself need not have changed.
     """
-    # (settings, seed) → the code hashes of each such saved run, as a dict from slot to hash
-    saved_codes: dict[tuple[str, int], list[dict[str, str]]] = {}
-    planned_ids = {config.run_id for config in custom}
-    for config_text in runs.loc[~runs["run_id"].isin(planned_ids), "config"]:
-        saved = RerunKey.of(config_text)
-        saved_codes.setdefault((saved.settings, saved.seed), []).append(json.loads(saved.code))
-
+    saved_codes = _saved_codes(runs, excluded_ids={config.run_id for config in custom})
     reruns = Counter[tuple[str, bool]]()
-    for config in counted(custom, "comparing custom code"):
+    for config in counted(custom, "comparing custom code"):  # `counted` shows the loop's progress.
         planned = RerunKey.of(config.json_text())
         code = json.loads(planned.code)
         earlier_codes = saved_codes.get((planned.settings, planned.seed), [])
-        if not earlier_codes or code in earlier_codes:
+        if not earlier_codes or code in earlier_codes:  # The run is new, or its code is unchanged.
             continue
         for part in config.own_parts:
             saved_hashes = {earlier.get(part.slot, "") for earlier in earlier_codes}
             if code[part.slot] not in saved_hashes:
+                # A hash in the older format is recognized by its length.
                 has_old_hash = all(len(digest) == SOURCE_HASH_LENGTH for digest in saved_hashes)
                 reruns[_describe_component(part), has_old_hash] += 1
     return reruns
@@ -97,10 +110,11 @@ def _count_reruns(custom: Sequence[RunConfig], runs: pd.DataFrame) -> Counter[tu
 
 def _describe_component(part: Part) -> str:
     """Return a changed component's name, with a hint if it is a model object."""
-    # A component that wraps the user's object holds it as the first item of `source`.
-    source = next(iter(getattr(part, "source", ())), None)
-    if hasattr(source, "state_dict"):
-        # Without a seed, a model object gets new initial weights on every start.
+    # A component that wraps the user's function, class or model holds it as the first item of the
+    # tuple `source`. Other components lack that attribute, or leave it empty.
+    wrapped = next(iter(getattr(part, "source", ())), None)
+    if hasattr(wrapped, "state_dict"):
+        # A model's hash covers its initial weights, which differ on every start without a seed.
         return f"{part.display_name} (or its weights: see torch.manual_seed)"
     return part.display_name
 
@@ -124,8 +138,9 @@ def describe_other_settings(
         for key, value in config.flat().items():
             planned.setdefault(key, set()).add(value)
     has_planned_method = runs["method"].isin(planned["method"])
-    # Repetitions of a configuration may differ in `REPETITION_KEYS`, such as the seed. The schema's
-    # columns describe what happened: `precision` is the dtype that was used, not the requested one.
+    # Two kinds of columns are not compared. Repetitions of a configuration may differ in the
+    # `REPETITION_KEYS`, such as the seed. The table's built-in columns record what happened rather
+    # than what was requested; for example, `precision` is the dtype that a run actually used.
     skipped_columns = [*REPETITION_KEYS, *SCHEMAS["runs"].names]
     other_settings = []
     for key in runs.columns.intersection(list(planned)).difference(skipped_columns):
@@ -133,9 +148,11 @@ def describe_other_settings(
         is_hash = key.endswith((".code", ".sha256"))
         if is_varied or is_hash:
             continue
-        # Data settings must agree across methods; other settings only within a method.
+        # A data setting is compared with all saved runs. Any other setting is compared only with
+        # the saved runs of the planned methods.
         must_agree_across_methods = key.startswith("data.") and key != "data.eval_size"
-        saved_values = runs.loc[has_planned_method | must_agree_across_methods, key].dropna()
+        is_compared_row = has_planned_method | must_agree_across_methods
+        saved_values = runs.loc[is_compared_row, key].dropna()
         other_values = saved_values[~saved_values.isin(planned[key])].unique()
         other_settings += [f"{key}={value}" for value in other_values]
     if not other_settings:
@@ -150,7 +167,11 @@ def describe_other_settings(
 
 
 def describe_other_versions(runs: pd.DataFrame) -> list[str]:
-    """Return messages about saved runs that used package versions other than the current ones."""
+    """Return messages about saved runs that used package versions other than the current ones.
+
+    The messages follow a line that counts the reused runs, to which "of them" refers.
+    """
+    # `changed_versions` gives a text such as "numpy 1.26.4, torch 2.3.0", or "" if none differs.
     counts = Counter(map(provenance.changed_versions, runs["versions"]))
     return [
         f"{count} of them were computed with {versions}"

@@ -1,14 +1,12 @@
 """Run the training runs of a sweep as Ray Tune trials.
 
-A `Stage` is the trials of a grid or of a search. The runner's methods are generators (`Stages`):
-they prepare a stage, yield it to `run_stages`, and continue when its trials have ended.
+`TuneRunner` loads the data, connects to Ray, decides which resources each worker reserves, and then
+trains the unfinished runs of the sweep's `Plan`. It does so in up to two stages. The first has one
+trial per run of the grid. The second is a hyperparameter search, in which each trial trains all
+seeds of one point, that is, of one combination of hyperparameter values.
 
-In the sweep's `Plan`, `grid` holds the unfinished (configuration, label) pairs, and `space` the
-search space or None. `every` lists the configurations that stand for all runs, and `widest` is the
-one with the most workers. `study.told` holds the scores of the finished search trials. A `Problem`
-is a run's loaded data and pretrained weights, and `total_steps` its number of communication rounds.
-
-As in Ray Tune, a "sample" is a trial of a search. Its hyperparameter values are a "point".
+The methods that return `Stages` are generators. They prepare a `Stage`, yield it to `run_stages`,
+which executes it with Ray Tune, and continue when its trials have ended.
 """
 
 from __future__ import annotations
@@ -56,7 +54,8 @@ def execute(plan: Plan, console: Console, stop: StopHandler) -> None:
 
 def _run_all(stages: Stages, stop: StopHandler) -> None:
     """Run the trials of each stage that the generator `stages` yields."""
-    with closing(stages):  # After an error, it saves what it can and releases its locks.
+    # After an error, closing the generator lets it save what it can and release its locks.
+    with closing(stages):
         if first := next(stages, None):  # Without a stage, Ray Tune is never imported.
             from fedscale.sweep._experiment import run_stages
 
@@ -67,7 +66,9 @@ class TuneRunner:
     """Executes a sweep as Ray Tune trials: first the grid, then any hyperparameter search."""
 
     shared: TrialContext
+    """The settings and data that all trials read; set once Ray is connected."""
     progress: Display
+    """The progress display, which receives every result; set before the first stage."""
 
     def __init__(self, plan: Plan, console: Console, stop: StopHandler) -> None:
         self.plan = plan
@@ -76,10 +77,13 @@ class TuneRunner:
         until = plan.request.until  # `--until` adds seeds until the comparisons are conclusive.
         self.adaptive_seeds = None if until is None else AdaptiveSeeds(plan, until)
         self.remaining_samples = 0
-        """The number of search trials that have no result yet."""
+        """The number of search trials, which Ray Tune calls samples, that have no result yet."""
+        # `plan.space` is the search space, or None if the sweep has only a grid. `study.told` holds
+        # the scores of the finished search trials.
         if plan.space:
             self.remaining_samples = max(0, plan.request.num_samples - len(plan.study.told))
         self.gpus_per_worker = 0.0
+        """The GPUs, or the fraction of one, that each worker reserves."""
         self.memory_per_worker = 0
         """Bytes that each worker reserves on its cluster node; 0 in a local session."""
         self.memory_limit: int | None = None
@@ -90,6 +94,7 @@ class TuneRunner:
         """IDs of completed runs whose result files have not been compacted yet."""
         request = plan.request
         self.tracking = Tracking(request.track, request.results, plan.sweep.name, console.print)
+        """Sends the stored results to the experiment trackers that `--track` names."""
 
     def run(self) -> None:
         """Execute the unfinished runs until all have ended or the sweep is interrupted.
@@ -103,42 +108,51 @@ class TuneRunner:
         """Prepare the unfinished runs, yield the stages that train them, and record the end."""
         with self.tracking:
             yield from self._train()
+            # This waits until the trackers have all results, but only briefly after a Ctrl-C.
             self.tracking.finish(self.plan.run_ids, self.stop.requested)
 
     def _train(self) -> Stages:
         """Load the data, connect to Ray and yield the stages, unless nothing is left to train."""
         plan = self.plan
+        # `plan.grid` holds the grid's unfinished runs as (configuration, label) pairs.
         if self.adaptive_seeds:
-            # `within` is the half-width of the confidence intervals at which seeds stop.
+            # Seeds are added until the confidence intervals have the half-width `within`. The
+            # report reads that value from the sweep's folder.
             save_precision(plan.folder, self.adaptive_seeds.within)
-            if not plan.grid:  # The initial seeds are complete.
+            if not plan.grid:  # The initial seeds are complete, so continue with any further ones.
                 plan.grid = self.adaptive_seeds.next()
         if not plan.request.train:
             self._leave_unfinished()
         elif plan.grid or self.remaining_samples:
-            importing = Thread(target=import_tune)  # overlaps with loading the data
+            # Importing Ray Tune is slow, so a thread does it while the data is loaded.
+            importing = Thread(target=import_tune)
             importing.start()
+            # `plan.every` has the unfinished grid runs and some examples from the search space. A
+            # problem is the loaded dataset and pretrained weights that a run needs.
             problems = load_problems(plan.every, self.stop)
             budget = self._estimate_memory(problems)
             self._print_machine_notes()
             importing.join()
-            import_tune()  # raises any error that the thread met
+            import_tune()  # If the import failed in the thread, this call raises the error again.
             with self._session():
                 self._admit(budget)
-                self.stop.check()  # raises KeyboardInterrupt after Ctrl-C
+                self.stop.check()  # This raises KeyboardInterrupt after a Ctrl-C.
                 self._delete_replaced_results()
                 self.shared = self._broadcast(problems)
                 yield from self._run_trials()
         if plan.space and plan.study.told:
-            # The report shows the best values, and warns if they were selected on the test set.
+            # The report prints these lines. The study's `findings` name the best values, and the
+            # `split_notes` warn if they were selected on the test set.
             plan.findings = [*plan.study.findings(plan.failed_points()), *plan.split_notes]
 
     def _delete_replaced_results(self) -> None:
-        """Delete partial results that cannot resume or, with `--fresh`, all of the planned runs."""
+        """Delete the planned runs' results that cannot resume; with `--fresh`, delete them all."""
         plan = self.plan
         plan.clear(self.console)
         if plan.request.fresh:
-            plan.attempt.discarded()  # Later attempts of the same Slurm job keep the new results.
+            # Slurm may restart this job with the same `--fresh`. Recording the deletion keeps such
+            # a later attempt from deleting the new results too.
+            plan.attempt.discarded()
 
     def _print_machine_notes(self) -> None:
         """Mention a cluster that the sweep does not use, and a lack of disk space."""
@@ -152,7 +166,8 @@ class TuneRunner:
         """Note the runs and trials that `--no-train` does not start, for the final report."""
         plan = self.plan
         reason = "not complete, and training is turned off"
-        # `recorded` reads the stored runs, and `reasons` says why each run has no result.
+        # `recorded` returns the table of stored runs. `plan.reasons` maps a run's ID to the reason
+        # why it has no result. The special key `ABORTED` stands for the whole sweep.
         missing = {run.run_id for run, _ in plan.grid} - set(plan.recorded()["run_id"])
         plan.reasons |= dict.fromkeys(missing, reason)
         if self.remaining_samples:
@@ -164,9 +179,11 @@ class TuneRunner:
     def _search_work(self) -> tuple[int, int]:
         """Return how many runs and training rounds remain in the hyperparameter search."""
         plan = self.plan
-        # Unlike `num_samples`, `plan.samples` is limited by the size of the search space.
+        # `plan.samples` is the requested number of trials, limited by the search space's size.
         points = max(0, plan.samples - len(plan.study.told)) if plan.space else 0
         runs = points * len(plan.request.seeds)
+        # `plan.base` is the first method's configuration without any swept values, and
+        # `total_steps` is a run's number of communication rounds.
         return runs, runs * plan.base.total_steps
 
     def _estimate_memory(self, problems: dict[tuple[Any, ...], Problem]) -> MemoryBudget | None:
@@ -194,24 +211,38 @@ class TuneRunner:
         """
         plan = self.plan
         _check_shared(plan, capacity.max_node_count(plan.address))
+        # `plan.widest` is the run with the most workers. `admit` does the waiting, and returns the
+        # GPUs per worker with which that run fits, or 0 if it uses none.
         self.gpus_per_worker = capacity.admit(plan.widest, plan.address, self.console.print)
-        # `base` is the first method's configuration, without any swept values.
-        share = gpu_share(plan.base.gpus_per_worker)
-        is_automatic = share < 0  # The setting "auto" gives -1.
-        if not is_automatic and share != float(plan.base.gpus_per_worker):
-            self.console.print(
-                f"gpus_per_worker={plan.base.gpus_per_worker}: rounded to {share:g}, so that a "
-                "whole number of workers fills each GPU"
-            )
-        if self.gpus_per_worker:  # The runs use GPUs; `plan_gpus` decides on the final share.
-            gpus = plan_gpus(plan, capacity.possible_nodes(plan.address), budget)
-            self.gpus_per_worker = gpus.share
-            self.console.print(gpus.description, highlight=False)
-            if plan.grid and sessions.local_gpus():  # Otherwise the estimate was printed earlier.
-                for line in duration.expected(plan, gpus.parallel_runs):
-                    self.console.print(line)
+        self._print_gpu_rounding()
+        if self.gpus_per_worker:
+            self._share_gpus(budget)
         if budget:
             self._limit_by_memory(budget)
+
+    def _print_gpu_rounding(self) -> None:
+        """Tell the user if the requested `gpus_per_worker` is not a share that can be reserved."""
+        requested = self.plan.base.gpus_per_worker
+        rounded = gpu_share(requested)
+        is_automatic = rounded < 0  # The setting "auto" gives -1.
+        if not is_automatic and rounded != float(requested):
+            self.console.print(
+                f"gpus_per_worker={requested}: rounded to {rounded:g}, so that a "
+                "whole number of workers fills each GPU"
+            )
+
+    def _share_gpus(self, budget: MemoryBudget | None) -> None:
+        """Set the final GPUs per worker, which may be fewer for a small model, and print them."""
+        plan = self.plan
+        # The possible nodes are the running ones and those that the autoscaler may add.
+        gpus = plan_gpus(plan, capacity.possible_nodes(plan.address), budget)
+        self.gpus_per_worker = gpus.share
+        self.console.print(gpus.description, highlight=False)
+        # If this machine has GPUs, the expected duration depends on how they are shared, so it is
+        # printed only now. On other machines, it has been printed earlier.
+        if plan.grid and sessions.local_gpus():
+            for line in duration.expected(plan, gpus.parallel_runs):
+                self.console.print(line)
 
     def _limit_by_memory(self, budget: MemoryBudget) -> None:
         """Keep parallel runs from exhausting memory.
@@ -220,6 +251,7 @@ class TuneRunner:
         memory for each worker through Ray.
         """
         plan = self.plan
+        # Each branch below sets an attribute that may lower the result of `parallel_runs`.
         unlimited = self.parallel_runs()
         if plan.address != "local":
             self.memory_per_worker = capacity.admit_memory(
@@ -264,17 +296,20 @@ class TuneRunner:
         plan = self.plan
         nodes = capacity.max_node_count(plan.address)
         searches_data = plan.space and any(key.startswith("data.") for key in plan.space.axes)
-        # A search over data settings loads data in its trials, so they need the in-memory datasets
-        # (`loading.held`). With several nodes, `problem.sent` includes the files that they lack.
         return TrialContext(
             root=plan.request.results,
             sweep=plan.sweep.name,
             metric=plan.metric,
+            # The penalty is the score that a failed or diverged run reports.
             penalty=math.nan if plan.sweep.penalty is None else plan.sweep.penalty,
             gpus=self.gpus_per_worker,
+            # If the search varies data settings, each trial loads its own data. It then needs the
+            # datasets that the user has passed in memory, which `loading.held` stores.
             arrays=loading.held if searches_data else {},
             axes=tuple(plan.sweep.axes),
             labels=plan.labels,
+            # Other nodes cannot read this machine's files, so `sent` includes their contents if
+            # there are several nodes.
             problems={key: ray.put(problem.sent(nodes)) for key, problem in problems.items()},
         )
 
@@ -284,11 +319,12 @@ class TuneRunner:
 
         plan = self.plan
         search_runs, search_rounds = self._search_work()
-        resumed = plan.ledger.begun  # The last saved round of each resumed run
+        resumed = plan.ledger.begun  # This maps each resumed run's ID to its last saved round.
         grid_rounds = sum(config.total_steps for config, _ in plan.grid)
         rounds = search_rounds + grid_rounds - sum(resumed.values())
+        # `fedscale watch` reads these totals. `plan.count` includes the runs that are reused.
         totals = {"runs": plan.count, "rounds": rounds, "begun": resumed, "since": provenance.now()}
-        files.write_bytes(plan.folder, "_plan.json", json.dumps(totals).encode())  # for `watch`
+        files.write_bytes(plan.folder, "_plan.json", json.dumps(totals).encode())
 
         self.progress = Display(
             self.console,
@@ -298,9 +334,11 @@ class TuneRunner:
             mode=plan.mode,
             complete=self._on_completed,
         )
-        # Each result is also passed on to the Slurm job's record and to the experiment trackers.
+        # The display calls these two functions with each result. The first tells a Slurm job that
+        # the sweep is making progress, and the second has the trackers send the run's new rows.
         self.progress.observe = plan.attempt.observe
         self.progress.track = lambda result: self.tracking.changed([result["run_id"]])
+        # Runs that were already complete produce no results, so they are sent to the trackers now.
         self.tracking.changed(plan.done & plan.run_ids)
         with self.progress:
             self.stop.check()
@@ -318,7 +356,9 @@ class TuneRunner:
         from fedscale.sweep.stages import BatchSearcher
 
         runs = [config for config, _ in self.plan.grid]
-        if self.adaptive_seeds:  # With -1, Tune continues until the searcher has finished.
+        if self.adaptive_seeds:
+            # Whenever all its runs have ended, the searcher gets the next ones from `_next_seeds`.
+            # With `num_samples=-1`, Tune continues until there are no more.
             return self._stage(BatchSearcher(runs, self._next_seeds), num_samples=-1)
         return self._stage(BatchSearcher(runs), num_samples=len(runs))
 
@@ -328,8 +368,10 @@ class TuneRunner:
         from fedscale.sweep.search import StudySearcher
 
         plan = self.plan
+        # The width limits how many trials may be running or waiting for resources. It depends on
+        # the runs that fit now, on those that fit once the cluster has grown (`possible`), and on
+        # the number of initial random points (`startup`).
         possible = self._fitting_runs(capacity.possible_nodes(plan.address))
-        # The width limits how many trials may be running or waiting for resources.
         width = _backlog.SearchWidth(self.parallel_runs, possible, plan.study.startup)
         searcher = StudySearcher(plan.study, plan.mode, self._prepare_point, width)
         return self._stage(
@@ -349,10 +391,12 @@ class TuneRunner:
 
         plan = self.plan
         if not options.get("scheduler"):
-            options["scheduler"] = Recovery()
+            options["scheduler"] = Recovery()  # It runs the trials in order and handles crashes.
+        # Every trial reserves a Ray placement group that fits the run with the most workers.
         group = resources(plan.widest, self.gpus_per_worker, self.memory_per_worker)
         parallel = self.parallel_runs()
-        # One machine cannot grow, so waiting trials would only cost a placement group each.
+        # On a cluster, trials that wait for resources let the autoscaler add nodes. A single
+        # machine cannot grow, so it gets only as many trials as can run.
         options.setdefault("max_concurrent_trials", parallel if plan.address == "local" else None)
         return Stage(
             searcher=searcher,
@@ -384,9 +428,11 @@ class TuneRunner:
         `assumed`, so it is updated with the rounds that these runs actually need.
         """
         plan = self.plan
-        new = plan._unprepared(runs)  # those that are neither complete nor already prepared
+        new = plan._unprepared(runs)  # These are neither complete nor already prepared.
         plan.prepare_runs(runs)
+        # A resumed run does not repeat its saved rounds, which `ledger.begun` counts.
         remaining = sum(run.total_steps - plan.ledger.begun.get(run.run_id, 0) for run in new)
+        # `expect` adds a number of rounds, which may be negative, to the progress bar's total.
         self.progress.expect(remaining - assumed.total_steps * len(runs))
         return runs
 
@@ -394,7 +440,7 @@ class TuneRunner:
         """Prepare and return runs with more seeds for comparisons that are still inconclusive."""
         assert self.adaptive_seeds
         self.plan.grid = self.adaptive_seeds.next(self.parallel_runs())
-        self.plan.clear(self.console)  # deletes the stored results that these runs replace
+        self.plan.clear(self.console)  # This deletes the stored results that these runs replace.
         runs = [config for config, _ in self.plan.grid]
         self.progress.expect(sum(run.total_steps for run in runs), len(runs))
         return runs
@@ -408,7 +454,8 @@ class TuneRunner:
     def _record_pruned(self, runs: list[RunConfig], reason: str, result: dict[str, Any]) -> None:
         """Mark a run that the pruner stopped early as "pruned" in the saved results.
 
-        The runs for the trial's other seeds are removed from the plan and never start.
+        `runs` has the trial's run for each seed, and only the first of them can be pruned. The
+        others are removed from the plan and never start.
         """
         plan = self.plan
         store.set_status(plan.request.results, plan.sweep.name, result["run_id"], "pruned", reason)
@@ -449,13 +496,15 @@ def load_problems(runs: list[RunConfig], stop: StopHandler) -> dict[tuple[Any, .
             problems[key] = load_problem(config)
         stop.check()
 
-    # Of the runs that agree in everything on which a check depends, only one is checked.
+    # The keys of the following dicts hold all the settings on which a check depends, so only one
+    # run is checked for each combination of them.
     partitions = {(run.data, run.seed, type(run.head), run.early_stopping): run for run in runs}
     for config in counted(partitions.values(), "checking", "partitions"):
         check_partition(config, problems[problem_key(config)].dataset)
 
     models = {_model_check_key(run): run for run in runs}
-    import_worker()  # The checks would import PyTorch more slowly, with garbage collection.
+    # The checks need PyTorch. `import_worker` imports it faster, with garbage collection paused.
+    import_worker()
     warm_starts = {_warm_start_check_key(run): run for run in runs if run.warm_start}
     for config in counted([*models.values(), *warm_starts.values()], "checking", "models"):
         check_model(config, problems[problem_key(config)])

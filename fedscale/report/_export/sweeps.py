@@ -1,10 +1,9 @@
 """Load the runs of one or several sweeps, with the settings by which a table arranges them.
 
-This is the first stage of `fedscale.compare`. A key is the dotted name of a setting, or one of
-"method", "benchmark", "sweep", "case" (a named scenario of a sweep) and "client". A reference is a
-run that the sweep declares as a baseline; only references have a `label`. Stored baselines are
-results that come with a benchmark and were not trained in this sweep. `--until` adds seeds to a
-sweep until its comparisons are decided.
+This is the first stage of `fedscale.compare`. `load` returns a `Sweeps` object with one `Run` for
+each selected run. Later stages arrange these runs into the rows and columns of a table by keys. A
+key is the dotted name of a setting, such as "data.alpha", or one of "method", "benchmark", "sweep",
+"case" (a named scenario of a sweep) and "client".
 """
 
 from __future__ import annotations
@@ -29,11 +28,11 @@ from fedscale.report import _objective, differences, dispatch, legends, sequenti
 from fedscale.report._export import citations, markup
 
 CLIENT = "client"
-"""The key that divides each run into its clients."""
+"""The key by which a table shows the results of each client separately."""
 VALIDATION = "-validation"
 """The suffix of the folder that holds a tuned sweep's trials."""
 LABELS = (*loading.REPETITION_KEYS, "data.eval_size", "sweep", "benchmark")
-"""Keys in which repetitions of one configuration may differ; unrelated to a reference's `label`."""
+"""Keys in which repetitions of one configuration may differ, such as the seed and the sweep."""
 
 
 @dataclass(frozen=True)
@@ -42,7 +41,7 @@ class Run:
 
     row: Mapping[Any, Any]
     settings: Mapping[str, Any]
-    """Besides the configuration: `sweep`, `benchmark`, and a reference's label as `method`."""
+    """The run's value for each key, including "method", "sweep" and "benchmark"."""
     selection: Selection | None
     """The result of `--tune` that chose the hyperparameters, or None for an untuned run."""
     inherited_from: str = ""
@@ -56,6 +55,7 @@ class Run:
     @property
     def client(self) -> str | None:
         """The client whose values a cell shows, or None for those of the whole run."""
+        # For a table by client, `_clients.py` makes one copy of the run per client, with this key.
         return self.settings.get(CLIENT)
 
     @property
@@ -78,12 +78,13 @@ class Sweeps:
     objectives: Sequence[str]
     """Each sweep's objective; "" stands for the task's score."""
     adaptive_comparisons: int = 0
-    """The number of comparisons for which `--until` added seeds; 0 if all seeds were fixed."""
+    """The number of comparisons in sweeps with `--until`, which adds seeds until each comparison is
+    decided. It is 0 if all seeds were fixed in advance."""
     by_client: Mapping[str, pd.DataFrame] = field(default_factory=dict)
     """If a table is arranged by client: each client's own metrics, indexed by run ID and round."""
 
     def rounds_of(self, client: str | None, column: str) -> pd.DataFrame:
-        """Return `rounds`, in which `column` has the values of one client unless that is None."""
+        """Return `rounds`; if a client is given, its own values replace those in `column`."""
         if client is None:
             return self.rounds
         client_rounds = self.by_client[client]
@@ -93,7 +94,11 @@ class Sweeps:
         return self.rounds.drop(columns=column).join(client_rounds[column], on=["run_id", "round"])
 
     def source(self, key: str, value: object) -> citations.Source:
-        """Return a setting's printed name and paper. A user's own data has no paper."""
+        """Return the printed name of a setting's value, and the paper to cite for it.
+
+        A dataset or benchmark gets a note instead of its paper if a run used other data under its
+        name, as in "cifar10 (own data)".
+        """
         if (key, value) in self._own_data:
             note = "own data" if key == "data.name" else "other data"
             return citations.Source(f"{value} ({note})")
@@ -101,10 +106,12 @@ class Sweeps:
 
     @cached_property
     def _own_data(self) -> set[tuple[str, object]]:
-        """The datasets and benchmarks whose public names stand for other data in some run."""
+        """The (key, name) pairs of datasets and benchmarks for which some run used other data."""
         found: set[tuple[str, object]] = set()
         for run in self.runs:
             name = run.settings.get("data.name", "")
+            # A local folder that has the name of a public dataset replaces it. `is_own_data` looks
+            # for such a folder, and for the warning about it that the run has stored.
             is_own = is_own_data(name, str(run.row.get("warnings")))
             if is_own:
                 found.add(("data.name", name))
@@ -115,13 +122,17 @@ class Sweeps:
         return found
 
     def stored_notes(self) -> Iterator[str]:
-        """Yield the caption's sentences on the controls and searches of stored baselines."""
+        """Yield the caption's remarks on the stored baselines, once for each benchmark.
+
+        The remarks come with the baselines, and explain, for example, why a control is missing.
+        """
         benchmarks = {run.settings["benchmark"] for run in self.runs}
         sweep_of_benchmark = {
             run.settings["benchmark"]: run.settings["sweep"] for run in self.runs if run.is_stored
         }
         for benchmark, sweep in sweep_of_benchmark.items():
-            if text := " ".join(_baselines.notes(store.join(self.results, sweep))):
+            text = " ".join(_baselines.notes(store.join(self.results, sweep)))
+            if text:  # `markup.plain` turns a text into a single line.
                 yield markup.plain(f"{benchmark}: {text}" if len(benchmarks) > 1 else text)
 
     def check_key(self, key: str) -> None:
@@ -130,7 +141,9 @@ class Sweeps:
 
 
 def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequence[Any]]) -> Sweeps:
-    """Load the sweeps `names`, or all but tuning trials, and keep the runs that match `where`.
+    """Load the sweeps `names`, and keep the runs that have one of the values in `where` per key.
+
+    Without `names`, all sweeps in `results` are loaded, except the folders of tuning trials.
 
     Raises:
         StoreError: A sweep does not exist.
@@ -152,6 +165,7 @@ def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequenc
         raise ConfigError(f"{', '.join(names)}: no run has completed yet; finish the sweep first")
 
     rounds = _completed_rounds(runs, names, [rounds_table for rounds_table, _ in loaded])
+    # Each sweep's folder stores the user's display names, colours and objective.
     legend = legends._combined(folders, pd.DataFrame([run.settings for run in runs]))
     objectives = [*map(_objective.read, folders)]
     adaptive = sum(
@@ -195,25 +209,32 @@ def _completed_rounds(
 
 def _adaptive_comparisons(folder: files.Place, rounds: pd.DataFrame, runs: pd.DataFrame) -> int:
     """Return the number of comparisons in the table of a sweep with `--until`, and otherwise 0."""
-    if sequential.load_precision(folder) is None:
+    if sequential.load_precision(folder) is None:  # Only `--until` stores a target precision.
         return 0
-    with _objective.use(folder=folder):
+    with _objective.use(folder=folder):  # Inside this block, the sweep's own objective ranks runs.
+        # `by_run` has each run's final metrics, and `keys` names the settings that vary.
         by_run, keys = tables.compared_runs(rounds, (), runs)
-    return max(1, differences.count_comparisons(by_run, tables.setting_keys(keys)))
+    keys_without_method = tables.setting_keys(keys)
+    return max(1, differences.count_comparisons(by_run, keys_without_method))
 
 
 def _runs(sweep: str, table: pd.DataFrame, folder: files.Place) -> Iterator[Run]:
     """Yield a `Run` for each row of a sweep's `runs` table."""
-    origins = tuning.origins(folder, table)  # Only tuned runs have an entry.
+    # This maps the ID of each tuned run to its `Run.selection` and `Run.inherited_from`.
+    origins = tuning.origins(folder, table)
     for row, name in zip(table.to_dict("records"), tables.run_names(table), strict=True):
-        # An absent optional component gets a value too, as in attack.name="none".
+        # Each optional component defaults to "none", as in attack.name="none", so that a table can
+        # also arrange the runs that lack it.
         settings = {selector_key(slot): "none" for slot in OPTIONAL_SLOTS}
-        # The nested configuration becomes dotted keys, with those that older releases did not
-        # store.
+        # The stored configuration is nested JSON. `fill_added_settings` adds the settings that
+        # older releases did not store, and `leaves` flattens the result to dotted keys.
         settings |= leaves(fill_added_settings(json.loads(row["config"])))
+        # Only a baseline that the sweep declares has a label. Its display `name` is that label,
+        # which then takes the place of its method.
         method = name if row["label"] else row["method"]
-        # A run on a benchmark stores the benchmark's name as its scale.
+        # A run on a benchmark stores the benchmark's name in the setting "scale".
         settings |= {"method": method, "sweep": sweep, "benchmark": settings.get("scale", "")}
+        # The case defaults to "", and the seed always comes from the table's row.
         settings = {"case": "", **settings, "seed": row["seed"]}
         selection, inherited_from = origins.get(row["run_id"], (None, ""))
         yield Run(row, settings, selection, inherited_from)
@@ -244,6 +265,7 @@ def _check_key(key: str, runs: Sequence[Run]) -> None:
 def _select(runs: Sequence[Run], key: str, wanted: Sequence[Any]) -> list[Run]:
     """Keep the runs whose setting `key` is one of `wanted`, and those that lack the setting."""
     present = [*dict.fromkeys(run.settings[key] for run in runs if key in run.settings)]
+    # `matches` compares a value with the user's word for it, such as 0.01 with "1e-2".
     for word in wanted:
         if not any(matches(value, word) for value in present):
             raise ConfigError(
@@ -257,7 +279,7 @@ def _select(runs: Sequence[Run], key: str, wanted: Sequence[Any]) -> list[Run]:
 def differing_keys(runs: Sequence[Run], also: Sequence[str] = ()) -> list[str]:
     """Return the settings in which the runs' configurations differ, the most telling one first.
 
-    Of the `LABELS`, only those in `also` count.
+    The keys in `LABELS`, such as the seed, are ignored unless they are listed in `also`.
     """
     keys = dict.fromkeys(key for run in runs for key in run.settings)
     values = {
@@ -269,6 +291,7 @@ def differing_keys(runs: Sequence[Run], also: Sequence[str] = ()) -> list[str]:
 
     def rank(key: str) -> tuple[bool, ...]:
         """Put the method first, and prefer untuned keys, components and keys that all runs have."""
+        # Such a key selects a whole component, as "merge.name" and "data.partition" do.
         is_component = key.endswith((".name", ".partition"))
         is_missing_somewhere = None in values[key]
         # False sorts before True.
