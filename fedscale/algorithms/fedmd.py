@@ -63,6 +63,7 @@ class FedMD(fs.Algorithm):
 
     def broadcast(self, server: fs.Server, client_id: int) -> dict[str, Any]:
         """Send the consensus "logits", once there are any."""
+        # `aggregate` stores them in the server's state, which is empty before that.
         return server.state
 
     def private_model(self, client: fs.Client) -> nn.Module:
@@ -82,13 +83,18 @@ class FedMD(fs.Algorithm):
 
         def public_batches() -> Iterator[tuple[Any, Tensor]]:
             if message:  # The message is empty until there is a consensus.
+                # The public samples and their consensus logits are shuffled in the same order.
                 order = torch.randperm(len(message["logits"])).tolist()
                 public = client.public_loader(shuffle=False, indices=order)
                 targets = message["logits"][order].split(public.batch_size)
                 yield from zip((x for x, _ in public), targets, strict=True)
 
-        # Empty phases are not skipped, so that `optimizer.carry` gives each phase its own state.
-        client.train(model, epochs=0 if client.state else self.pretrain_epochs)
+        # The three phases are pre-training, distillation and private training. With the setting
+        # `optimizer.carry`, the n-th call of `client.train` continues the optimizer state of the
+        # n-th call in the client's last round. A phase with nothing to do therefore still makes its
+        # call, with zero epochs or without batches.
+        is_first_round = not client.state
+        client.train(model, epochs=self.pretrain_epochs if is_first_round else 0)
         for _ in range(self.digest_epochs):
             client.train(model, distance, epochs=1, loader=public_batches())
         client.train(model)

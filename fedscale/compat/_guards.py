@@ -4,9 +4,9 @@ To save memory, such methods normally receive only some of the clients, in their
 `neighbourhood` argument. Code that indexes tensors by client ID would then be wrong. The proxies
 raise `DenseLayoutError` on any risky access, and the run retries with all clients.
 
-A `neighbourhood` (`Near`) is a group of aggregating clients, `ids`, with the models that they have
-received from `senders`. The dense layout is the one in which a call gets all clients. A `Payload`
-is a dict of tensors with one row per client, and `at` selects rows of it.
+A `neighbourhood`, of the class `Near`, describes one aggregation. It has the aggregating clients,
+whose IDs are `ids`, and the models that they have received from the clients `senders`. In gossip,
+every client aggregates. With a server, a single aggregating client stands for the server.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from fedscale.engine.errors import DenseLayoutError
 from fedscale.local.clients import Near
 from fedscale.payload import Payload
 
-# These attributes of `Near` are always hidden. They follow the order of `senders`, where a rule may
-# expect the order of client IDs.
+# These attributes of `Near` are always hidden. In them, the index i stands for the client
+# `senders[i]`, whereas a custom aggregation rule may take it for the client with the ID i.
 _SENDER_AXIS = frozenset(
     {"received", "weights", "heard", "reported", "senders", "one", "sender_indices"}
 )
-# The next two sets have the attributes that concern the aggregating clients. They are hidden on a
-# server, where a single receiver stands for all clients.
+# The next two sets have the attributes with the data and the state of the aggregating clients. They
+# are hidden on a server, where they describe a single client but a rule may expect all clients.
 _CLIENT_DATA = frozenset(
     {
         "data",
@@ -51,11 +51,12 @@ class _Guard:
     """
 
     def __init__(self, clients: Any, hidden: Set[str]) -> None:
-        """Wrap `clients`, whose `part` is the custom component that the errors name."""
+        """Wrap `clients`, whose attribute `part` is the custom component that is being called."""
         # `vars` bypasses `__setattr__`, which refuses all assignments.
         vars(self).update(_clients=clients, _hidden=hidden)
 
     def __setattr__(self, name: str, value: Any) -> None:
+        # `as_setting` is the text that selects the component, such as "merge.name=MyRule".
         raise DenseLayoutError(
             f"{self._clients.part.as_setting} needs all clients in one call because its code "
             f"assigns to neighbourhood.{name}"
@@ -79,7 +80,8 @@ class GuardedNear(_Guard):
     """
 
     def __init__(self, neighbourhood: Near) -> None:
-        # In gossip, the aggregating clients may read their own data and state, but not `loss`.
+        # In gossip, the aggregating clients may read their own data and state. They may not read
+        # `loss`, which has an entry for every client, because they know only their neighbours'.
         hidden = (_CLIENT_DATA | _CLIENT_STATE) if neighbourhood.on_server else {"loss"}
         super().__init__(neighbourhood, _SENDER_AXIS | hidden)
 
@@ -90,8 +92,10 @@ class GuardedNear(_Guard):
         In gossip, reading this raises DenseLayoutError, because only the neighbours' losses are
         known.
         """
-        # This property bypasses `__getattr__`, so it calls that check for hidden names itself.
+        # Python does not call `__getattr__` for a property. The explicit call raises the error if
+        # `loss` is hidden, and otherwise returns the wrapped object's losses, one per sender.
         sender_losses = self.__getattr__("loss")
+        # `self.run` is forwarded to the wrapped object, and `data.clients` counts all clients.
         losses = sender_losses.new_zeros(self.run.data.clients)
         losses[self._clients.senders] = sender_losses
         return losses
@@ -110,8 +114,10 @@ class GuardedNear(_Guard):
                     f"neighbourhood.mean(): values must have one row for each of {population} "
                     "clients; pass tensors whose first axis is indexed by client ID"
                 )
+            # A `Payload` is a dict of tensors, and `at` selects the senders' rows of each of them.
             values = Payload(values).at(senders)
         if by is not None:
-            # Broadcast to (aggregating clients, all clients), then keep the senders' columns.
+            # The factors are broadcast to the shape (aggregating clients, all clients), and then
+            # reduced to (aggregating clients, senders), which is the shape of the weights.
             by = torch.as_tensor(by).expand(len(self._clients.ids), population)[:, senders]
         return Payload(self._clients.mean(values, by))

@@ -27,15 +27,20 @@ RENAMED = {
 """Old key → current key. The values are unchanged."""
 
 OLD_SELECTORS = {"server.name": ("merge.name", "none"), "local.devices": ("optimizer.name", "same")}
-"""Old key → the current key that it overrides, and the neutral value that overrides nothing."""
+"""Old keys that selected a component: old key → (current key, neutral value).
+
+The neutral value has no effect, and any other value replaces that of the current key. For example,
+`server.name=dense` becomes `merge.name=dense`, but `server.name=none` leaves `merge.name` as it is.
+"""
 
 REUSED = ("server.name", "server.lr")
-"""Old keys of server-side distillation that now also configure the server optimizer."""
+"""Keys that configured server-side distillation in the first release, and now configure the server
+optimizer. Unlike the other old keys, they are thus also valid in a current configuration."""
 DISTILLATION = ("dense", "coboosting")
 """The values of the old `server.name` that selected server-side distillation."""
 
 METHODS = {"fedavg": "fedavg_oneshot"}
-"""Method name in release a9610d0 → its current name, where the old name was reused."""
+"""The current name of each method of the first release whose old name now means another method."""
 
 METHOD_NOTES = {
     "fedavg": "multi-round training of a full model; the one-round prompt averaging that used to "
@@ -57,7 +62,10 @@ UNIVERSAL_SETTINGS = {
     "threshold_size lazy tolerance bound gamma participation restat",
     "head": "name lam normalise",
 }
-"""The settings that release a9610d0 accepted for every method, by their current names."""
+"""The settings that the first release accepted for every method.
+
+Each slot has a text with the current names of its settings, separated by spaces.
+"""
 
 
 def was_universal(key: str) -> bool:
@@ -86,9 +94,13 @@ def parse_config(text: str) -> dict[str, Any]:
 
 def is_first_release(tree: Mapping[str, Any]) -> bool:
     """Return whether a nested dict of settings has the format of fedscale's first release."""
-    settings = dict(leaves({key: v for key, v in tree.items() if isinstance(v, Mapping)}))
-    old_keys = (RENAMED | OLD_SELECTORS).keys() - REUSED
-    return not old_keys.isdisjoint(settings) or settings.get("server.name") in DISTILLATION
+    # Only the settings inside a slot count, as in {"local": {"momentum": 0.9}}.
+    slots = {key: value for key, value in tree.items() if isinstance(value, Mapping)}
+    settings = dict(leaves(slots))
+    # The `REUSED` keys exist in both formats, so only a value of `server.name` tells them apart.
+    retired_keys = (RENAMED | OLD_SELECTORS).keys() - REUSED
+    has_retired_key = not retired_keys.isdisjoint(settings)
+    return has_retired_key or settings.get("server.name") in DISTILLATION
 
 
 def translate_keys(settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -102,18 +114,26 @@ def translate_keys(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 def current_key(key: str) -> str:
     """Return the current name of a renamed setting key; return any other key unchanged."""
-    return RENAMED.get(key) or (OLD_SELECTORS[key][0] if key in OLD_SELECTORS else key)
+    if key in RENAMED:
+        return RENAMED[key]
+    if key in OLD_SELECTORS:
+        new_key, _ = OLD_SELECTORS[key]
+        return new_key
+    return key
 
 
 def to_old_column(key: str, values: Any) -> Any:
     """Convert a result column (a pandas Series) to the values that older releases stored.
 
-    `key` is the column's old name. For example, for `local.optimizer` the value "mixed" becomes
-    "sgd".
+    `key` is the column's old name, and `values` is the column of the corresponding current key.
     """
-    # The optimizer "mixed" used to be written as local.optimizer=sgd with local.devices=mixed.
+    # For these two keys, `values` is `optimizer.name`. Its value "mixed" used to be written as
+    # local.optimizer=sgd together with local.devices=mixed.
+    if key == "local.optimizer":
+        return values.replace("mixed", "sgd")
     if key == "local.devices":
         return values.eq("mixed").map({True: "mixed", False: "same"})
+    # Here `values` is `merge.name`. Every rule other than distillation had server.name=none.
     if key == "server.name":
         return values.where(values.isin(DISTILLATION), "none")
-    return values.replace("mixed", "sgd") if key == "local.optimizer" else values
+    return values

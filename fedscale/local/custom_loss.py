@@ -1,8 +1,8 @@
 """Gradients of custom losses, which may use the outputs of reference models such as a teacher.
 
-The `Learner` runs the model, and returns `Outputs`: logits and features. A `Payload` is a dict of
-tensors with a row per client. `under(prefix)` adds a name prefix, `inside(prefix)` selects by it
-and removes it, and `at` selects clients. A pass computes the outputs of several clients at once.
+Several clients train together. Their state is a `Payload`, which is a dict of tensors whose first
+axis runs over the clients. `gradients` runs the models of a few clients in one forward pass, calls
+the user's loss once per client, and backpropagates.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ class CustomLoss:
     def beside(self) -> Payload:
         """Return the tensors of all reference models, such as a teacher, in one flat dict.
 
-        The tensor names of the model NAME get the prefix `kept.models.NAME.`.
+        The caller stores them in the payload beside the trained parameters. `under` prefixes their
+        names, so that "head.weight" of the model "teacher" is "kept.models.teacher.head.weight".
         """
         entries = Payload()
         for name, model in self.models.items():
@@ -63,24 +64,30 @@ def gradients(
     Raises:
         ValueError: the loss does not return one value per sample.
     """
-    trained = payload.trained
+    trained = payload.trained  # These are the trainable parameters, without any other state.
+    # `inside` selects the tensors with a prefix and removes it, which reverses `CustomLoss.beside`.
     references = {name: payload.inside(f"{MODELS}.{name}") for name in loss.models}
     grads = Payload({name: torch.zeros_like(value) for name, value in trained.items()})
     losses = torch.zeros(len(counts), device=labels.device)
+    # A `Learner` chooses how many clients share a forward pass, given their number and an example
+    # of the largest batch. A custom learner need not have this base class, and gets the default.
     clients_per_pass = CLIENTS_PER_PASS
-    if isinstance(learner, Learner):  # A custom learner need not have this base class.
+    if isinstance(learner, Learner):
         clients_per_pass = learner.clients_per_pass(len(counts), inputs[: max(counts)])
 
     def forward_passes() -> Iterator[tuple[slice, Payload, Tensor]]:
         """Yield groups of clients with equal batch sizes, their parameters and mean losses."""
-        # `group` is a slice of the clients, `rows` the slice of their samples in `inputs`, and
-        # `size` the number of samples per client.
-        for group, rows, size in group_adjacent_batches(counts, clients_per_pass * max(counts)):
-            x = inputs[rows].unflatten(0, (-1, size))
-            targets = labels[rows].split(size)
+        max_samples_per_pass = clients_per_pass * max(counts)
+        # `group` is a slice of G consecutive clients, `rows` is the slice of their samples in
+        # `inputs`, and `size` is the number of samples per client.
+        for group, rows, size in group_adjacent_batches(counts, max_samples_per_pass):
+            x = inputs[rows].unflatten(0, (-1, size))  # (G, size, …)
+            targets = labels[rows].split(size)  # This has one tensor per client.
             params = Payload(
                 {name: value[group].detach().requires_grad_() for name, value in trained.items()}
             )
+            # `at` selects the group's rows of all tensors, and `params` replaces the trainable
+            # ones. The outputs are logits and features, both with the leading axes (G, size).
             outputs = learner.outputs(payload.at(group) | params, x, training=True)
             with torch.no_grad():
                 reference_outputs = {
@@ -95,16 +102,17 @@ def gradients(
                 }
                 result = loss.function(client_outputs, y, **client_references)
                 sample_losses.append(_checked(result, samples=size))
-            yield group, params, torch.stack(sample_losses).mean(1)
+            yield group, params, torch.stack(sample_losses).mean(1)  # (G, size) → (G,)
 
     # `run_backward_passes` differentiates each group's losses with respect to its parameters.
     for group, group_grads, mean in passes.run_backward_passes(forward_passes(), labels.device):
         for name, grad in group_grads.items():
             grads[name][group] = grad
         losses[group] = mean
-    # `DRAWS` holds each client's dropout seed.
+    # The entry `DRAWS` holds each client's seed for dropout. Advancing it gives the next step new
+    # dropout masks.
     if DRAWS in payload:
-        payload[DRAWS] += 1  # The next step gets new dropout masks.
+        payload[DRAWS] += 1
     return grads, losses
 
 

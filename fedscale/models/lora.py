@@ -1,7 +1,8 @@
 """The optional `lora` component, which configures the adapters of `backbone.train=lora`.
 
-A component (`Part`) is a frozen Pydantic model whose fields are the user's settings.
-`PATTERN_SYNTAX` finds the characters that distinguish a regular expression from a layer name.
+The fields of the class `LoRA` are the user's settings. Most of this module selects the layers that
+`lora.target_modules` names, in the same way as Hugging Face's PEFT library. A target is a layer
+name or a regular expression, and a path is a module's dotted name, such as "layers.0.attn.q_proj".
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ _ALWAYS_ALLOWED_RANK = 1024
 
 def _check_rank(rank: int, shapes: Iterable[Sequence[int]]) -> None:
     """Raise a ValueError if a LoRA rank is far too large for weights of the given shapes."""
+    # A weight of shape (out, in, …) is a matrix with `out` rows and all other axes as its columns.
+    # Its rank is at most the smaller side, and `full_rank` is the highest such bound of any weight.
     full_rank = max((min(shape[0], math.prod(shape[1:])) for shape in shapes), default=1)
     if rank > max(full_rank, _ALWAYS_ALLOWED_RANK):
         raise ValueError(
@@ -35,8 +38,10 @@ def _check_rank(rank: int, shapes: Iterable[Sequence[int]]) -> None:
 
 def _matches(target: str, path: str) -> bool:
     """Return whether a name or a regular expression selects a module, as in PEFT."""
+    # `PATTERN_SYNTAX` finds characters, such as * or |, that only a regular expression can contain.
     if PATTERN_SYNTAX.search(target):
         return bool(re.fullmatch(target, path))
+    # With the dots, a name matches only whole components: "proj" does not select "attn.q_proj".
     return f".{path}".endswith(f".{target}")
 
 
@@ -78,10 +83,12 @@ def _as_peft_layer(path: str, module: Any) -> _PeftLayer | None:
     # `Conv1D` is the linear layer of GPT-2 in `transformers`.
     class_names = {kind.__name__ for kind in type(module).__mro__}
     is_linear = bool(class_names & {"Linear", "Conv1D"}) and "weight" in matrices
-    if "MultiheadAttention" in class_names:  # Its output projection stands for the whole module.
+    if "MultiheadAttention" in class_names:
+        # A target selects this module as a whole. It counts as adapted if its output projection is.
         return _PeftLayer([path], f"{path}.out_proj", is_linear)
-    if path.endswith("experts") and matrices:  # a fused mixture of experts
-        # PEFT selects the experts' weights by the names that they had before fusion.
+    if path.endswith("experts") and matrices:
+        # This mixture of experts has fused the weights of its experts into a few tensors. PEFT
+        # still selects them by the names of the separate layers that they replace.
         return _PeftLayer([f"{path}.{name}" for name in _EXPERT_LAYERS], path, is_linear=True)
     if "weight" in matrices:
         return _PeftLayer([path], path, is_linear)
@@ -91,7 +98,8 @@ def _as_peft_layer(path: str, module: Any) -> _PeftLayer | None:
 class LoRA(Part):
     """Options of LoRA adapters, as in PEFT's `LoraConfig`. The rank is `backbone.rank`."""
 
-    # `lora.name=standard` selects this class, which needs a backbone that has LoRA adapters.
+    # `slot` and `key` let the setting `lora.name=standard` select this class. `needs` restricts it
+    # to backbones that have LoRA adapters.
     slot: ClassVar[str] = "lora"
     key: ClassVar[str] = "standard"
     needs: ClassVar[Set[str]] = frozenset({"lora"})
@@ -111,6 +119,7 @@ class LoRA(Part):
 
         When all clients share a frozen A, averaging B already equals averaging the products B·A.
         """
+        # `run.merge` is the aggregation rule, if the run has one, and `key` is its name.
         if self.freeze_a and run.merge is not None and run.merge.key == "products":
             raise ValueError(
                 "lora.freeze_a=True: merge.name=products is unnecessary, because averaging the "
@@ -132,8 +141,11 @@ class LoRA(Part):
     def _check_covered(self, model: Any, covered: Collection[str]) -> None:
         """Raise a ValueError if PEFT would adapt a layer of the `nn.Module` that fedscale misses.
 
-        `covered` holds the paths of the layers that fedscale adapts, trains or never runs.
+        The backbones call this method, so that the same targets never silently train fewer layers
+        than in PEFT. `covered` holds the paths of the layers that fedscale adapts, trains in full
+        or never runs.
         """
+        # Models of `transformers` have this method, which returns their output layer.
         head = model.get_output_embeddings() if hasattr(model, "get_output_embeddings") else None
         for path, module in model.named_modules():
             layer = _as_peft_layer(path, module)
@@ -161,23 +173,24 @@ class LoRA(Part):
         Raises:
             ValueError: a target matches no layer.
         """
-        targets = self.target_modules
-        if not targets:
+        setting = self.target_modules
+        if not setting:
             return [*layers]
-        if targets == ALL_LINEAR:
-            matches = {targets: set(layers if linear is None else linear)}
+        if setting == ALL_LINEAR:
+            paths_by_target = {setting: set(layers if linear is None else linear)}
         else:
-            matches = {
+            paths_by_target = {
                 target: {path for path in layers if _matches(target, path)}
                 for target in self._targets
             }
-        for target, paths in matches.items():
+        for target, paths in paths_by_target.items():
             if not paths:
+                # The message offers the last component of each path, such as "q_proj".
                 names = ", ".join(dict.fromkeys(path.rpartition(".")[2] for path in layers))
                 if PATTERN_SYNTAX.search(target):
                     names += f" (patterns must match whole paths, such as {next(iter(layers), '')})"
                 raise ValueError(
-                    f"lora.target_modules={targets}: the model has no adaptable layer {target}; "
+                    f"lora.target_modules={setting}: the model has no adaptable layer {target}; "
                     f"choose from {names}, or omit the setting to adapt all layers"
                 )
-        return [path for path in layers if any(path in paths for paths in matches.values())]
+        return [path for path in layers if any(path in paths for paths in paths_by_target.values())]
