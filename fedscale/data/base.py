@@ -38,11 +38,13 @@ __all__ = [
 ]
 
 REDRAWS = 100
+"""How often a Dirichlet partition is drawn again while some client has too few samples."""
 MAX_CLIENTS_TO_REDRAW = 20_000
 """With more clients in a domain, redrawing a Dirichlet partition is slow and rarely helps."""
-MAX_CLIENTS_PER_SAMPLE = 10
-"""With `allow_empty`, a large population may exceed the number of samples by this factor."""
 LARGE_POPULATION = 20_000
+"""With `allow_empty`, up to this many clients are accepted however small the dataset is."""
+MAX_CLIENTS_PER_SAMPLE = 10
+"""A larger population may exceed the number of training samples by at most this factor."""
 OWNER_FRACTION = 0.99
 """Fraction of each class that `extreme` assigns to the clients that own the class."""
 
@@ -55,8 +57,9 @@ def _warn_once(message: str, *values: int | str) -> None:
     log.warning(message, *values)
 
 
-# `Data.least` is a scheme's minimum number of samples per client, which is 1 by default. Schemes
-# with `allow_empty` enforce `floor` instead, which that setting lowers to 0.
+# This is the base class of the schemes with the setting `allow_empty`. Every scheme inherits from
+# `Data` the attribute `least`, its usual minimum number of samples per client (1 by default). The
+# minimum that these schemes enforce is `floor`, which is 0 with `allow_empty`, or else `least`.
 class _MayBeEmpty(Data):
     allow_empty: bool = False
     """Allow clients without any training samples."""
@@ -112,6 +115,8 @@ class Dirichlet(_MayBeEmpty):
         no draw succeeds, the closest one is used and the largest clients give up the missing
         samples.
         """
+        # `by_class` has the shuffled sample indices of each class. The call raises an error if
+        # there are too few samples to give each client `floor` of them.
         by_class, rng = partitioning.shuffle_by_class(labels, clients, self.floor, seed, domain)
         sizes = np.array([len(rows) for rows in by_class])
         best = self._draw_counts(sizes, clients, rng)
@@ -131,6 +136,7 @@ class Dirichlet(_MayBeEmpty):
                 "moved %d of %d samples to them from the largest clients",
                 self.key, domain, self.floor, deficit, len(labels),
             )  # fmt: skip
+        # `top_up` moves counts from the largest clients to those below `floor`.
         return partitioning.assign_samples(partitioning.top_up(best, self.floor), by_class)
 
     def _draw_counts(
@@ -173,10 +179,12 @@ class Extreme(_MayBeEmpty):
         table = np.zeros((clients, len(by_class)), np.int64)
         for position, column in enumerate(classes):
             total = len(by_class[column])
-            # Match the shuffled clients and classes round-robin. With 5 clients and 2 classes, the
-            # owners are `order[[0, 2, 4]]` and `order[[1, 3]]`.
-            first = position % clients
-            owners = order[first :: len(classes)] if clients > len(classes) else order[[first]]
+            # The shuffled clients and classes are matched round-robin.
+            if clients > len(classes):
+                # With 5 clients and 2 classes, the owners are order[[0, 2, 4]] and order[[1, 3]].
+                owners = order[position :: len(classes)]
+            else:
+                owners = order[[position % clients]]
             others = np.delete(np.arange(clients), owners)
             for_others = round((1 - OWNER_FRACTION) * total) if len(others) else 0
             # `apportion` divides an integer in proportion to the given weights.
@@ -247,7 +255,8 @@ class LabelsPerClient(Data):
         order = rng.permutation(clients)
         classes = _choose_classes(shards, clients, k, rng)
         table = np.zeros((clients, len(sizes)), np.int64)
-        # `slots` are the positions of one class in `classes`, where each client has k entries.
+        # For each class, `group_rows` returns its positions (`slots`) in `classes`. The first k
+        # positions belong to the client order[0], the next k to order[1], and so on.
         for column, slots in enumerate(partitioning.group_rows(classes)):
             owners = order[slots // k]
             table[owners, column] = partitioning.apportion(int(sizes[column]), np.ones(len(slots)))
@@ -257,14 +266,18 @@ class LabelsPerClient(Data):
 def _allot_shards(sizes: np.ndarray, limits: np.ndarray, total: int) -> np.ndarray:
     """Decide into how many shards each class is split, in proportion to the class `sizes`.
 
-    The counts sum to `total`, and class k gets between 1 and `limits[k]`. Rounding follows the
+    The counts sum to `total`, and class c gets between 1 and `limits[c]`. Rounding follows the
     D'Hondt (highest averages) method.
     """
-    # Every class has one shard. Its further shards compete with size / 1, size / 2 and so on.
+    # Every class starts with one shard. Each further shard goes to the class whose shards are then
+    # the largest, and a class with j shards has shards of size / j. For example, the sizes [60, 40]
+    # with limits of 3 give the quotients [60, 30] and [40, 20]. For 5 shards in total, the three
+    # largest quotients (60, 40 and 30) are selected, so the classes get 3 and 2 shards.
     quotients = np.concatenate(
         [size / np.arange(1, limit) for size, limit in zip(sizes, limits, strict=True)]
     )
-    selected = partitioning.select_largest(quotients, total - len(sizes))
+    selected = partitioning.select_largest(quotients, total - len(sizes))  # a boolean mask
+    # Class c has `limits[c]` − 1 consecutive entries in the mask.
     selected_by_class = np.split(selected, np.cumsum(limits - 1)[:-1])
     return np.array([1 + mask.sum() for mask in selected_by_class])
 
@@ -280,9 +293,10 @@ def _choose_classes(
     """
     remaining = shards.tolist()
     chosen = []
-    batch = 256
+    batch = 256  # Random numbers are drawn for this many clients at a time.
     for start in range(0, clients, batch):
         noise = rng.random((min(batch, clients - start), len(shards)))
+        # Sorting a row of noise gives one client a random order of the classes.
         for classes in np.argsort(noise, axis=1, kind="stable").tolist():
             # The sort is stable, so the random order breaks the ties.
             classes.sort(key=remaining.__getitem__, reverse=True)
@@ -301,6 +315,7 @@ class IID(_MayBeEmpty):
         # The per-class shuffle is unused, but it advances the stream that defines the partition.
         rng = partitioning.shuffle_by_class(labels, self.clients, self.floor, seed, 0)[1]
         size, extra = divmod(len(labels), self.clients)
+        # The first `extra` clients get one more sample.
         sizes = size + (np.arange(self.clients) < extra)
         return partitioning.sort_rows(Partition.from_sizes(rng.permutation(len(labels)), sizes))
 
@@ -333,6 +348,7 @@ class LogNormal(Data):
         rng = seeds.stream(seed, "partition")
         logs = self.sigma * rng.standard_normal(self.clients)
         remaining = len(labels) - self.clients * self.min_size
+        # Only the weights' ratios matter, so subtracting the maximum merely prevents overflow.
         sizes = self.min_size + partitioning.apportion(remaining, np.exp(logs - logs.max()))
         return partitioning.sort_rows(Partition.from_sizes(rng.permutation(len(labels)), sizes))
 
@@ -352,25 +368,34 @@ class Natural(Data):
 
     @property
     def _available(self) -> int:
-        """The number of the data's clients that do not form the test set; 0 if it is unknown."""
-        metadata = self.dataset_metadata
-        return metadata.clients - len(self.client_splits._test_names) if metadata else 0
+        """The number of client IDs in the data that may train; 0 if the data has none."""
+        metadata = self.dataset_metadata  # None for built-in images and for unavailable data
+        if not metadata:
+            return 0
+        # The clients that `data.test_client` names form the test set.
+        return metadata.clients - len(self.client_splits._test_names)
 
     @model_validator(mode="after")
     def _count(self) -> Natural:
-        """Set `clients` to the number of client IDs in the data, unless the user has set it."""
+        """Set `clients` to the number of clients that train, if the user has asked for all."""
         metadata = self.dataset_metadata
         # The synthetic dataset generates as many clients as `clients` asks for.
-        if metadata and not self._synthetic and self.clients in (0, metadata.clients):
-            unseen = self.client_splits.unseen_clients  # These clients are kept out of training.
-            if 0 < self._available <= unseen:
-                raise ValueError(
-                    f"data.unseen_clients={self.unseen_clients}: {self.name} has only "
-                    f"{metadata.clients} clients, so none would train; use a smaller number"
-                )
-            # The settings are frozen, and a computed count must not look as if the user had set it.
-            self.__dict__["clients"] = max(0, self._available - unseen)
-            self.model_fields_set.discard("clients")
+        if not metadata or self._synthetic:
+            return self
+        asks_for_all = self.clients in (0, metadata.clients)
+        if not asks_for_all:
+            return self
+        # `data.unseen_clients` keeps this many of the available clients out of training.
+        unseen = self.client_splits.unseen_clients
+        if 0 < self._available <= unseen:
+            raise ValueError(
+                f"data.unseen_clients={self.unseen_clients}: {self.name} has only "
+                f"{metadata.clients} clients, so none would train; use a smaller number"
+            )
+        # The settings are frozen, so the count is written to `__dict__`. Pydantic must not list it
+        # among the fields that the user has set.
+        self.__dict__["clients"] = max(0, self._available - unseen)
+        self.model_fields_set.discard("clients")
         return self
 
     @classmethod
@@ -382,12 +407,15 @@ class Natural(Data):
         the dataset changes.
         """
         found = super().inherit(old, found, new)
-        if "name" not in new and isinstance(old, Natural) and not old._synthetic:
-            # If all clients were in use and others are now held out, 0 lets `_count` count again.
-            used_all_clients = old._available == old.with_unseen_clients().clients
-            recount = used_all_clients and new.keys() & {"unseen_clients", "test_client"}
-            found = {**found, "clients": 0 if recount else old.clients}
-        return found
+        changes_dataset = "name" in new
+        if changes_dataset or not isinstance(old, Natural) or old._synthetic:
+            return found
+        # `with_unseen_clients` returns settings whose `clients` includes the unseen clients.
+        used_all_clients = old._available == old.with_unseen_clients().clients
+        if used_all_clients and new.keys() & {"unseen_clients", "test_client"}:
+            # Other clients are now held out, so 0 makes `_count` count the remaining ones again.
+            return {**found, "clients": 0}
+        return {**found, "clients": old.clients}
 
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
         """Raise a ValueError if the data has too few client IDs or `data.train_size` is set."""
@@ -420,13 +448,15 @@ class Natural(Data):
             )
 
     def _partition_split(self, train: catalogue.Split, seed: int) -> Partition:
-        assert train.clients is not None
+        """Group the samples by client, and draw `clients` of the groups if there are more."""
+        assert train.clients is not None  # It has the client index of each sample.
         sizes = np.bincount(train.clients, minlength=self.clients)
-        # Sorting (client, row) as a single integer is much faster than a stable argsort.
+        # With N samples, each gets the key client · N + row. Sorting these keys orders the rows by
+        # client, like a stable argsort but much faster.
         keys = np.multiply(train.clients, len(train), dtype=np.int64)
         keys += np.arange(len(train))
         keys.sort()
-        keys %= len(train)  # This leaves the rows, ordered by client.
+        keys %= len(train)  # The remainder of a key is its row.
         parts = Partition.from_sizes(keys, sizes)
         if self.clients == len(parts):
             return parts

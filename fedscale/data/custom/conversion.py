@@ -1,18 +1,10 @@
 """Convert parsed training and test data to arrays of samples, class indices and client indices.
 
-A reader returns each split as a `RawSplit`. Its `items` are an array, `Texts`, undecoded image
-files (`EncodedImages`), a table's input columns (`Frame`), or one array per model input
-(`InputArrays`). Its `lacks` is "" if it has labels, and otherwise the error to raise if labels turn
-out to be needed.
+A reader returns each split as a `RawSplit`. The entry point, `convert_splits`, encodes the labels,
+chooses the test set, converts the inputs and summarizes the result. All the arrays that it builds
+cover both splits, with the training split first.
 
-`convert_splits` is the entry point. It encodes the labels (`EncodedLabels`), chooses the test set,
-converts the inputs (`Samples`) and summarizes the result. All its arrays cover both splits, with
-the training split first. A `Samples` holds the converted `items`, lines for the dataset's summary
-(`about`), and what is needed to convert new inputs in the same way (`preprocessing`).
-
-Notes are messages for the user: an `Info` is only printed, and a plain string is also saved as a
-warning. `corrected` and `revision` mark data that earlier releases read differently. They change
-the dataset's hash, so that the results of those releases are not reused.
+Along the way, it collects notes, which are messages for the user. An empty note is ignored.
 """
 
 from __future__ import annotations
@@ -72,6 +64,9 @@ def convert_samples(
     Raises:
         BadDataError: the splits differ in sample type or shape, or a value is missing.
     """
+    # A split's `items` are an array or one of four containers: undecoded image files
+    # (`EncodedImages`), a table's input columns (`Frame`), one array per model input
+    # (`InputArrays`), or `Texts`.
     kinds = {type(split.items) for split in (train, test) if split is not None}
     if len(kinds) > 1 and kinds & {EncodedImages, Frame, InputArrays, Texts}:
         raise BadDataError(
@@ -85,13 +80,18 @@ def convert_samples(
         return _texts([*train.items, *test_items])
     if isinstance(train.items, InputArrays):
         splits = [split.items for split in (train, test) if split is not None]
+        # The layout packs all inputs of a sample into one row.
         layout = common_layout(splits)
         rows = np.concatenate([layout.pack(split.arrays) for split in splits])
+        # `about` has lines for the dataset's summary, and `preprocessing` has the settings that are
+        # needed to convert new inputs in the same way.
         return Samples(rows, about=(f"inputs {layout}",), preprocessing={"layout": layout.entries})
     if isinstance(train.items, EncodedImages):
         return Samples(_join_images(train.items, test.items) if test else train.items)
     if isinstance(train.items, Frame):
         return _convert_table(train, test, training, text)
+    # `read_array` infers from an array's dtype, shape and range whether it holds images, token IDs
+    # or features, and converts it. `tokens` says that it is known to hold token IDs.
     return _join_arrays(train, test) if test else read_array(train.items, train.tokens)
 
 
@@ -100,39 +100,53 @@ def _convert_table(
 ) -> Samples:
     """Convert table rows to conversations, texts or features, as `convert_samples` describes."""
     frame = train.items.joined(test.items) if test else train.items
-    source = {"inputs": frame.columns.column_names, "file": vars(FileFormat.of(frame.columns))}
+    # These preprocessing settings let a new file be read with the same columns and CSV format.
+    table_settings = {
+        "inputs": frame.columns.column_names,
+        "file": vars(FileFormat.of(frame.columns)),
+    }
+    has_labels = not train.lacks  # `lacks` is an error message about missing labels, or "".
     # `parts` names the columns of conversations, prompts and responses, or sentence pairs.
-    if parts := conversations.choose_columns(frame, text, labelled=not train.lacks):
-        return _conversations(frame, parts, source)
+    if parts := conversations.choose_columns(frame, text, labelled=has_labels):
+        return _conversations(frame, parts, table_settings)
     if name := frame.text(text):  # the single text column, or "" for tabular data
         texts = _texts(frame.columns[name].to_pylist(), name, frame.columns.column_names)
+        # This adds a warning if the rows are overlapping windows for next-character prediction.
         notes = texts.notes + _next_character.overlap_warning(texts.items, train.labels)
-        return replace(texts, notes=notes, preprocessing={**source, "text": name})
+        return replace(texts, notes=notes, preprocessing={**table_settings, "text": name})
 
     prose = [name for name in frame.columns.column_names if is_prose(name, frame.columns[name])]
-    if train.lacks and prose:
+    if prose and not has_labels:
         raise BadDataError(
             f"the table has no label column, and it is unclear how to use its texts "
             f"({join_first(prose)}); set data.text=NAME for plain text, "
             "data.text=PROMPT+RESPONSE for instruction data, or data.label=NAME for labels"
         )
-    features = frame.features(training)  # It encodes the columns as a float32 matrix.
+    return _table_features(frame, training, table_settings)
+
+
+def _table_features(frame: Frame, training: np.ndarray, table_settings: dict[str, Any]) -> Samples:
+    """Encode a table's columns as a float32 matrix, with encoders fitted to the `training` rows."""
+    features = frame.features(training)
     subject = f"{len(features.used)} columns are" if len(features.used) > 1 else "one column is"
     numbers = read_array(features.items)
     about = f"{subject} used: {join_first(features.used, MAX_LISTED_COLUMNS)}"
     ignored_columns = features.left
     ignored = f"ignored: {format_ignored(ignored_columns)}" if ignored_columns else ""
+    encoders = [vars(encoder) for encoder in features.encoders]
     return Samples(
         numbers.items,
         notes=features.notes + numbers.notes,
         about=(about, ignored),
         names=features.names,
+        # `corrected` marks data that the earliest releases read differently. It changes the
+        # dataset's hash, so that the results of those releases are not reused.
         corrected=bool(ignored_columns),
-        preprocessing={**source, "columns": [vars(encoder) for encoder in features.encoders]},
+        preprocessing={**table_settings, "columns": encoders},
     )
 
 
-def _conversations(frame: Frame, parts: list[str], source: dict[str, Any]) -> Samples:
+def _conversations(frame: Frame, parts: list[str], table_settings: dict[str, Any]) -> Samples:
     """Convert each table row to one JSON conversation, using the columns named in `parts`.
 
     The result includes warnings about ignored columns and missing responses.
@@ -140,7 +154,9 @@ def _conversations(frame: Frame, parts: list[str], source: dict[str, Any]) -> Sa
     texts = conversations.encode_examples(frame.columns.select(parts))
     notes = conversations.describe_columns(frame.columns, parts)
     about = (f"texts: {' + '.join(parts)}",)
-    settings = {**source, "parts": parts}
+    settings = {**table_settings, "parts": parts}
+    # `revision` is the number of the latest fix to the readers that affects such data. Like
+    # `corrected`, it changes the dataset's hash.
     return Samples(Texts.of(texts), tuple(notes), about, preprocessing=settings, revision=2)
 
 
@@ -170,6 +186,7 @@ def _join_images(train: EncodedImages, test: Any) -> EncodedImages:
     def joined(first: Callable[[int], Any], second: Callable[[int], Any]) -> Callable[[int], Any]:
         return lambda number: first(number) if number < count else second(number - count)
 
+    # Given an image's index, `get` returns its path or bytes, and `name` its name for messages.
     get = joined(train.get, test.get)
     name = joined(train.name, test.name)
     return EncodedImages(count + len(test), get, name, side=train.side)
@@ -189,21 +206,19 @@ def _join_arrays(train: RawSplit, test: RawSplit) -> Samples:
             for split in splits
         ]
     train_items, test_items = splits
-    # `read_array` infers from an array's dtype, shape and range what it holds, and converts it.
-    compatible = _have_same_format(train_items, test_items)
-    are_features = compatible and train_items.dtype == np.float32 and train_items.ndim == 2
+    same_format = _have_same_format(train_items, test_items)
+
+    # Large feature matrices are not copied, because a `Concatenation` only refers to both.
+    are_features = same_format and train_items.dtype == np.float32 and train_items.ndim == 2
     if are_features and train_items.nbytes > MAX_COPIED_BYTES:
-        # A `Concatenation` refers to both matrices without copying them.
         first = read_array(train_items)
         second = read_array(test_items)
         return replace(first, items=Concatenation(first.items, second.items))
-    if compatible and all(split.size and split.dtype.kind in "uif" for split in splits):
-        # Compare the largest absolute values of the two splits.
-        smaller, larger = sorted(max(float(split.max()), -float(split.min())) for split in splits)
-        # A larger ratio suggests different ranges, such as 0 to 1 and 0 to 255.
-        if larger <= 4 * smaller:
-            return read_array(np.concatenate(splits), train.tokens)
 
+    if same_format and _have_similar_range(splits):
+        return read_array(np.concatenate(splits), train.tokens)
+
+    # Otherwise, each split is converted alone, and the results must have the same format.
     first = read_array(train_items, train.tokens)
     second = read_array(test_items, train.tokens)
     if not _have_same_format(first.items, second.items):
@@ -220,11 +235,22 @@ def _have_same_format(first: np.ndarray, second: np.ndarray) -> bool:
     return first.dtype == second.dtype and first.shape[1:] == second.shape[1:]
 
 
+def _have_similar_range(splits: Sequence[np.ndarray]) -> bool:
+    """Return whether two numeric arrays' largest absolute values differ by a factor of at most 4.
+
+    A larger factor suggests different ranges, such as 0 to 1 and 0 to 255.
+    """
+    if not all(split.size and split.dtype.kind in "uif" for split in splits):
+        return False
+    smaller, larger = sorted(max(float(split.max()), -float(split.min())) for split in splits)
+    return larger <= 4 * smaller
+
+
 def _encode_labels(
     train: RawSplit, test: RawSplit | None, regression: bool
 ) -> labels.EncodedLabels:
     """Encode the training and test labels so that a class name has the same index in both."""
-    if train.lacks or (test and test.lacks):
+    if train.lacks or (test and test.lacks):  # A split has no labels.
         return labels.encode_unlabelled(train.labels, None if test is None else test.labels)
     if test is None:
         return labels.encode_labels(train.labels, None, train.classes, regression)
@@ -247,14 +273,18 @@ def _test_mask(train: RawSplit, test: RawSplit | None, strata: np.ndarray) -> np
         return np.repeat([False, True], [len(train.labels), len(test.labels)])
     items = train.items
     is_dialogue = isinstance(items, Frame) and conversations.has_conversations(items.columns)
+    # `hold_out` fails if every group has fewer than `HELD_OUT` (5) samples. In that case,
+    # unlabelled data and conversations are treated as a single group.
     if (train.lacks or is_dialogue) and np.bincount(strata).max(initial=0) < labels.HELD_OUT:
-        strata = np.zeros_like(strata)  # The clients or categories are too small to stratify by.
+        strata = np.zeros_like(strata)
     # `indices` identifies each sample in its source dataset, if a sampler has repeated some.
     if train.indices is None:
         return labels.hold_out(strata)
-    # All copies of a repeated sample must end up in the same split.
-    _, first, inverse = np.unique(train.indices, return_index=True, return_inverse=True)
-    return labels.hold_out(strata[first])[inverse]
+    # All copies of a repeated sample must end up in the same split. The choice is therefore made
+    # among the first copies, and `inverse` passes it on to every copy.
+    _, first_copies, inverse = np.unique(train.indices, return_index=True, return_inverse=True)
+    is_held_out = labels.hold_out(strata[first_copies])
+    return is_held_out[inverse]
 
 
 def _training_clients(owners: np.ndarray, testing: np.ndarray) -> np.ndarray:
@@ -263,9 +293,11 @@ def _training_clients(owners: np.ndarray, testing: np.ndarray) -> np.ndarray:
     `owners` holds the original client indices, and `testing` marks the test samples. The remaining
     clients are renumbered from 0. Samples of dropped or unknown clients get −1.
     """
-    training_owners = owners[~testing[: len(owners)]]  # The test set may have no owners.
-    trains = np.bincount(training_owners, minlength=owners.max() + 1) > 0
-    new_index = np.where(trains, np.cumsum(trains) - 1, -1)
+    # If the test set has no client IDs, `owners` covers only the training split.
+    training_owners = owners[~testing[: len(owners)]]
+    has_training_samples = np.bincount(training_owners, minlength=owners.max() + 1) > 0
+    # For example, [True, False, True] gives the new indices [0, −1, 1].
+    new_index = np.where(has_training_samples, np.cumsum(has_training_samples) - 1, -1)
     clients = np.full(len(testing), -1)
     clients[: len(owners)] = new_index[owners]
     return clients
@@ -273,6 +305,7 @@ def _training_clients(owners: np.ndarray, testing: np.ndarray) -> np.ndarray:
 
 def _client_names(train: RawSplit, clients: np.ndarray) -> np.ndarray:
     """Return the ID in the user's data of each client index."""
+    # A client's ID is read from its first sample in the training split.
     indices, first = np.unique(clients[: len(train.labels)], return_index=True)
     first_samples = first[indices >= 0]  # one per client; −1 marks dropped clients
     names = labels._clients(np.asarray(train.clients)[first_samples])  # It decodes byte strings.
@@ -297,11 +330,15 @@ def _test_clients_note(train: RawSplit, test: RawSplit | None, clients: np.ndarr
             f"{cause}, so local scores do not use each client's own test samples, but the whole "
             "test set weighted by its labels; for own samples, set data.local_test=0.25"
         )
-    if unknown.any() and len(lacking := np.setdiff1d(clients, test_clients)):
+    if not unknown.any():
+        return ""
+    # Unknown IDs suggest a misspelling only if some clients have no test samples.
+    untested = np.setdiff1d(clients, test_clients)
+    if len(untested):
         return (
             f"{unknown.sum():,} test samples have client IDs that the training set lacks, such as "
-            f"{test.clients[unknown.argmax()]}, and {len(lacking):,} clients have no test samples; "
-            "check the spelling of the IDs"
+            f"{test.clients[unknown.argmax()]}, and {len(untested):,} clients have no test "
+            "samples; check the spelling of the IDs"
         )
     return ""
 
@@ -321,7 +358,7 @@ def _store(samples: Samples, store: StoreSamples, side: int) -> Samples:
     """
     if not isinstance(samples.items, EncodedImages):
         return replace(samples, items=store(samples.items))
-    side = side or samples.items.side
+    side = side or samples.items.side  # The reader may have set a default size.
     decoder = Decoder(samples.items, side)
     items = store(decoder)
     # New images must get the same bit shift, which reduces 16-bit pixels to 8 bits.
@@ -354,7 +391,7 @@ def convert_splits(
     splits = [train] if test is None else [train, test]
     for split in splits:
         if isinstance(split.items, Frame):
-            _check_text_sizes(split.items.columns, text)
+            _check_text_sizes(split.items.columns, text)  # It rejects texts that are too long.
 
     missing_labels_error = train.lacks or splits[-1].lacks  # "" if both have labels
     has_masks = are_masks(train.labels)
@@ -366,6 +403,7 @@ def convert_splits(
         encoded = _encode_labels(train, test, regression=amounts)
 
     # The test set is chosen first, because a table's encoders are fitted to the training rows.
+    # `owners` and `clients` both give each sample's client index, or are None without client IDs.
     # `owners` numbers all clients, whereas `clients` numbers only those with training samples.
     owners = labels.encode_clients(train.clients, None if test is None else test.clients)
     # Unlabelled data is stratified by client.
@@ -377,6 +415,7 @@ def convert_splits(
     if missing_labels_error and not isinstance(samples.items, Texts):  # Only texts need no labels.
         raise BadDataError(missing_labels_error)
     if encoded.targets is not None and has_masks and isinstance(samples.items, np.ndarray):
+        # `match_images` checks that the masks have the images' size, and resizes them to `side`.
         encoded = replace(encoded, targets=match_images(encoded.targets, samples.items, side))
     samples = _store(samples, keep, side)
 
@@ -386,8 +425,10 @@ def convert_splits(
         client_names = _client_names(train, clients)
         if test is None:
             notes.append(dropped_clients_note(owners, clients))
-        notes += compare_sites(train, samples, encoded, clients, client_names)  # Sites are clients.
+        # `compare_sites` warns if the clients seem to code their labels or columns differently.
+        notes += compare_sites(train, samples, encoded, clients, client_names)
     if any(notes):
+        # `_metadata` collects the notes of the splits, so these are added to the training split.
         splits[0] = train.with_notes(*notes)
 
     metadata = _metadata(splits, samples, encoded, testing)
@@ -433,6 +474,7 @@ def _metadata(
         black_white=samples.black_white,  # the original pixel range of images
         in_scale=in_scale,
         labels_are=encoded.labels_are,
+        # An `Info` is only printed, whereas other notes are also saved with a run's results.
         warnings=tuple(note for note in notes if not isinstance(note, Info)),
         preprocessing=json.dumps(preprocessing),
         # The remaining fields record how the reader interpreted a folder's paths.
@@ -456,7 +498,9 @@ def _all_notes(
     if train.layout:
         notes.append(Info(f"the paths are read as {as_settings([train.layout])}"))
     notes += [split.note for split in splits]
-    if train.built_in:  # FEMNIST's classes A and a are no typing error, for example.
+    if train.built_in:
+        # A built-in dataset is not checked for mistakes in its names and values. Such checks would
+        # report FEMNIST's classes "A" and "a" as a typing error, for example.
         notes += map(Info, samples.notes)
         notes += find_duplicates(samples.items, testing)
     else:
@@ -467,11 +511,13 @@ def _all_notes(
 
 def _describe_columns(train: RawSplit, samples: Samples) -> str:
     """Return one line that names the input columns, then the label, then the ignored columns."""
+    # The first line of `about`, if any, describes the inputs, and the rest the ignored columns.
     inputs = list(samples.about[:1])
+    ignored = samples.about[1:]
     if not inputs and train.sample:  # A single column holds whole samples, such as images.
         inputs = [f"samples: {train.sample}"]
     label = f"label: {train.label}" if train.label else ""
-    return "; ".join(filter(None, (*inputs, label, *samples.about[1:])))
+    return "; ".join(filter(None, (*inputs, label, *ignored)))
 
 
 def _is_in_scale(items: Any, testing: np.ndarray, is_regression: bool) -> bool:
@@ -479,7 +525,7 @@ def _is_in_scale(items: Any, testing: np.ndarray, is_regression: bool) -> bool:
 
     Only float features may need it, and for regression they always do.
     """
-    rows = subsample(~testing, _MAX_SCALE_ROWS)
+    rows = subsample(~testing, _MAX_SCALE_ROWS)  # indices of training samples
     if items.dtype != np.float32:
         return True
     if is_regression:

@@ -1,9 +1,8 @@
 """Convert PyTorch-style datasets and data loaders to arrays, keeping their class names.
 
-`read_splits` reads every item once and returns one `RawSplit` of samples and labels per source. A
-stream is a source that can only be iterated over. `FlatInputs` marks the inputs of an item (input,
-input, …, label), which `InputArrays` stores as one array per input. Notes are messages for the
-user, such as `_RANDOM`; an empty one is ignored. `hub` handles Hugging Face datasets.
+`read_splits` reads every item once and returns one `RawSplit` of samples and labels per source,
+which is a dataset or a loader. It also collects notes, which are messages for the user; an empty
+note is ignored. The module `hub` handles Hugging Face datasets.
 """
 
 from __future__ import annotations
@@ -37,6 +36,7 @@ _STACKED = (
     "input; to keep them apart, return (input, input, label)"
 )
 _RANDOM_WITH_MASKS = f"{_RANDOM.partition(';')[0]}; use local.random_flip and local.random_crop"
+"""The warning `_RANDOM` with other advice after its semicolon, for segmentation datasets."""
 
 
 @dataclass
@@ -65,9 +65,10 @@ def is_dataset(value: Any) -> bool:
     if hub.is_dataset(value):
         hub.check_not_streamed(value)
         return True
-    if is_loader(value) or is_stream(value):
+    if is_loader(value) or is_stream(value):  # A stream can only be iterated over.
         return True
     try:
+        # `as_pair` returns an item's (sample, label), or None if the item has another form.
         return len(value) > 0 and as_pair(value[0]) is not None
     except Exception:  # a custom class may raise anything
         return False
@@ -83,7 +84,7 @@ def simplify(source: Any) -> Any:
     hub.check_not_streamed(source.dataset)
     if is_stream(source) or not torch_loaders.has_default_collate(source):
         return source
-    epoch = torch_loaders.plan_epoch(source)
+    epoch = torch_loaders.plan_epoch(source)  # the batches of indices that the loader visits
     # `epoch.note` is a warning, for example that `drop_last` omits samples. It is shown only if
     # the loader itself is read, which is possible if its items are (sample, label) pairs.
     if epoch.note and as_pair(source.dataset[0]):
@@ -98,7 +99,9 @@ def read_splits(sources: Sequence[Any], disjoint: bool = False) -> list[RawSplit
     the sources may have no class in common.
     """
     splits = [_read(source) for source in sources]
+    # Images are decoded to `size`, and 16-bit pixels are shifted right by `shift` bits.
     size, shift = _common_image_format(splits)
+    has_images = bool(size)
     classes = _align_classes(splits, disjoint)
     are_multi_input = any(has_several_inputs(split.samples) for split in splits)
 
@@ -107,36 +110,48 @@ def read_splits(sources: Sequence[Any], disjoint: bool = False) -> list[RawSplit
         samples = [
             decoding.decode_image(x, size, shift) if is_image(x) else x for x in split.samples
         ]
-        if size:
+        if has_images:
             split.notes += warn_if_black(samples)
         inputs: Any
         if are_multi_input:
-            inputs = InputArrays.of_samples(samples, _stack)
+            inputs = InputArrays.of_samples(samples, _stack)  # one array per input of the model
             are_tokens = False
         else:
             inputs = _stack(samples)
-            # Only sequences of tokens can be stacked although their lengths differ.
+            # `_stack` accepts different shapes only for token sequences, which it pads.
             are_tokens = len({np.shape(x) for x in samples if not isinstance(x, str)}) > 1
-        # A loader that samples with replacement reads some indices several times.
-        has_repeats = split.indices is not None and len(set(split.indices)) < len(split.indices)
         raw_split = RawSplit(
             inputs,
             split.labels,
             classes=classes,
             tokens=are_tokens,
-            indices=np.array(split.indices) if has_repeats else None,
-            preprocessing={"shift": shift} if size else {},
+            indices=_indices_if_repeated(split),
+            preprocessing={"shift": shift} if has_images else {},
         )
+        # A tuple of equally shaped arrays has become one input. `preprocessing` records this, so
+        # that new inputs are stacked in the same way.
         was_tuple_stacked = not are_multi_input and isinstance(samples[0], tuple)
         if was_tuple_stacked:
             raw_split.preprocessing["stacked"] = True
             if _mixes_floats_and_integers(samples[0]):
                 split.notes.append(_STACKED)
-        # These labels are segmentation masks, which augmentation in forward() would not move.
-        if split.labels.ndim > 2:
+        has_masks = split.labels.ndim > 2
+        if has_masks:
+            # `_RANDOM` advises augmenting in forward(), which would not move the masks.
             split.notes = [_RANDOM_WITH_MASKS if note == _RANDOM else note for note in split.notes]
         raw_splits.append(raw_split.with_notes(*split.notes))
     return raw_splits
+
+
+def _indices_if_repeated(split: _Items) -> np.ndarray | None:
+    """Return the samples' dataset indices if some occur twice, and otherwise None.
+
+    A loader may sample with replacement. The indices then keep all copies of a sample on the same
+    side when a test set is held out.
+    """
+    if split.indices is not None and len(set(split.indices)) < len(split.indices):
+        return np.array(split.indices)
+    return None
 
 
 def _common_image_format(splits: Sequence[_Items]) -> tuple[tuple[int, int] | None, int]:
@@ -144,6 +159,7 @@ def _common_image_format(splits: Sequence[_Items]) -> tuple[tuple[int, int] | No
 
     The size is None if the first split has no PIL images or image files.
     """
+    # Each image is described by its size and its largest 16-bit value.
     images_by_split = [
         [_inspect(sample) for sample in split.samples if is_image(sample)] for split in splits
     ]
@@ -201,6 +217,7 @@ def _read(source: Any) -> _Items:
 def _read_indices(dataset: Any, indices: list[Any]) -> _Items:
     """Read the given items of a dataset."""
     items = _unzip(dataset, [dataset[index] for index in indices])
+    # `FlatInputs` holds the inputs of an item of the form (input, input, …, label).
     if isinstance(items.samples[0], FlatInputs) and np.array_equal(items.labels, indices):
         raise BadDataError(
             "the last entry of each item is its index, but would be read as its label; make "
@@ -229,11 +246,12 @@ def _read_collated(loader: Any, epoch: torch_loaders.Epoch) -> _Items:
         items = _unzip(dataset, torch_loaders.collate(loader, [indices]))
     if not stable:
         items.notes.append(_RANDOM)
+    # If the collate function drops or adds samples, their indices are unknown.
     items.indices = indices if len(indices) == len(items.samples) else None
 
     # The dataset's class names apply only if the collate function leaves the labels alone.
-    source, _ = _source_of(dataset, indices[0])
-    if _class_names(source):
+    base_dataset, _ = _base_dataset(dataset, indices[0])
+    if _class_names(base_dataset):
         pairs = (as_pair(dataset[index]) for index in indices)
         original: list[Any] = [_to_numpy(pair[1]) if pair else None for pair in pairs]
         items.relabelled = not np.array_equal(original, items.labels)
@@ -265,7 +283,8 @@ def _unzip(dataset: Any, items: Sequence[Any]) -> _Items:
                 f"item {position} of the dataset is not a (sample, label) pair; make __getitem__ "
                 "return such a tuple, or a dictionary with the keys 'x' and 'label'"
             )
-        # A dictionary with a recognized sample key may have more fields than the two in `pair`.
+        # `sample_of` is None unless the item is a dictionary with a known sample key, such as "x".
+        # Only the sample and the label of such an item are used, so its other fields are reported.
         if position == 0 and sample_of(item) is not None and len(item) > 2:
             unused = [str(key) for key in item if all(item[key] is not used for used in pair)]
             notes.append(
@@ -273,6 +292,7 @@ def _unzip(dataset: Any, items: Sequence[Any]) -> _Items:
                 "for several inputs, return (dictionary of inputs, label)"
             )
         sample, label = pair
+        # `lossless_source` keeps a 16-bit colour image as bytes, which Pillow would cut to 8 bits.
         samples.append(decoding.lossless_source(_to_numpy(sample)))
         is_scalar = getattr(label, "ndim", 1) == 0
         labels.append(label.item() if is_scalar else _to_numpy(label))
@@ -318,25 +338,27 @@ def _stack(samples: list[Any]) -> np.ndarray | Texts:
     return np.stack([np.asarray(sample) for sample in samples])
 
 
-def _source_of(dataset: Any, index: Any) -> tuple[Any, bool]:
+def _base_dataset(dataset: Any, index: Any) -> tuple[Any, bool]:
     """Unwrap `Subset`, `ConcatDataset` and custom wrappers to find the dataset of item `index`.
 
+    The search ends at the first dataset that has class names or that wraps no other dataset.
     Also return whether a custom wrapper was found, since it may have changed the item's label.
     """
     wrapped = False
     while not (hasattr(dataset, "classes") or hasattr(dataset, "class_to_idx")):
+        is_from_torch = type(dataset).__module__ == "torch.utils.data.dataset"
         # Behind a custom wrapper, which may reorder the items, the index cannot be followed.
-        builtin = type(dataset).__module__ == "torch.utils.data.dataset"
-        if builtin and not wrapped and hasattr(dataset, "cumulative_sizes"):  # ConcatDataset
-            index = int(index) % len(dataset)
+        can_follow_index = is_from_torch and not wrapped
+        if can_follow_index and hasattr(dataset, "cumulative_sizes"):  # ConcatDataset
+            index = int(index) % len(dataset)  # The index may be negative.
             part = bisect_right(dataset.cumulative_sizes, index)
             if part > 0:
                 index -= dataset.cumulative_sizes[part - 1]
             dataset = dataset.datasets[part]
-        elif builtin and not wrapped and hasattr(dataset, "indices"):  # Subset
+        elif can_follow_index and hasattr(dataset, "indices"):  # Subset
             index = int(dataset.indices[index])
             dataset = dataset.dataset
-        elif hasattr(dataset, "dataset"):
+        elif hasattr(dataset, "dataset"):  # a custom wrapper
             dataset = dataset.dataset
             wrapped = True
         else:
@@ -351,8 +373,9 @@ def _class_names(dataset: Any) -> tuple[str, ...]:
         return hub.class_names(dataset).get(label_column, ())
     names = getattr(dataset, "classes", ())
     indices = getattr(dataset, "class_to_idx", None)
-    # ImageNet maps several synonyms to each index, and has no single name per class.
-    if isinstance(indices, Mapping) and len(set(indices.values())) == len(indices) > 0:
+    # `class_to_idx` takes precedence if it has exactly one name per index. That of ImageNet does
+    # not, because it maps several synonyms to each index.
+    if isinstance(indices, Mapping) and len(indices) and len(set(indices.values())) == len(indices):
         by_index = {index: str(name) for name, index in indices.items()}
         names = [by_index.get(index, str(index)) for index in range(max(by_index) + 1)]
     if not isinstance(names, tuple | list | np.ndarray):
@@ -384,32 +407,45 @@ def _keeps_labels(dataset: Any, count: int) -> bool:
     return np.array_equal(transformed, labels)
 
 
+def _rows_by_base_dataset(split: _Items) -> tuple[list[tuple[Any, list[int]]], bool]:
+    """Return (dataset, rows) for each base dataset of a split; a `ConcatDataset` has several.
+
+    Also return whether any row was read through a custom wrapper.
+    """
+    groups: dict[int, tuple[Any, list[int]]] = {}  # by the `id` of the base dataset
+    has_wrapper = False
+    # Without known indices, all rows are attributed to the base dataset of item 0.
+    for row, index in enumerate(split.indices or [0] * len(split.labels)):
+        dataset, wrapped = _base_dataset(split.dataset, index)
+        _, rows = groups.setdefault(id(dataset), (dataset, []))
+        rows.append(row)
+        has_wrapper |= wrapped
+    return list(groups.values()), has_wrapper
+
+
 def _align_classes(splits: Sequence[_Items], disjoint: bool) -> tuple[str, ...]:
     """Renumber labels in place so that all splits use the same index for a class name.
 
     Return the shared class names, or () if they are unknown.
     """
     shared: tuple[str, ...] = ()
-    may_be_relabelled = False  # Labels that may differ from a dataset's own cannot be renumbered.
-    is_relabelled = False  # The class names do not describe labels that are known to differ.
+    # A transform or a `collate_fn` that is seen to change labels invalidates the class names. A
+    # custom wrapper may or may not change them, so it only forbids renumbering.
+    labels_are_changed = False
+    has_wrapper = False
     for split in splits:
-        # A `ConcatDataset` has several sources, each with its own class names.
-        rows_by_source: dict[int, tuple[Any, list[int]]] = {}  # id(source) → (source, rows)
-        # Without known indices, all rows are attributed to the source of item 0.
-        for row, index in enumerate(split.indices or [0] * len(split.labels)):
-            source, wrapped = _source_of(split.dataset, index)
-            _, rows = rows_by_source.setdefault(id(source), (source, []))
-            rows.append(row)
-            may_be_relabelled |= wrapped or split.relabelled
-        for source, rows in rows_by_source.values():
-            names = _class_names(source)
-            transformed = bool(names) and not _keeps_labels(source, len(names))
-            may_be_relabelled |= transformed
-            is_relabelled |= transformed or split.relabelled
-            # `codes` has the new index of each of the source's classes, or is None if none changes.
+        groups, split_has_wrapper = _rows_by_base_dataset(split)
+        has_wrapper |= split_has_wrapper
+        for dataset, rows in groups:
+            names = _class_names(dataset)
+            transformed = bool(names) and not _keeps_labels(dataset, len(names))
+            labels_are_changed |= transformed or split.relabelled
+            # `match_classes` extends `shared` by any new names. `codes` has the index in `shared`
+            # of each of this dataset's classes, or is None if no index changes.
             shared, codes, note = match_classes(shared, names, disjoint)
             is_index_or_one_hot = np.size(split.labels[0]) in (1, len(shared))
-            if codes is not None and (may_be_relabelled or not is_index_or_one_hot):
+            can_renumber = is_index_or_one_hot and not (labels_are_changed or has_wrapper)
+            if codes is not None and not can_renumber:
                 raise BadDataError(
                     "the training, test or concatenated datasets number their classes "
                     "differently, and cannot be aligned because a wrapper or transform may change "
@@ -417,4 +453,4 @@ def _align_classes(splits: Sequence[_Items], disjoint: bool) -> tuple[str, ...]:
                 )
             split.labels[rows] = renumber(split.labels[rows], codes, len(shared))
             split.notes.append(note)
-    return () if is_relabelled else shared
+    return () if labels_are_changed else shared
