@@ -31,27 +31,33 @@ def crop_and_flip(images: np.ndarray, shifts: np.ndarray, flips: np.ndarray) -> 
         flips: (N,) bool, the images to mirror.
     """
     height, width = images.shape[1:3]
-    rows, columns = _source_positions(shifts, flips, height, width)
+    rows, columns = _source_pixels(shifts, flips, height, width)
     samples = np.arange(len(images))
+    # Pixel (i, j) of crop n is images[n, rows[n, i], columns[n, j]].
     return images[samples[:, None, None], rows[:, :, None], columns[:, None]]
 
 
 def _crop_and_flip_tensor(
     images: Tensor, shifts: np.ndarray, flips: np.ndarray, height_axis: int
 ) -> Tensor:
-    """Do as `crop_and_flip` on a tensor's own device. The width follows `height_axis`."""
+    """Crop and flip a tensor of images on its own device, as `crop_and_flip` does for an array.
+
+    `height_axis` is 2 for (N, channels, H, W), and 1 for (N, H, W) or (N, H, W, channels).
+    """
     height, width = images.shape[height_axis : height_axis + 2]
-    positions = _source_positions(shifts, flips, height, width)
-    rows, columns = (to_device(values, images.device) for values in positions)
-    # With height and width on one axis, a single `gather` moves all pixels.
+    coordinates = _source_pixels(shifts, flips, height, width)
+    rows, columns = (to_device(values, images.device) for values in coordinates)
+    # With height and width on one axis, a single `gather` moves all pixels. For channels-first
+    # images, `pixels` is (N, channels, H·W) and `index` is (N, 1, H·W), which all channels share.
     pixels = images.flatten(height_axis, height_axis + 1)
-    shape = [len(images)] + [1] * (pixels.ndim - 1)
-    shape[height_axis] = height * width
-    index = (rows[:, :, None] * width + columns[:, None]).view(shape)
+    index_shape = [len(images)] + [1] * (pixels.ndim - 1)
+    index_shape[height_axis] = height * width
+    # Pixel (row, column) is at row · W + column on the flattened axis.
+    index = (rows[:, :, None] * width + columns[:, None]).view(index_shape)
     return pixels.gather(height_axis, index.expand_as(pixels)).view(images.shape)
 
 
-def _source_positions(
+def _source_pixels(
     shifts: np.ndarray, flips: np.ndarray, height: int, width: int
 ) -> tuple[np.ndarray, np.ndarray]:
     """Return the rows (N, H) and columns (N, W) of the original images that the crops show."""
@@ -65,6 +71,7 @@ def _input_height_axis(clients: Clients) -> int | None:
     model = clients.model
     # A differentially private run hides the training set from hooks; `_unrestricted` has it.
     arrays = clients._unrestricted.dataset.train.images  # one array per source dataset
+    # `_keeps_pixels` is false if preprocessing resizes the images or replaces them by features.
     if not isinstance(model, Learner) or not all(model._keeps_pixels(array) for array in arrays):
         return None
     first = arrays[0]
@@ -74,11 +81,13 @@ def _input_height_axis(clients: Clients) -> int | None:
     return 1  # (N, H, W, …)
 
 
-def _reflect(positions: np.ndarray, size: int) -> np.ndarray:
-    """Mirror positions at the image's borders: −1 becomes 1, and `size` becomes `size` − 2."""
+def _reflect(coordinates: np.ndarray, size: int) -> np.ndarray:
+    """Mirror coordinates at the image's borders: −1 becomes 1, and `size` becomes `size` − 2."""
+    # Repeated reflection is a triangle wave that peaks at the last pixel. With size 4, the period
+    # is 6, and the coordinates 0, 1, 2, 3, 4, 5 become 0, 1, 2, 3, 2, 1.
     last = size - 1
     period = max(1, 2 * last)
-    return last - np.abs(positions % period - last)
+    return last - np.abs(coordinates % period - last)
 
 
 class Augmenter:
@@ -107,12 +116,15 @@ class Augmenter:
         self.clients = clients
         self.load_inputs = load_inputs
         self.height_axis = _input_height_axis(clients)
+        # Cropping the cached inputs needs both a way to load them and a known layout.
         crops_raw_images = load_inputs is None or self.height_axis is None
         if crops_raw_images:
-            # `self.samples[position]` is the index of that image in the training set.
+            # A batch is given as positions in the cached inputs, but raw images are read by their
+            # index in the training set. The lookup table `self.samples[position]` gives that index.
             all_positions = np.concatenate([*positions])
             self.samples = np.empty(all_positions.max(initial=0) + 1, np.int64)
             self.samples[all_positions] = np.concatenate([*samples])
+        # Each client has its own generator for this round, listed in the order of the mini-batches.
         self.generators = [
             seeds.component_stream(
                 clients.run.seed, "<augmentation>", clients.step.seed_round, clients.ids[index]
@@ -125,15 +137,17 @@ class Augmenter:
 
         The clients' mini-batches are concatenated; `counts` gives their sizes.
         """
-        local = self.clients.run.local
+        local = self.clients.run.local  # the settings of local training
         # Clients that have finished are missing from the end of `counts`.
         batches = zip(self.generators, counts, strict=False)
-        # Each image draws its vertical shift, its horizontal shift and its flip.
+        # Each image gets three numbers in [0, 1). They decide its vertical shift, its horizontal
+        # shift and whether it is flipped.
         draws = np.concatenate([rng.random((count, 3)) for rng, count in batches])
         num_shifts = 2 * local.random_crop + 1  # from −random_crop to +random_crop pixels
         shifts = (draws[:, :2] * num_shifts).astype(np.int64) - local.random_crop
         flips = (draws[:, 2] < _FLIP_PROBABILITY) & local.random_flip
         self._last_moves = shifts, flips
+        # If possible, the cached inputs are cropped on their device.
         if self.load_inputs is not None and self.height_axis is not None:
             cached = self.load_inputs(positions)
             return _crop_and_flip_tensor(cached, shifts, flips, self.height_axis)
@@ -146,19 +160,20 @@ class Augmenter:
         inputs: Tensor | None = None
         train = self.clients._unrestricted.dataset.train
         # Each group comes from one source dataset, because these may differ in image size.
-        # `rows` says where the group's images belong in the batch.
-        for rows, images in train.groups(self.samples[positions]):
-            augment = partial(crop_and_flip, shifts=shifts[rows], flips=flips[rows])
+        # `in_batch` has the indices of the group's images in the batch.
+        for in_batch, images in train.groups(self.samples[positions]):
+            augment = partial(crop_and_flip, shifts=shifts[in_batch], flips=flips[in_batch])
             if images.dtype == np.uint8:
                 augmented = augment(images)
             else:
+                # `transform` applies `augment` to a channels-last view, and restores the layout.
                 augmented = _float_images.transform(images, augment)
             part = self.clients.model.inputs(augmented)  # the model's preprocessing
             if len(part) == len(positions):  # The group is the whole batch.
                 return part.contiguous()
             if inputs is None:
                 inputs = part.new_empty((len(positions), *part.shape[1:]))
-            inputs[rows.tolist()] = part
+            inputs[in_batch.tolist()] = part
         assert inputs is not None
         return inputs
 

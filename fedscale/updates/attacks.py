@@ -1,14 +1,14 @@
 """Simulated Byzantine clients: the standard benchmarks for robust aggregation.
 
-Subclasses override the public methods of `Attack`. The engine calls the private ones:
-`_change_labels` on the training labels, `_on_send` after local training, and `_before_merge` before
-each receiver aggregates. `run.merge` is the aggregation rule, and `run.regime` the communication
-protocol.
+An attack overrides one of three public methods of `Attack`, and the engine applies each through a
+private method:
 
-A `Payload` is a dict of tensors with one row per client, in which `kept.*` names state that is not
-communicated. The `neighbourhood` describes one receiver's aggregation: its own tensors now
-(`payload`) and before the round (`before`), and the `senders` with their `weights` and their
-`received` tensors.
+- `relabel` falsifies the training labels, in `_change_labels`.
+- `corrupt` falsifies a client's own update after local training, in `_on_send`.
+- `craft` builds an update from the honest ones just before aggregation, in `_before_merge`.
+
+In a run's settings, `run.merge` is the aggregation rule and `run.regime` the communication
+protocol. A `Payload` is a dict of tensors with one row per client.
 """
 
 from __future__ import annotations
@@ -39,7 +39,10 @@ if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset, Split
 
 ATTACK_STATE = "kept.attack"
-"""Prefix of the payload entries that `Attack.craft` can read and replace."""
+"""Prefix of the payload entries that `Attack.craft` can read and replace.
+
+Entries whose names start with `kept.` persist across rounds and are never communicated.
+"""
 
 
 class Attack(UpdateTransform):
@@ -59,6 +62,7 @@ class Attack(UpdateTransform):
     scales: ClassVar[tuple[float, ...]] = ()
     """Values of the attack's `scale` setting over which a robust rule should be judged."""
     _per_receiver: ClassVar[bool] = True
+    """Whether peers with equal mixing weights can still get different aggregates."""
     _supports_gpu: ClassVar[bool] = True
     _poisons_samples: ClassVar[bool] = False
     """Whether the attack changes the training set itself, and has a success rate."""
@@ -116,8 +120,10 @@ class Attack(UpdateTransform):
 
     def attacked(self, names: list[str]) -> list[str]:
         """Return the parameter names that the attack falsifies: all, or only the prompts."""
-        # The soft prompts are the single tensor called "prompts".
-        return [name for name in names if self.on in ("all", name)]
+        if self.on == "all":
+            return list(names)
+        # `on` is "prompts", which is also the name of the one tensor that holds the soft prompts.
+        return [name for name in names if name == self.on]
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
         """Return {setting: reason} for the attack settings that have no effect in this run.
@@ -131,8 +137,11 @@ class Attack(UpdateTransform):
         """Warn if a robust rule meets this attack at its default, possibly harmless, strength."""
         # Only some subclasses have the setting `scale`, and recommend values for it in `scales`.
         scale_field = type(self).model_fields.get("scale")
-        is_default = self.scales and scale_field and vars(self)["scale"] == scale_field.default
-        if not (is_default and self.fraction and "robust aggregation" in run.merge.offers):
+        if not (self.scales and scale_field):
+            return []
+        has_default_scale = vars(self)["scale"] == scale_field.default
+        # A rule lists its capabilities in `offers`.
+        if not (has_default_scale and self.fraction and "robust aggregation" in run.merge.offers):
             return []
         return [
             f"a rule that resists {self.as_setting} at its default strength may fail at another, "
@@ -144,7 +153,7 @@ class Attack(UpdateTransform):
         return round >= self.first_round and not has_ended
 
     def _check_rounds(self, run: RunSettings) -> None:
-        total = run.regime.total(run)
+        total = run.regime.total(run)  # the number of communication rounds
         if self.first_round > max(total, 1):
             raise ValueError(
                 f"attack.first_round={self.first_round}: the run ends after round {total}, so "
@@ -188,7 +197,9 @@ class Attack(UpdateTransform):
         refuse(self, conflicts)
 
     def _check_message(self, run: RunSettings, sent: Sequence[str]) -> None:
+        """Raise a ConfigError if the attack can falsify none of the tensors named in `sent`."""
         if self.changes_updates:
+            # The base class raises an error if the clients send nothing that they have trained.
             super()._check_message(run, sent)
         if self.on == "prompts" and "prompts" not in sent:
             raise ConfigError(
@@ -197,6 +208,7 @@ class Attack(UpdateTransform):
             )
 
     def _faulty(self, run: RunSettings) -> np.ndarray:
+        """Return the mask of the clients that the engine leaves out of losses and scores."""
         return self.faulty(run)
 
     def _change_labels(
@@ -218,33 +230,42 @@ class Attack(UpdateTransform):
 
     def _on_send(self, outgoing: Outgoing) -> None:
         """Replace the update of each faulty client that has trained by the result of `corrupt`."""
+        # `outgoing` holds the updates of a group of clients, and `step` is the plan of the round.
         clients = outgoing.clients
         is_attack_round = clients.step.train and self._is_active(clients.step.round)
-        if is_attack_round and self.changes_updates and overrides_hook(self, "corrupt"):
-            attackers = clients.active & self.faulty(clients.run)[np.asarray(clients.ids)]
-            names = self.attacked(parameters(outgoing.sent))
-            outgoing.replace(self, names, attackers, self._per_client(outgoing, "corrupt"))
+        if not (is_attack_round and self.changes_updates and overrides_hook(self, "corrupt")):
+            return
+        attackers = clients.active & self.faulty(clients.run)[np.asarray(clients.ids)]
+        # `parameters` selects the trainable parameters among the names of the tensors sent.
+        names = self.attacked(parameters(outgoing.sent))
+        # This function of (update, client ID) calls `corrupt` with that client's generator.
+        corrupt_update = self._per_client(outgoing, "corrupt")
+        # For each attacker, `replace` passes the flattened update of `names` through the function.
+        outgoing.replace(self, names, attackers, corrupt_update)
 
     def _reads_all_updates(self) -> bool:
+        """Return whether `_before_merge` needs the separate updates of one receiver at a time."""
         return self.omniscient
 
     def _before_merge(self, neighbourhood: Near, hooks: Hooks) -> Payload:
         """Replace every Byzantine sender's model by one that is crafted from the honest updates.
 
-        This changes `neighbourhood.received`, and returns the attack's state for the next round.
-        Nothing changes if the receiver is Byzantine or has no honest sender.
+        `neighbourhood` describes the aggregation of one receiver, which is a client or the server.
+        This method changes the senders' tensors, `neighbourhood.received`, unless the receiver is
+        Byzantine or has no honest sender. It returns the attack's state for the next round.
         """
         if not self.omniscient:
             return Payload()
         run = neighbourhood.run
         names = self.attacked(parameters(list(neighbourhood.received)))
-        state = Payload(
-            {k: value.clone() for k, value in neighbourhood.payload.only(ATTACK_STATE).items()}
-        )
+        # `payload` has the receiver's own tensors. `craft` may change this copy of the state.
+        stored_state = neighbourhood.payload.only(ATTACK_STATE)
+        state = Payload({name: value.clone() for name, value in stored_state.items()})
         if not self._is_active(neighbourhood.step.round):
             return state
 
-        # Row 0 is the only receiver. `honest` and `attackers` are positions among its senders.
+        # `weights` has the shape (1, senders), `senders` has their client IDs, and `ids[0]` is the
+        # receiver's ID. `honest` and `attackers` are positions among the senders.
         has_weight = neighbourhood.weights[0].numpy() != 0
         faulty = self.faulty(run)[neighbourhood.senders.numpy()]
         honest = np.flatnonzero(has_weight & ~faulty)
@@ -258,7 +279,9 @@ class Attack(UpdateTransform):
             return state
 
         models = flatten(neighbourhood.received, names)  # (senders, attacked values)
+        # `before` has the receiver's own tensors from before the round.
         previous_model = flatten(neighbourhood.before, names)[0]
+        # `seed_hook` seeds the random generators, including the global ones, while `craft` runs.
         with hooks.attribute_errors(self, "craft"), hooks.seed_hook(self, "craft", neighbourhood):
             rng = neighbourhood.rng(0 if run.regime.server else neighbourhood.ids[0])
             update = self.craft(
@@ -267,6 +290,7 @@ class Attack(UpdateTransform):
                 state,
                 rng,
             )
+            # `checked_vector` raises an error unless `update` has the shape of the model.
             crafted_model = previous_model + checked_vector(update, previous_model)
         if "robust aggregation" not in run.merge.offers and not crafted_model.isfinite().all():
             raise FloatingPointError(
@@ -276,6 +300,7 @@ class Attack(UpdateTransform):
                 "rule such as merge.name=median"
             )
         models[attackers] = crafted_model
+        # `unflatten` splits the rows into named tensors again, which replace the received ones.
         neighbourhood.received = neighbourhood.received | unflatten(
             models, neighbourhood.received, names
         )
@@ -337,6 +362,7 @@ class ALIE(Attack):
         self, honest: torch.Tensor, senders: list[int], state: Payload, rng: np.random.Generator
     ) -> torch.Tensor:
         """Return the honest updates' mean plus `scale` standard deviations, per coordinate."""
+        # With one honest update, Bessel's correction would give NaN, so it is left out.
         return honest.mean(0) + self.scale * honest.std(0, correction=int(len(honest) > 1))
 
 
@@ -386,11 +412,14 @@ class Mimic(Attack):
         """
         if self.target >= 0:
             return honest[self.target % len(honest)]
+        # This tensor has one element, the copied client's ID. Writing to it updates the state.
         chosen = state[f"{ATTACK_STATE}.target"]
         if int(chosen) not in senders:
-            centered = honest - honest.mean(0)
-            start = torch.from_numpy(rng.standard_normal(honest.shape[1])).to(honest)
-            # One step of power iteration turns a random vector towards the principal component.
-            direction = centered @ start @ centered
-            chosen[0] = senders[int((centered @ direction).argmax())]
+            centered = honest - honest.mean(0)  # (senders, values)
+            start = torch.from_numpy(rng.standard_normal(honest.shape[1])).to(honest)  # (values,)
+            # For C = `centered`, this is CᵀC · start. It is one step of power iteration, which
+            # turns the random vector towards the principal component of the updates.
+            direction = (centered @ start) @ centered  # (values,)
+            projections = centered @ direction  # (senders,)
+            chosen[0] = senders[int(projections.argmax())]
         return honest[senders.index(int(chosen))]

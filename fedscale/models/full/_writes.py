@@ -35,12 +35,18 @@ _PUSHES = "LOAD_FAST", "LOAD_CONST", "LOAD_GLOBAL", "LOAD_DEREF", "PUSH_NULL", "
 
 def written_tensors(root: nn.Module) -> Iterator[str]:
     """Yield the paths of the buffers and frozen parameters that the model may write to."""
-    by_class, anywhere = _written_names(root)
+    written_by_class, written_anywhere = _written_names(root)
     for path, layer in root.named_modules():
-        written = anywhere.union(*(by_class[kind] for kind in type(layer).__mro__))
-        # An embedding with `max_norm` rescales its weight in the forward pass.
+        # A write on `self` applies only to layers of that class. Other writes may be to any layer.
+        written = set(written_anywhere)
+        for kind in type(layer).__mro__:
+            written |= written_by_class[kind]
         max_norm = getattr(layer, "max_norm", None)
-        if max_norm and isinstance(layer, nn.Embedding | nn.EmbeddingBag):
+        if not max_norm:
+            # Most layers have a weight and a bias, so these names do not identify a layer.
+            written -= {"weight", "bias"}
+        elif isinstance(layer, nn.Embedding | nn.EmbeddingBag):
+            # An embedding with `max_norm` rescales its weight in the forward pass.
             written.add("weight")
         frozen = {
             name: value
@@ -48,10 +54,7 @@ def written_tensors(root: nn.Module) -> Iterator[str]:
             if value is not None and not value.requires_grad
         }
         for name, value in (layer._buffers | frozen).items():
-            # Most layers have a weight and a bias, so a write to such a name identifies no layer.
-            # Only the write of `max_norm` is certain.
-            is_ambiguous = name in ("weight", "bias") and not max_norm
-            if name in written and value is not None and not is_ambiguous:
+            if name in written and value is not None:
                 yield f"{path}.{name}".lstrip(".")
 
 
@@ -69,20 +72,25 @@ def _custom_methods(root: nn.Module) -> dict[str, list[tuple[type, FunctionType]
 
 
 def _written_names(root: nn.Module) -> tuple[dict[type, set[str]], set[str]]:
-    """Return the attributes that each class writes on `self`, and those written on anything."""
+    """Return the names of the attributes that the model's code writes, in two groups.
+
+    The first has the writes such as `self.count += 1`, by the class of the method that makes them.
+    The second has the writes to other objects, such as `module.count += 1` in a hook.
+    """
     methods = _custom_methods(root)
     # Start from the entry points and from stored functions, such as hooks. Then follow every name
     # that they mention to the methods and global functions of that name.
     pending: list[tuple[type | None, FunctionType]] = []  # (a method's class or None, function)
     for name in _ENTRY_POINTS:
         pending += methods[name]
+    # `reachable` returns the objects that the model refers to, directly or indirectly, by ID.
     pending += [(None, item) for item in reachable(root).values() if isinstance(item, FunctionType)]
     by_class: dict[type, set[str]] = defaultdict(set)
     anywhere: set[str] = set()
     seen: set[FunctionType] = set()
     while pending:
         owner, function = pending.pop()
-        function = getattr(function, "__wrapped__", function)
+        function = getattr(function, "__wrapped__", function)  # This removes a decorator.
         if function in seen:
             continue
         if not isinstance(function, FunctionType) or not _is_custom(function):
@@ -93,6 +101,7 @@ def _written_names(root: nn.Module) -> tuple[dict[type, set[str]], set[str]]:
                 by_class[owner].add(name)
             else:
                 anywhere.add(name)
+        # These are the names of all globals and attributes that the function uses.
         for name in referenced_names(function.__code__):
             pending += methods[name]
             helper = function.__globals__.get(name)
@@ -109,19 +118,23 @@ def _is_custom(code: type | FunctionType) -> bool:
 
 @lru_cache(maxsize=1024)
 def _writes(code: CodeType) -> frozenset[tuple[str, bool]]:
-    """Return each attribute that `code` assigns or changes in place, and whether it is `self`'s."""
+    """Return (name, on_self) for each attribute that `code` assigns or changes in place.
+
+    For example, `self.count += 1` gives ("count", True), and `layer.count = 0` ("count", False).
+    """
     instructions = [
         instruction
         for instruction in dis.get_instructions(code)
         if instruction.opname != "EXTENDED_ARG"
     ]
     found: set[tuple[str, bool]] = set()
-    # In training mode, `F.batch_norm` updates the statistics that it is given.
-    normalizes = "batch_norm" in code.co_names and "training" in code.co_names
+    # A call such as `F.batch_norm(x, self.running_mean, …, self.training)` updates the statistics
+    # that it is given, although the bytecode only reads them.
+    calls_batch_norm = "batch_norm" in code.co_names and "training" in code.co_names
     for index, instruction in enumerate(instructions):
         if instruction.opname == "LOAD_ATTR":
-            is_statistic = normalizes and instruction.argval in ("running_mean", "running_var")
-            is_written = is_statistic or _is_modified(instructions, index)
+            is_statistic = instruction.argval in ("running_mean", "running_var")
+            is_written = (calls_batch_norm and is_statistic) or _is_modified(instructions, index)
         else:
             is_written = instruction.opname == "STORE_ATTR"
         if is_written:
@@ -162,32 +175,45 @@ def _is_modified(instructions: list[dis.Instruction], start: int) -> bool:
     above = 0  # The number of stack entries on top of the value
     for index, instruction in enumerate(islice(instructions, start + 1, None), start + 1):
         opname = instruction.opname
-        if opname in ("LOAD_ATTR", "LOAD_METHOD") and above == 0:
-            if instruction.argval not in _VIEWS:  # value.add_(…)
+        is_on_top = above == 0
+
+        # Case 1: an attribute or a method of the value is accessed, as in `value.add_(x)`.
+        if is_on_top and opname in ("LOAD_ATTR", "LOAD_METHOD"):
+            if instruction.argval not in _VIEWS:
                 return _is_in_place(instruction.argval)
-            # A view, as in `value.data.add_(…)`, takes the place of the value.
+            # A write to a view also changes the value, so the view is followed from here on. In
+            # `value.data.add_(x)`, the next instruction already uses it. A call such as
+            # `value.view(-1)` goes to case 5, which counts its arguments until the view is on top.
             if instructions[index + 1].opname in ("LOAD_METHOD", "LOAD_ATTR", "STORE_ATTR"):
                 continue
-        if opname.startswith("STORE_FAST") and above == 0:  # alias = value
+
+        # Case 2: the value is assigned to a local variable, as in `alias = value`.
+        if is_on_top and opname.startswith("STORE_FAST"):
             return _alias_is_modified(instructions, index)
-        if _is_augmented_assignment(instruction) and above == 1:  # value += …
+
+        # Case 3: in `value += x`, only `x` lies above the value.
+        if _is_augmented_assignment(instruction) and above == 1:
             return True
 
-        # A store writes to the value if only its indices lie above it. `value[i] += x` first
-        # rotates the sum below the value, which `above` does not reflect.
-        rotated = instructions[index - 1].opname.startswith(("SWAP", "ROT_"))
-        index_count = above - 1 if rotated else above
-        if opname == "STORE_ATTR" and index_count == 0:  # value.data = …
+        # Case 4: a store writes to the value if nothing but its indices lies above the value.
+        # In `value[i] += x`, the index and the sum lie above it, until a SWAP or ROT instruction
+        # moves the sum below it. `above` does not record that move, so it is then one too high.
+        follows_move = instructions[index - 1].opname.startswith(("SWAP", "ROT_"))
+        above_at_store = above - 1 if follows_move else above
+        if opname == "STORE_ATTR" and above_at_store == 0:  # value.data = x
             return bool(instruction.argval == "data")
-        if opname == "STORE_SUBSCR":  # value[i] = …
-            return index_count == 1
-        if opname == "STORE_SLICE":  # value[i:j] = …
-            return index_count == 2
+        if opname == "STORE_SUBSCR":  # value[i] = x
+            return above_at_store == 1
+        if opname == "STORE_SLICE":  # value[i:j] = x
+            return above_at_store == 2
 
-        # This instruction is not a write. Go on while the value, or a possible view of it, remains.
+        # Case 5: the instruction is not a write. Its stack effect is the number of entries that it
+        # pushes minus the number that it pops. If this leaves nothing above the value's place, the
+        # place may now hold a result: `value[i]` may be a view, but `value + x` is a new tensor.
         above += dis.stack_effect(instruction.opcode, instruction.arg, jump=False)
-        is_consumed = above < 0 or (above == 0 and not _may_keep_value(opname))
-        if is_consumed:
+        is_popped = above < 0
+        is_replaced = above == 0 and not _may_keep_value(opname)
+        if is_popped or is_replaced:
             return False
     return False
 
@@ -202,6 +228,7 @@ def _is_augmented_assignment(instruction: dis.Instruction) -> bool:
 def _may_keep_value(opname: str) -> bool:
     """Return whether an instruction leaves a value on the stack, or may replace it by a view."""
     may_view = opname in ("BINARY_SUBSCR", "BINARY_SLICE", "LOAD_ATTR") or opname.startswith("CALL")
+    # In Python 3.11, a PRECALL instruction precedes each CALL.
     return may_view or opname == "PRECALL" or opname.startswith(_PUSHES)
 
 
