@@ -52,6 +52,7 @@ def source_hash(cls: type[Part]) -> SourceHash:
     # attributes it reads (`read`), and those that it imports inside functions (`late`).
     used_modules = (*identity.homes, *identity.read, *identity.late)
     used_packages = {name.partition(".")[0] for name in used_modules}
+    # The hash is incomplete if it missed one of the user's packages or a global variable.
     unhashed = {name for name in used_packages - hasher.packages if not _is_library(name)}
     return SourceHash(code, is_complete=not unhashed and not hasher.skipped_values)
 
@@ -59,16 +60,23 @@ def source_hash(cls: type[Part]) -> SourceHash:
 def changed_components(
     original: Callable[[RunConfig, str], list[str]], config: RunConfig, stored: str
 ) -> list[str]:
-    """Return the changed components, except those whose stored source hash still matches."""
+    """Return the slots of the components whose code has changed since a run was stored.
+
+    This function wraps `config.recorded.changed_components`, which it receives as `original`. That
+    function compares the hashes in `stored`, the run's JSON configuration, with today's hashes, so
+    it reports every component that has an old source hash. Those that still match are removed here.
+    """
     stored_config = json.loads(stored)
 
     def has_same_source(slot: str) -> bool:
         stored_hash = stored_config.get(slot, {}).get("code", "")
+        is_custom = bool(config.code(slot))  # A built-in component has no code hash.
         # A stored source hash is recognized by its length, which differs from that of today's hash.
-        is_source_hash = bool(config.code(slot)) and len(stored_hash) == SOURCE_HASH_LENGTH
-        return is_source_hash and source_hash(type(getattr(config, slot))).code == stored_hash
+        if not is_custom or len(stored_hash) != SOURCE_HASH_LENGTH:
+            return False
+        component = getattr(config, slot)
+        return source_hash(type(component)).code == stored_hash
 
-    # `original` is `config.recorded.changed_components`, which compares today's hashes.
     return [slot for slot in original(config, stored) if not has_same_source(slot)]
 
 
@@ -107,11 +115,13 @@ class _Hasher:
         if modules.HASH not in vars(own_module):
             return self._package(own_module.__name__)
         self.packages |= {module.__name__.partition(".")[0] for module in sources}
-        return _combine(filter(None, (vars(module)[modules.HASH] for module in sources)))
+        file_hashes = (vars(module)[modules.HASH] for module in sources)
+        # The hash is "" for a module without a readable file.
+        return _combine(file_hash for file_hash in file_hashes if file_hash)
 
-    def _wrapped_object(self, model: Any) -> str:
+    def _wrapped_object(self, wrapped: Any) -> str:
         """Return the hash of a user's function or model."""
-        items = _describe_model(model)  # Each is a finished text, a class or a function.
+        items = _items_to_hash(wrapped)  # Each is a finished text, a class or a function.
         texts = {item if isinstance(item, str) else self._definition(item) for item in items}
         return _hash_lines(sorted(texts))
 
@@ -128,8 +138,8 @@ class _Hasher:
         top = module.partition(".")[0]
         self.packages.add(top)
         # The file of the top-level package is preferred, but a namespace package has none.
-        files = (getattr(sys.modules.get(name), "__file__", None) for name in (top, module))
-        file = Path(next(filter(None, files), ""))
+        top_file = getattr(sys.modules.get(top), "__file__", None)
+        file = Path(top_file or getattr(sys.modules.get(module), "__file__", None) or "")
         paths = file.parent.rglob("*.py") if file.name == "__init__.py" else [file]
         return _combine(modules.digest(str(path)) for path in paths)
 
@@ -190,6 +200,7 @@ def _is_script(item: Any) -> bool:
 
 
 def _is_library(module: str) -> bool:
+    """Return whether a module belongs to an installed package, and not to the user's own code."""
     return module in sys.modules and modules.is_installed_module(vars(sys.modules[module]))
 
 
@@ -207,49 +218,58 @@ def _combine(digests: Iterable[str]) -> str:
 
 def _fields(cls: Any) -> list[tuple[str, str]]:
     """Describe a class's settings, without the inherited ones that later releases added."""
-    # `LATER` has the keys of the settings that were added after the first release.
     slot = getattr(cls, "slot", "")
-    return [
-        (name, repr(field))
-        for name, field in getattr(cls, "model_fields", {}).items()
-        if name in inspect.get_annotations(cls) or f"{slot}.{name}" not in LATER
-    ]
+    described = []
+    for name, field in getattr(cls, "model_fields", {}).items():
+        is_inherited = name not in inspect.get_annotations(cls)
+        # `LATER` has the keys of the settings that were added after the first release.
+        if is_inherited and f"{slot}.{name}" in LATER:
+            continue
+        described.append((name, repr(field)))
+    return described
+
+
+def _items_to_hash(wrapped: Any) -> Iterator[Any]:
+    """Yield the texts, classes and functions that identify the object that a component wraps."""
+    if isinstance(wrapped, FunctionType):
+        yield wrapped
+        yield from _bound_values(wrapped)
+    elif isinstance(wrapped, str | type):
+        yield wrapped
+    elif hasattr(wrapped, "named_modules"):
+        yield from _describe_model(wrapped)
 
 
 def _describe_model(model: Any) -> Iterator[Any]:
-    """Yield the items to hash for a custom model: its code, attributes and weight hashes."""
-    if isinstance(model, str | FunctionType | type):
-        yield model
-        if isinstance(model, FunctionType):
-            yield from _bound_values(model)
-    elif hasattr(model, "named_modules"):  # An `nn.Module`
-        for name, layer in model.named_modules():
-            constants = {
-                key: value
-                for key, value in vars(layer).items()
-                if isinstance(value, int | float | str | tuple)
-            }
-            constants["training"] = 0  # The mode does not identify a model.
-            yield type(layer)
-            yield f"{name} {type(layer).__qualname__} {sorted(constants.items())}"
-            for key, value in vars(layer).items():
-                if isinstance(value, FunctionType | BuiltinFunctionType):
-                    yield f"{name} {key}={_text(value)}"
-        for name, value in model.state_dict().items():
-            array = value.detach().cpu().contiguous().numpy()
-            yield f"{name} {array.dtype} {hashlib.sha256(array.tobytes()).hexdigest()}"
+    """Yield the class of each layer of an `nn.Module`, and texts for its attributes and weights."""
+    for name, layer in model.named_modules():
+        constants = {
+            key: value
+            for key, value in vars(layer).items()
+            if isinstance(value, int | float | str | tuple)
+        }
+        constants["training"] = 0  # Training and evaluation mode must give the same hash.
+        yield type(layer)
+        yield f"{name} {type(layer).__qualname__} {sorted(constants.items())}"
+        for key, value in vars(layer).items():
+            if isinstance(value, FunctionType | BuiltinFunctionType):
+                yield f"{name} {key}={_text(value)}"
+    for name, value in model.state_dict().items():
+        array = value.detach().cpu().contiguous().numpy()
+        yield f"{name} {array.dtype} {hashlib.sha256(array.tobytes()).hexdigest()}"
 
 
 def _source(function: FunctionType) -> str:
     try:
         return inspect.getsource(function)
-    except (OSError, TypeError):
+    except (OSError, TypeError):  # The source is unavailable, so the bytecode stands in for it.
         return repr((function.__code__.co_code, function.__code__.co_consts))
 
 
 def _bound_values(function: FunctionType) -> list[str]:
     """Return a function's default arguments and closure variables as `name=value` strings."""
     cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    # Positional defaults are named by their index. `__class__` is the cell that `super()` uses.
     values = [
         *enumerate(function.__defaults__ or ()),
         *(function.__kwdefaults__ or {}).items(),
@@ -273,4 +293,5 @@ def _text(value: Any) -> str:
     text = repr(value)
     if " at 0x" in text:
         text = type(value).__qualname__
+    # Functions and classes are described by their names, and other values by `text`.
     return getattr(value, "__qualname__", text)

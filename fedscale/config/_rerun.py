@@ -1,7 +1,8 @@
 """Build the command that runs one configuration alone, for debugging.
 
-A custom component, listed in `config.own_parts`, is selected by the key SLOT.SELECTOR, such as
-`merge.name`. A scale is a preset of the dataset and model, and "offline" is the default one.
+The command names a method and a scale, which is a preset of the dataset and model ("offline" by
+default). `_overrides` finds the settings that must be added to them. If the run needs objects that
+a shell command cannot name, a Python call is given instead.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import os
 import shlex
 import sys
 from contextlib import suppress
+from types import ModuleType
 from typing import Any
 
 from fedscale.config import _benchmarks, loading
@@ -35,22 +37,28 @@ def rerun_advice(config: RunConfig) -> str:
     if overrides is None:
         return "to debug this run, pass its settings to fs.run(fs.preset(…), workers=0)"
 
-    # A command can select a custom component only by a reference to the file that defines it.
+    # These are the user's own components, by the key that selects each, such as "merge.name".
     custom_parts = {f"{part.slot}.{part.selector}": part for part in config.own_parts}
+    # `overrides` gives them as classes, but a shell command needs references such as FILE.py:Name.
+    # A reference is "" if the component cannot be loaded in that way.
     references = {key: _reference(part) for key, part in custom_parts.items() if key in overrides}
     # `preset_source` returns a built-in method's name, or else the class of the user's algorithm.
-    is_custom_method = not isinstance(preset_source(config), str)
-    method = _reference(custom_parts["algorithm.name"]) if is_custom_method else config.method
+    is_built_in_method = isinstance(preset_source(config), str)
+    if is_built_in_method:
+        method_in_shell = config.method
+        method_in_python = repr(config.method)
+    else:
+        method_in_shell = _reference(custom_parts["algorithm.name"])
+        method_in_python = config.method  # A custom method is named after its class.
     # `held` has the datasets that were passed as Python objects, by content hash.
     data_in_memory = config.data.sha256 in held
 
-    has_all_references = method and all(references.values())
+    has_all_references = bool(method_in_shell) and all(references.values())
     if has_all_references and not data_in_memory:
-        rerun = _shell_command(method, scale, overrides | references)
+        rerun = _shell_command(method_in_shell, scale, overrides | references)
     else:
-        method_code = config.method if is_custom_method else repr(config.method)
         class_names = {key: type(custom_parts[key]).__name__ for key in references}
-        rerun = _python_call(method_code, scale, overrides, class_names, data_in_memory)
+        rerun = _python_call(method_in_python, scale, overrides, class_names, data_in_memory)
     return f"to debug this run alone: {rerun}"
 
 
@@ -87,33 +95,27 @@ def _overrides(config: RunConfig, scale: str) -> dict[str, Any] | None:
 
     Return None if there is none. Custom components are given as classes, so no file is executed.
     """
-    source = preset_source(config)
+    method = preset_source(config)
 
     def reproduces(overrides: dict[str, Any]) -> bool:
+        # `preset` appends to this list the overrides that do not apply, instead of rejecting them.
+        inapplicable: list[str] = []
         try:
-            # The list receives the overrides that do not apply, which would otherwise be errors.
-            return preset(source, scale, overrides, []).run_id == config.run_id
+            return preset(method, scale, overrides, inapplicable).run_id == config.run_id
         except ValueError:
             return False
 
-    # Start from all settings, keep those that differ from the preset, then drop them one by one.
-    # `LAYOUT_KEYS`, such as `workers`, do not affect results, and `SLOT.code` is a computed hash.
-    skipped = ("method", "scale", *LAYOUT_KEYS)
-    settings: dict[str, Any] = {
-        key: value
-        for key, value in config.flat().items()
-        if key not in skipped and not key.endswith(".code")
-    }
-    settings |= {f"{part.slot}.{part.selector}": type(part) for part in config.own_parts}
-    settings |= {f"{slot}.name": "none" for slot in OPTIONAL_SLOTS if not getattr(config, slot)}
+    # Prefer the settings that differ from the preset, and fall back on all of them.
+    settings = _all_settings(config)
     defaults = {}
     with suppress(ValueError):  # The preset may be valid only with the overrides.
-        defaults = preset(source, scale).flat()
+        defaults = preset(method, scale).flat()
     changed = {key: value for key, value in settings.items() if defaults.get(key) != value}
     if reproduces(changed):
         settings = changed
     elif not reproduces(settings):
         return None
+    # Then drop each setting without which the run ID stays the same.
     for key in reversed(list(settings)):  # A component's settings are dropped before its name.
         fewer = {name: value for name, value in settings.items() if name != key}
         if reproduces(fewer):
@@ -121,25 +123,48 @@ def _overrides(config: RunConfig, scale: str) -> dict[str, Any] | None:
     return settings
 
 
+def _all_settings(config: RunConfig) -> dict[str, Any]:
+    """Return overrides that state every setting of `config`, by keys such as "local.lr"."""
+    # `LAYOUT_KEYS`, such as `workers`, do not affect results, and `merge.code`, for example, is a
+    # computed hash.
+    skipped = ("method", "scale", *LAYOUT_KEYS)
+    settings: dict[str, Any] = {
+        key: value
+        for key, value in config.flat().items()
+        if key not in skipped and not key.endswith(".code")
+    }
+    settings |= {f"{part.slot}.{part.selector}": type(part) for part in config.own_parts}
+    # The name "none" removes an optional component that the preset has but this run lacks.
+    settings |= {f"{slot}.name": "none" for slot in OPTIONAL_SLOTS if not getattr(config, slot)}
+    return settings
+
+
 def _reference(part: Part) -> str:
     """Return the FILE.py:Name that selects a custom component, or "" if no file can provide it."""
     if part.origin is None or part.origin.installed:  # It is built in or comes from a package.
         return part.display_name
-    # `source` is the user's object: the component's class, or the function or class that it wraps.
-    # A wrapper stores that in its class attribute `source`, a one-element tuple.
-    source = vars(type(part)).get("source", (type(part),))[0]
-    # Find a module that has this object under some name.
-    for module in (*loading.loaded_modules(), sys.modules.get(source.__module__)):
+    # The user has defined either the component's class or an object that a generated class wraps.
+    # A generated class stores that object in its attribute `source`, a one-element tuple.
+    cls = type(part)
+    user_object = vars(cls)["source"][0] if "source" in vars(cls) else cls
+    # Find a module that has this object under some name. `loaded_modules` returns those that were
+    # loaded from FILE.py references, which `sys.modules` lacks.
+    for module in (*loading.loaded_modules(), sys.modules.get(user_object.__module__)):
         members = vars(module) if module else {}
         file = members.get("__file__")
-        names = [name for name, member in members.items() if member is source]
-        if not (module and file and names):
-            continue
-        if module.__name__ == "__main__":
-            has_main_guard = "__main__" in "".join(linecache.getlines(file))
-            if not has_main_guard:
-                return ""  # Loading this script would start its sweep again.
-        elif module.__package__ or not is_users_file(file):  # The module is imported by name.
-            return f"{module.__name__}:{names[0]}"
-        return f"{os.path.relpath(file)}:{names[0]}"
+        names = [name for name, member in members.items() if member is user_object]
+        if module and file and names:
+            return _reference_in_module(module, file, names[0])
     return ""
+
+
+def _reference_in_module(module: ModuleType, file: str, name: str) -> str:
+    """Return FILE.py:name or module:name, or "" if the module's file is not safe to load."""
+    if module.__name__ == "__main__":
+        # Without a main guard, loading the script would start its sweep again.
+        has_main_guard = "__main__" in "".join(linecache.getlines(file))
+        return f"{os.path.relpath(file)}:{name}" if has_main_guard else ""
+    is_imported_by_name = module.__package__ or not is_users_file(file)
+    if is_imported_by_name:
+        return f"{module.__name__}:{name}"
+    return f"{os.path.relpath(file)}:{name}"

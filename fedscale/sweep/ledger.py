@@ -2,8 +2,10 @@
 
 A running run writes small Parquet files of its own. Those of finished runs are combined into packs,
 which hold many runs each, so a packed run must be unpacked before it can resume. A run ID is a hash
-of the settings and the seed, so runs with the same ID in two sweeps are identical. `counted`
-iterates while printing progress, and `branch` copies a shorter run under a longer run's ID.
+of the settings and the seed, so runs with the same ID in two sweeps are identical.
+
+A sweep calls `Ledger.copy` to take completed runs from other sweeps, `Ledger.ready` before it
+starts runs, and `Ledger.pack` after runs have finished.
 """
 
 from __future__ import annotations
@@ -43,6 +45,10 @@ class Ledger:
         """The first two arguments of most functions that read or write results."""
         self.fresh = fresh
         self._fresh_since = fresh_since
+        """The time at which an earlier attempt of this Slurm job applied `--fresh`, or "".
+
+        A requeued job repeats its command, but must keep the runs that have begun since then.
+        """
         self.lost = False
         """Whether another process has taken over the folder's lock."""
         self.begun: dict[str, int] = {}
@@ -50,16 +56,20 @@ class Ledger:
         self.restarts = Counter[str]()
         """The number of runs that cannot continue a shorter completed run, by reason."""
         self._packer: packs.Packer | None = None
-        """Appends to the sweep's packs; it is discarded whenever they change in another way."""
+        """Appends runs to the packs and remembers their contents, to avoid reading them again.
+
+        It is discarded whenever the packs change in another way.
+        """
 
     @cached_property
     def _existing(self) -> set[str]:
         """IDs of runs that had results or a checkpoint before this command started any run."""
+        # `clean_up` deletes incomplete writes, and returns the IDs of the runs that have results.
         return packs.clean_up(*self.place) | checkpoint.saved_runs(*self.place)
 
     @cached_property
     def _outdated(self) -> set[str]:
-        """IDs of the stored runs that began before a requeued job applied `--fresh`."""
+        """IDs of the stored runs that began before `_fresh_since`, and so must start over."""
         if not self._fresh_since or not reading.is_sweep(files.join(*self.place)):
             return set()
         runs = reading.load(files.join(*self.place), "runs")
@@ -90,7 +100,7 @@ class Ledger:
         return checkpoint.saved_runs(*self.place)
 
     def _completed(self) -> frozenset[str]:
-        """Return the IDs of the sweep's completed runs that can be reused."""
+        """Return the IDs of the sweep's completed runs, which its plan need not run again."""
         return reading.completed_run_ids(*self.place) - self._outdated
 
     def ready(self, runs: Sequence[RunConfig], done: Collection[str]) -> int:
@@ -114,15 +124,17 @@ class Ledger:
             self._prepare_to_resume(existing)
         self._delete(existing - self.begun.keys())
 
-        new = [run for run in runs if run.run_id not in self.begun and run.rounds]
-        if not (done and new):
+        # The runs that would start from round 1 may instead continue a shorter run in `done`.
+        starting = [run for run in runs if run.run_id not in self.begun and run.rounds]
+        if not (done and starting):
             return 0
-        return self._extend_shorter_runs(new, done)
+        return self._extend_shorter_runs(starting, done)
 
     def _prepare_to_resume(self, run_ids: set[str]) -> None:
         """Unpack the runs that have a checkpoint, and add those that can resume to `begun`."""
         checkpointed = run_ids & checkpoint.saved_runs(*self.place)
         packs.remove_or_unpack(*self.place, reopen=checkpointed)
+        # `counted` yields the items of a collection, and prints the progress if that is slow.
         for run_id in counted(run_ids - self._outdated, "reading checkpoints"):
             if saved := checkpoint.resumable(*self.place, run_id):
                 self.begun[run_id] = saved.round
@@ -151,6 +163,7 @@ class Ledger:
         sources, configs = self._find_elsewhere(runs, with_started=replace)
         if not configs:
             return set()
+        # `reuse.copy` copies the results, and returns the source sweep of each copied run.
         copied = reuse.copy(root, sources, sweep, configs, labels)
         for run_id, source in counted(copied.items(), "copying", "checkpoints"):
             checkpoint.copy(root, source, sweep, run_id)
@@ -161,8 +174,9 @@ class Ledger:
     ) -> int:
         """Copy runs that other sweeps have started but not completed; return their number.
 
-        They are copied with their checkpoints, ready to resume. If `ended` names statuses, the
-        runs with those statuses are copied as they are instead.
+        By default, the runs that have a checkpoint are copied with it, so that they can resume.
+        If `ended` lists statuses, such as "diverged", only the runs that ended with one of them
+        are copied, and they keep that status. `runs` and `labels` are as in `copy`.
         """
         root, sweep = self.place
         sources, configs = self._find_elsewhere(runs)
@@ -170,13 +184,16 @@ class Ledger:
             copied = copy_stopped(root, sources, sweep, configs, labels, ended)
         else:
             copied = copy_checkpoints(root, sources, sweep, configs, labels)
-        self._existing.update(copied)
+        self._existing.update(copied)  # `ready` then treats them like this sweep's stored runs.
         return len(copied)
 
     def _find_elsewhere(
         self, runs: Sequence[RunConfig], with_started: bool = False
     ) -> tuple[list[str], dict[str, str]]:
-        """Return the other sweeps that hold any of `runs`, and those runs' JSON configurations."""
+        """Return the other sweeps that hold any of `runs`, and those runs' JSON settings by ID.
+
+        The runs that this sweep has already started are left out, unless `with_started` is true.
+        """
         wanted = {
             run.run_id: run for run in runs if run.run_id not in self._existing or with_started
         }
@@ -200,11 +217,11 @@ class Ledger:
         lengths = self._lengths
         if not lengths or min(lengths) >= max(run.rounds for run in runs):
             return 0
-        # By the new run's ID: the run that it continues, and the round at which that one ended.
-        shorter_ids: dict[str, str] = {}
-        resume_rounds: dict[str, int] = {}
+        shorter_ids: dict[str, str] = {}  # new run's ID → ID of the run that it continues
+        resume_rounds: dict[str, int] = {}  # new run's ID → last round of the shorter run
         for run in counted(runs, "looking for shorter runs"):
             shorter = self._shorter_runs(run, done)
+            # An obstacle is the reason why a shorter run cannot be continued, or "" if it can.
             obstacles = {run_id: _why_restart(run, length) for run_id, length in shorter.items()}
             usable = [run_id for run_id, obstacle in obstacles.items() if not obstacle]
             if usable:
@@ -220,6 +237,7 @@ class Ledger:
             return 0
 
         configs = {run.run_id: run.json_text() for run in runs if run.run_id in shorter_ids}
+        # Each `branch` function copies the shorter run's results or checkpoint to the new run's ID.
         branched = reuse.branch(*self.place, shorter_ids, configs)
         for run_id in branched:
             checkpoint.branch(*self.place, shorter_ids[run_id], run_id)
@@ -227,9 +245,9 @@ class Ledger:
         return len(branched)
 
     def _shorter_runs(self, run: RunConfig, done: Collection[str]) -> dict[str, int]:
-        """Return the rounds of the completed, checkpointed runs that are `run` with fewer rounds.
+        """Find the completed runs with a checkpoint that equal `run` but have fewer rounds.
 
-        The keys are their run IDs, and the longest comes first.
+        Return their numbers of rounds by run ID, with the longest run first.
         """
         shorter = {}
         for length in self._lengths:
@@ -239,6 +257,7 @@ class Ledger:
                     shorter[run_id] = length
         return shorter
 
+    # The decorator upgrades result files of an older format before the whole sweep is packed.
     @backward_compatible("records.pack")
     def pack(self, console: Console, run_ids: Collection[str] | None = None) -> None:
         """Combine the many small Parquet files of finished runs into a few larger files.
@@ -247,7 +266,8 @@ class Ledger:
         """
         if self.lost:
             return
-        # The packer is kept only after it has succeeded. Otherwise, the packs are read again.
+        # After an error, or after packing the whole sweep, the packer's knowledge of the packs is
+        # out of date. It is therefore taken out here, and put back only if `add_live` succeeds.
         packer = self._packer
         self._packer = None
         try:
@@ -255,7 +275,7 @@ class Ledger:
                 packs.pack(*self.place)
             else:
                 packer = packer or packs.Packer(list_results(*folder_of(*self.place)))
-                packer.add_live(run_ids)
+                packer.add_live(run_ids)  # It packs those of the runs that have finished.
                 self._packer = packer
         except files.StoreError as error:  # for example, a full disk; the files remain readable
             console.print(f"results could not be compacted and remain in {packs.LIVE}: {error}")
@@ -268,7 +288,8 @@ def _why_restart(run: RunConfig, length: int) -> str:
     """
     if run.devices and run.devices.budget:
         return "devices.budget may have ended the shorter run early"
-    # The server trains a final model, or the protocol adds a step after the last round.
+    # `serves` means that the server trains a final model. A remainder means that the protocol adds
+    # a communication step after the last round, so that 100 rounds take 101 steps, for example.
     if run.serves or run.total_steps % run.rounds:
         return "the server takes a final step"
     # `own_parts` are the user's components. A plain PyTorch module cannot read `rounds`.
@@ -295,8 +316,11 @@ def _may_evaluate_subset(run: RunConfig) -> bool:
     data = run.data
     if not data.eval_size:
         return False
+    # The size is known here only for the test set of a built-in dataset. It is unknown for custom
+    # or synthetic data (which has `dataset_metadata`), a validation set and local test sets.
     if data.dataset_metadata or data.validation or data.client_splits.local_test:
-        return True  # The catalogue does not give the size of these sets.
+        return True
+    # A dataset combines one or more source datasets, its domains.
     domains = source_domains(data)
     test_size = sum(domain.size(train=False, asked=data.test_size) for domain in domains)
     return bool(data.eval_size < test_size)

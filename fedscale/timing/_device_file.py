@@ -1,7 +1,7 @@
 """Parse the headers, units and rows of a CSV file of devices.
 
 The files come from spreadsheets and measurement tools, so titles and units are read leniently. For
-example, the title "Uplink (kbit/s)" names the column `upload` with the unit "kbit/s". Values are
+example, the title "Uplink (kbit/s)" names the column `upload`, in kilobits per second. Values are
 converted to the default units of a `Device`: GFLOP/s, Mbit/s, seconds, and a fraction for the
 availability.
 
@@ -24,6 +24,7 @@ _NAMES = {
     "upload": "upload|uplink|upstream|up|ul",
     "download": "download|downlink|downstream|down|dl",
     "bandwidth": "bandwidth|bw|(?:network|link|connection) (?:speed|throughput)|bit ?rate",
+    # The lookahead accepts a title that is only a unit, such as "GFLOPS", without consuming it.
     "speed": "speed|compute|(?=[kmgt]?flop)",
     "round trip": "round trip|rtt|ping",
     "latency": "latency|delay",
@@ -31,6 +32,12 @@ _NAMES = {
     "client": "clients?|id|name|device|site|user|writer|hospital|node|host",
 }
 """The pattern of each column's names, in the order in which they are tried."""
+_WORD_BOUNDARY = re.compile(
+    r"[\s_()\[\],:.-]+"  # white space and punctuation
+    r"|(?<=[a-z]{3})(?=[A-Z])"  # the capital in "uploadSpeed", but not that in "kB" or "MiB"
+    r"|(?<=[a-z]{4})/"  # the slash in "latency/ms", but not that in "MB/s"
+)
+"""Matches what separates the words of a title."""
 _QUALIFIERS = re.compile(
     r"(?i)\b(network|link|device|client|cpu|gpu|mean|average|avg|one way|in|id|name|time|rate|"
     r"speed|bandwidth|bw|latency|delay|compute|probability|fraction)\b"
@@ -46,6 +53,11 @@ _TIMES = {
     r"[uµμ]s|microseconds?": 1e-6,
 }
 """The length in seconds of each unit of time, by the pattern of its names."""
+_END_OF_NUMBER = re.compile(
+    r"(?<=\d)\s*(?=[^\d\s.,'’]+$|$)"  # after the last digit, if one word or nothing follows
+    r"|$"  # otherwise the end of the cell
+)
+"""Matches the place where a cell is split into its number and its unit."""
 _EXAMPLES = {"speed": "GFLOP/s", "latency": "s or ms", "round trip": "s or ms", "availability": "%"}
 """The units that an error message suggests for the columns that are not bandwidths."""
 
@@ -67,10 +79,14 @@ def read_device_file(path: str, digest: str) -> DeviceFile:
     """Read a CSV file of devices whose SHA-256 must equal `digest`."""
     try:
         lines = read_unchanged(path, digest, comments=True)
-        # A line can be the header if at least two of its cells name known columns.
-        return _parse(split_header(lines, lambda row: sum(map(bool, map(_title, row))) > 1))
+        return _parse(split_header(lines, _may_be_header))
     except ValueError as error:
         raise ValueError(f"devices.file={path}: {error}") from None
+
+
+def _may_be_header(cells: list[str]) -> bool:
+    """Return whether at least two of a line's cells name known columns."""
+    return sum(_title(cell) is not None for cell in cells) > 1
 
 
 def _factor(name: str, unit: str) -> float | None:
@@ -88,29 +104,38 @@ def _factor(name: str, unit: str) -> float | None:
     if name == "speed":
         flops = re.fullmatch(rf"([kmgt]?)flops?{_PER_SECOND}?", lower)
         return _PREFIXES[flops[1]] / 1e9 if flops else None
-    # The remaining columns are bandwidths.
+    return _bandwidth_factor(unit)  # The remaining columns are bandwidths.
+
+
+def _bandwidth_factor(unit: str) -> float | None:
+    """Return the factor from `unit` to Mbit/s; None if the unit is unknown or ambiguous."""
+    lower = unit.lower()
     rate = re.fullmatch(rf"({'|'.join(_PREFIXES)})(bits?|bytes?|b){_PER_SECOND}", lower)
     if not rate:
         return None
     prefix, quantity = rate.groups()  # For "kbit/s", these are "k" and "bit".
-    # A lone "b" means bytes in "MB/s" and bits in "Mb/s". The units "mb/s" and "MB/S" are
-    # ambiguous, whereas "mbps" and "MBPS" are read as bits.
-    has_one_case = unit in (lower, unit.upper())
-    if quantity == "b" and has_one_case and not lower.endswith("ps"):
+    if quantity != "b":
+        is_bytes = quantity.startswith("byte")
+    elif unit not in (lower, unit.upper()):
+        # In mixed case, the letter decides: "MB/s" means bytes, and "Mb/s" means bits.
+        letter = unit[rate.start(2) : rate.end(2)]
+        is_bytes = letter == "B"
+    elif lower.endswith("ps"):  # "mbps" and "MBPS" are read as bits.
+        is_bytes = False
+    else:  # "mb/s" and "MB/S" may mean either.
         return None
-    has_capital_b = unit[rate.start(2) : rate.end(2)] == "B" and not unit.isupper()
-    is_bytes = quantity.startswith("byte") or has_capital_b
     return _PREFIXES[prefix] * (8 if is_bytes else 1) / 1e6
 
 
 def _title(title: str) -> tuple[str, str] | None:
     """Return the column that a header cell names and its unit; None if it is not understood."""
-    # Words are separated by punctuation, by camel case, or by the slash of "latency/ms".
-    text = re.sub(r"[\s_()\[\],:.-]+|(?<=[a-z]{3})(?=[A-Z])|(?<=[a-z]{4})/", " ", title)
+    text = _WORD_BOUNDARY.sub(" ", title)
     for name, pattern in _NAMES.items():
         if match := re.search(rf"(?i)\b(?:{pattern})\b", text):
             # Whatever remains of the title without the name and its qualifiers must be a unit.
-            unit = _QUALIFIERS.sub("", f"{text[: match.start()]} {text[match.end() :]}").strip()
+            # For "mean uplink speed Mbps", the name is "uplink" and the unit is "Mbps".
+            without_name = f"{text[: match.start()]} {text[match.end() :]}"
+            unit = _QUALIFIERS.sub("", without_name).strip()
             if _factor(name, unit):
                 return name, unit
     return None
@@ -126,15 +151,20 @@ def _match_titles(header: list[str]) -> dict[str, tuple[int, str]]:
     first_words = [_first_word(title) for title in header]
     # The first title for a column wins, so titles that start with a column's own name ("upload")
     # are read before those with an alias ("uplink").
-    for position in sorted(range(len(header)), key=lambda n: first_words[n] not in _NAMES):
+    with_own_name = [position for position, word in enumerate(first_words) if word in _NAMES]
+    others = [position for position, word in enumerate(first_words) if word not in _NAMES]
+    for position in with_own_name + others:
         title = header[position]
         word = first_words[position]
         if found := _title(title):
             column, column_unit = found
-            if column in columns and word == column and column != "client":
+            if column not in columns:
+                columns[column] = (position, column_unit)
+            elif word == column and column != "client":
+                # A second "upload" is an error, whereas a further alias or ID column is ignored.
                 raise ValueError(f"the CSV file has two {word} columns; remove one")
-            columns.setdefault(column, (position, column_unit))
-        elif word in _NAMES.keys() - {"client"}:
+        elif word in _NAMES and word != "client":
+            # The title starts with the name of a quantity, so the rest of it is at fault.
             raise ValueError(
                 f"the CSV column {title!r} has an unknown unit; use one such as "
                 f"{_EXAMPLES.get(word, 'Mbit/s or MB/s')}"
@@ -154,8 +184,8 @@ def _columns(header: list[str], notes: list[str]) -> dict[str, tuple[int, str]]:
     """Return the position and the unit of each known column, and add a note on the others."""
     columns = _match_titles(header)
     # "bandwidth" and "round trip" only stand in for more specific columns that are missing.
-    if both := columns.pop("bandwidth", None):
-        columns = {"upload": both, "download": both} | columns
+    if bandwidth := columns.pop("bandwidth", None):
+        columns = {"upload": bandwidth, "download": bandwidth} | columns
     if "latency" in columns:
         columns.pop("round trip", None)
     used = {position for position, _ in columns.values()}
@@ -179,22 +209,24 @@ def _columns(header: list[str], notes: list[str]) -> dict[str, tuple[int, str]]:
 def _parse(table: TextTable) -> DeviceFile:
     """Convert a table, whose rows are (line number, cells) pairs, to devices."""
     header, rows, notes = table
-    first_row = "".join(rows[0][1]) if rows else ""
-    if rows and not re.search(r"\d|#", first_row):  # The units have their own row.
-        header = _append_units(header, units=rows[0][1])
+    first_cells = rows[0][1] if rows else []
+    if rows and _is_row_of_units(first_cells):
+        header = _append_units(header, units=first_cells)
         rows = rows[1:]
     _join_bracketed_units(header)
     columns = _columns(header, notes)
     if not rows:
         raise ValueError("the CSV file of devices has only a header; add one row per device")
+    # The client IDs are read separately, so that `columns` has only the quantities of a device.
     client_position = columns.pop("client")[0] if "client" in columns else None
 
     devices = []
     clients = []
     has_decimal_commas = any(re.fullmatch(r"\d+,\d+", cell) for _, cells in rows for cell in cells)
     for number, row in rows:
-        cells = row + [""] * len(header)  # A short row lacks its last values.
-        if re.fullmatch(r"(?i)(grand )?(total|sum|mean|average|median):?", cells[0]):
+        cells = row + [""] * len(header)  # The padding fills the last columns of a short row.
+        is_summary = re.fullmatch(r"(?i)(grand )?(total|sum|mean|average|median):?", cells[0])
+        if is_summary:
             notes.append(f"line {number} ({cells[0]}) is not a device and is ignored")
             continue
         try:
@@ -208,6 +240,8 @@ def _parse(table: TextTable) -> DeviceFile:
             raise ValueError(f"line {number}: {error}") from None
         clients.append("" if client_position is None else cells[client_position])
 
+    # A column such as "name" or "host" may merely label the devices, whereas a column whose title
+    # starts with "client" must identify the clients. If it has numbers, no row may lack one.
     strict = client_position is not None and header[client_position].lower().startswith("client")
     if strict and "" in clients and any(to_number(client) is not None for client in clients):
         line_number, _ = rows[clients.index("")]
@@ -215,14 +249,25 @@ def _parse(table: TextTable) -> DeviceFile:
             f"line {line_number} of the CSV file has no client ID; fill it in, or "
             "remove the client column to assign the devices in row order"
         )
+    notes += _latency_notes(devices, columns)
+    return DeviceFile(devices, clients if any(clients) else [], notes, strict)
+
+
+def _is_row_of_units(cells: list[str]) -> bool:
+    """Return whether a row has no digits and no spreadsheet errors, such as #N/A."""
+    return not re.search(r"\d|#", "".join(cells))
+
+
+def _latency_notes(devices: list[Device], columns: dict[str, tuple[int, str]]) -> list[str]:
+    """Return a warning if latencies without a unit are so long that they may be milliseconds."""
     longest = max((device.latency for device in devices), default=0)
     latency_column = columns.get("latency") or columns.get("round trip")
-    latency_unit = latency_column[1] if latency_column else ""
-    if longest >= 5 and not latency_unit:  # Such values are probably milliseconds.
-        notes.append(
+    unit = latency_column[1] if latency_column else ""
+    if longest >= 5 and not unit:
+        return [
             f"the latencies are read as up to {longest:g} seconds; add (ms) or (s) to the header"
-        )
-    return DeviceFile(devices, clients if any(clients) else [], notes, strict)
+        ]
+    return []
 
 
 def _append_units(header: list[str], units: list[str]) -> list[str]:
@@ -262,7 +307,7 @@ def _device(cells: list[str], columns: dict[str, tuple[int, str]], decimal_comma
 def _value(name: str, cell: str, unit: str, decimal_commas: bool) -> float:
     """Convert a cell to the column's default unit. A unit in the cell replaces the header's."""
     # For example, "20 Mbit/s" gives ("20", "Mbit/s"), and "20" gives ("20", "").
-    digits, own_unit = re.split(r"(?<=\d)\s*(?=[^\d\s.,'’]+$|$)|$", cell, maxsplit=1)
+    digits, own_unit = _END_OF_NUMBER.split(cell, maxsplit=1)
     # "1,500" may be 1.5 or 1500, and so may "1.500" in a file with decimal commas.
     separators = ",." if decimal_commas else ","
     if re.fullmatch(rf"[1-9]\d{{0,2}}[{separators}]\d{{3}}", digits):
