@@ -29,9 +29,9 @@ class Mime(fs.Algorithm):
     mechanism = "update correction"
     sends = "model, full gradient"
     uploads = ("model", "gradient")
-    # "plain steps" requires a local optimizer without momentum.
+    # The method needs a central server, and a local optimizer without momentum ("plain steps").
     needs = frozenset({"server", "plain steps"})
-    evaluates_global = True
+    evaluates_global = True  # All clients are evaluated with the server's model.
 
     beta: float = Field(0.9, ge=0, lt=1)
     """Momentum β of the base optimizer. It builds up over about 1 / (1 − β) rounds, so short runs
@@ -63,50 +63,59 @@ class Mime(fs.Algorithm):
         if server.exchange == 1:
             message["model"] = server.model.state_dict()
         if server.exchange == self.exchanges:
-            message |= server.state  # "momentum" is m, and "gradient" is c.
+            # The state has "momentum" (m). In a second exchange, it also has "gradient" (c), which
+            # `aggregate` stored after the first.
+            message |= server.state
         return message
 
     def gradient(self, client: fs.Client, at: dict[str, Tensor], x: Any, y: Tensor) -> Any:
         """Return a batch's gradient for the weights `at`, without changing the model's buffers."""
+        # Here, `x` and `y` are the batch's inputs and targets, not the models in the formulas.
         model = client.model.train()
         buffers = {name: buffer.clone() for name, buffer in model.named_buffers()}
-        loss = client.loss(client.predict(model, x, at | buffers), y)
+        # `predict` runs the model with these tensors in place of its own, like `functional_call`.
+        loss = client.loss(client.predict(model, x, weights=at | buffers), y)
         grads = torch.autograd.grad(loss, list(at.values()), materialize_grads=True)
         return dict(zip(at, grads, strict=True))
 
     def client_update(self, client: fs.Client, message: dict[str, Any]) -> dict[str, Any]:
         """Send the full gradient in the first exchange, and the trained model in the last."""
-        # `start` is the paper's x, which the client keeps from the first exchange to the second.
-        # In the code, `x` and `y` are a batch's inputs and targets.
+        # `start` is the server's model x. In the first exchange, `client.model` is loaded from the
+        # message, and in the second, it still has these weights.
         start = copy.deepcopy(self.trained(client.model))
         update: dict[str, Any] = {}
         if client.exchange == 1:
-            total = {name: torch.zeros_like(w) for name, w in start.items()}
-            for x, y in client.loader():
-                for name, grad in self.gradient(client, start, x, y).items():
-                    total[name].add_(grad, alpha=len(y) / client.num_samples)
-            update["gradient"] = total
-        if client.exchange < self.exchanges:
+            full_gradient = {name: torch.zeros_like(w) for name, w in start.items()}
+            for inputs, targets in client.loader():
+                for name, grad in self.gradient(client, start, inputs, targets).items():
+                    full_gradient[name].add_(grad, alpha=len(targets) / client.num_samples)
+            update["gradient"] = full_gradient
+        if client.exchange < self.exchanges:  # Only the last exchange has local steps.
             return update
 
-        # `client.train` takes plain SGD steps, so this loss has Mime's direction as its gradient:
-        #     (1 − β) g + β m = (1 − β) ∇f(model) + shift,
-        #     shift = β m + (1 − β) (c − ∇f(start)), or only β m in MimeLite.
-        def loss(model: nn.Module, x: Any, y: Tensor) -> Tensor:
+        # `client.train` takes plain SGD steps on a loss, so it needs a loss whose gradient at the
+        # local model y is Mime's direction. Substituting g = ∇f(y) − ∇f(x) + c gives
+        #     (1 − β) g + β m = (1 − β) ∇f(y) + shift,
+        #     where shift = β m + (1 − β) (c − ∇f(x)), or only β m in MimeLite.
+        # The shift does not depend on y, so this is the gradient of the surrogate loss
+        #     (1 − β) f(y) + ⟨y, shift⟩.
+        def loss(model: nn.Module, inputs: Any, targets: Tensor) -> Tensor:
+            # With β = 0, no momentum is sent, so `shift` starts as an empty dict.
             shift = {name: self.beta * m for name, m in message["momentum"].items()}
             if not self.lite:
                 gpus = [client.device] if client.device.type == "cuda" else []
-                # Restoring the generators gives both gradients of a batch the same dropout masks.
+                # `fork_rng` restores the generators, so ∇f(x) and ∇f(y) get the same dropout masks.
                 with torch.random.fork_rng(gpus):
-                    start_gradient = self.gradient(client, start, x, y)
+                    start_gradient = self.gradient(client, start, inputs, targets)
                 for name, c in message["gradient"].items():
                     shift[name] = shift.get(name, 0) + (1 - self.beta) * (c - start_gradient[name])
-            batch_loss = client.loss(client.predict(model, x), y)
-            w = self.trained(model)
+            batch_loss = client.loss(client.predict(model, inputs), targets)
+            y = self.trained(model)
             surrogate = (1 - self.beta) * batch_loss + sum(
-                (w[name] * direction).sum() for name, direction in shift.items()
+                (y[name] * direction).sum() for name, direction in shift.items()
             )
-            # The result has the value of `batch_loss`, for logging, and the surrogate's gradient.
+            # The term in parentheses is 0, but has the surrogate's gradient. The value that is
+            # logged as the training loss is therefore `batch_loss`.
             return batch_loss.detach() + (surrogate - surrogate.detach())
 
         client.train(client.model, loss)
@@ -119,7 +128,7 @@ class Mime(fs.Algorithm):
             weights = [update.weight for update in updates]
             server.state["gradient"] = fs.average(gradients, weights)
         if server.exchange == self.exchanges:
-            super().aggregate(server, updates)
+            super().aggregate(server, updates)  # This sets `server.model` to the average model.
             c = server.state.pop("gradient")
             m = server.state["momentum"]
             # m ← (1 − β) c + β m

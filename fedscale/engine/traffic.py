@@ -1,9 +1,6 @@
 """Count the bytes that clients upload and download in a round.
 
 The byte columns of the results and the simulated clock both use these numbers.
-
-A `block` is a dict of arrays or tensors with a row per client, and `step` is the plan of the round.
-A transform, such as compression, may encode the parameters; `Outgoing` then has their new size.
 """
 
 from __future__ import annotations
@@ -23,11 +20,12 @@ from fedscale.updates._transform import Outgoing, has_server, parameters
 
 
 class Links(NamedTuple):
-    """The receivers of one client's update, if they do not all get the same.
+    """The receivers of one client's update, if the client sends them different things.
 
     Attributes:
-        has_model: whether each of them gets the model tensors.
-        extra_bytes: the size of what is meant for that receiver alone.
+        receivers: their client IDs.
+        has_model: for each receiver, whether it gets the model tensors.
+        extra_bytes: for each receiver, the size of what is meant for that receiver alone.
     """
 
     receivers: np.ndarray
@@ -67,42 +65,49 @@ class Traffic:
         model: np.ndarray,
         links: Links | None = None,
     ) -> Traffic:
-        """Count the traffic of the clients `ids` in the round `step`.
+        """Count the traffic of the clients `ids` in one round.
 
         Args:
-            run, step, ids: the configuration, the round and the clients.
-            block: the clients' tensors, by name.
+            run, step, ids: the run's configuration, the plan of the round, and the client IDs.
+            block: the clients' tensors by name, each with one row per client.
             sent: the names of the tensors that the clients send.
-            outgoing: their updates after the transforms; None if no transform was applied.
+            outgoing: their updates after transforms such as compression; None without transforms.
             extra: the bytes that a message holds besides these tensors.
             model: for each client, the bytes that a server sends it.
-            links: the receivers, if there is one client and they do not all get the same.
+            links: the receivers, if there is only one client and it sends them different things.
         """
-        # Up to the totals at the end, sizes are in bytes per message, with one value per client.
-        parts = run.parts
-        messages_sent = step.message_counts.at(ids)  # How often each client sends its message
-        parameter_copies = messages_sent  # A transform may send the parameters more often.
+        parts = run.parts  # These are the run's components, which may declare a tensor's size.
+
+        # The next four arrays have one value per client. The first two count how often it sends its
+        # message and its parameters, and the others are the bytes of one message and its prompts.
+        messages_sent = step.message_counts.at(ids)
+        parameter_copies = messages_sent
         message = blocks.message_bytes(block, sent, parts) + extra
         prompts = blocks.message_bytes(block, {"prompts"} & set(sent), parts)
 
+        # If a transform has encoded the trainable parameters, their encoded size counts instead.
         if outgoing is not None and outgoing.parameter_bytes is not None:
-            # The transform's encoding replaces the parameters, and the prompts get their share.
-            encoded = outgoing.parameter_bytes
-            values_by_name = {name: math.prod(block[name].shape[1:]) for name in parameters(sent)}
-            message = message - blocks.message_bytes(block, values_by_name, parts) + encoded
+            encoded_bytes = outgoing.parameter_bytes
+            numel = {name: math.prod(block[name].shape[1:]) for name in parameters(sent)}
+            unencoded_bytes = blocks.message_bytes(block, numel.keys(), parts)
+            message = message - unencoded_bytes + encoded_bytes
+            # The prompts' share of the encoded bytes is their share of the parameters' elements.
             prompts = np.full(
-                len(ids), encoded * values_by_name.get("prompts", 0) / sum(values_by_name.values())
+                len(ids), encoded_bytes * numel.get("prompts", 0) / sum(numel.values())
             )
             if outgoing.audience is not None:
-                # The encoded parameters have more receivers than the client has messages. The bytes
-                # of the additional copies are spread evenly over the messages.
+                # In compressed gossip, the encoded parameters go to every peer that may mix with
+                # the client later, and `audience` counts these peers. The additional copies are
+                # spread over the messages: with 5 peers and 2 messages, each grows by 1.5 copies.
                 parameter_copies = outgoing.audience
-                additional_bytes = encoded * (parameter_copies - messages_sent)
+                additional_bytes = encoded_bytes * (parameter_copies - messages_sent)
                 message = message + additional_bytes / np.maximum(messages_sent, 1)
 
         if links is not None:
-            # Every receiver gets `extra`, but only some of them get the model tensors.
-            by_link = links.has_model * (message - extra) + extra + links.extra_bytes
+            # There is one client, so `message` and `prompts` have a single value. Every receiver
+            # gets `extra` and its own items, but only some receivers get the model tensors.
+            tensor_bytes = message - extra
+            by_link = links.has_model * tensor_bytes + extra + links.extra_bytes
             total = float(by_link.sum())
             return cls(
                 message=message,
@@ -116,7 +121,7 @@ class Traffic:
         total = float(messages_sent @ message)
         downloaded = total  # Peers receive what other peers send.
         # `mixing.row` exists if all clients aggregate with the same weights, so that there is one
-        # global model. The server sends it to the sampled clients, for which `cohort.at` is 1.
+        # global model. The server sends it to the sampled clients, for which `cohort.at` is True.
         if has_server(run, step) and step.mixing.row is not None:
             downloaded = float(step.cohort.at(ids) @ model)
         return cls(
@@ -131,15 +136,17 @@ class Traffic:
 def download_bytes(run: RunConfig, step: Step, block: Entries, sent: Sequence[str]) -> np.ndarray:
     """Return the size of the global model that a server sends each client.
 
-    It consists of the tensors that clients upload (`sent`), unless the components that compute on
-    the server say otherwise.
+    By default, the server sends those tensors of `block` that clients upload, whose names are in
+    `sent`. The aggregation rule and the classifier head can override this. For example, a
+    closed-form head has clients upload feature statistics and download a classifier instead.
     """
     uploaded = set(sent)
     names = []
     for name in block:
-        # The aggregation rule and the classifier head each answer True (always sent to clients),
-        # False (not sent) or None (sent if it was uploaded).
-        verdicts = [part._downloads(step, name) for part in (run.merge, run.head)]
-        if True in verdicts or (name in uploaded and False not in verdicts):
+        # `_downloads` returns True to add a tensor, False to drop it, or None to keep the default.
+        overrides = [part._downloads(step, name) for part in (run.merge, run.head)]
+        is_added = True in overrides
+        is_dropped = False in overrides
+        if is_added or (name in uploaded and not is_dropped):
             names.append(name)
     return blocks.message_bytes(block, names, run.parts)

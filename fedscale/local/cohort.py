@@ -4,9 +4,9 @@ Every trainable tensor has a leading client dimension, and the result equals tra
 separately. Clients are sorted by decreasing number of mini-batches, so those that are still
 training always occupy the first rows.
 
-`train` chooses one of two loops: `_BatchedTraining`, or `PlainTraining` for a learner that runs
-each client on a real `nn.Module`. The `Learner` computes the model's gradients. A `Payload` is a
-dict of tensors with a row per client, whose `at` selects clients. Moments are the optimizer state.
+`train` plans the mini-batches and chooses a loop: `_BatchedTraining` below, or `PlainTraining`,
+which runs each client on a real `nn.Module`. `_train_sorted` sorts the clients, runs that loop and
+restores their order. The tensors are held in a `Payload`, a dict of tensors with a row per client.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ GradientCorrection = Callable[..., Mapping[str, Tensor]]
 
 
 GradientFunction = Callable[..., tuple[Payload, Tensor]]
-"""A released name for (payload, inputs, labels, counts) → gradients and per-client losses."""
+"""(payload, inputs, labels, counts) → (gradients, losses); kept for code that imports the name."""
 
 
 @with_earlier_names
@@ -67,7 +67,7 @@ class Fit:
     start: Payload
     rates: Mapping[str, float]
     effective_steps: Tensor
-    _samples: int = field(default=0, kw_only=True, repr=False)
+    _samples: int = field(default=0, kw_only=True, repr=False)  # The total size of all batches
 
     @property
     def mean_gradient(self) -> Payload:
@@ -147,31 +147,40 @@ def train(
         names = list(payload.trained)
     start = Payload({name: payload[name] for name in names})
     rates = learning_rates(local, names, round, context)
-    # `wave` counts a round's exchanges or batches of asynchronous updates from 0. Each later one is
-    # seeded with its own number, so that a client that trains again gets new mini-batches.
+
+    # A client can train several times in one round, in successive exchanges or asynchronous
+    # updates, which `step.wave` counts from 0. After the first, `step.seed_round` replaces the
+    # round in all seeds, so that the client gets new mini-batches and dropout masks.
+    seed_round = round
     if context and context.step.wave:
-        round = context.step.seed_round
-    streams = client_streams(seed, "batches", round, clients)
+        seed_round = context.step.seed_round
+    streams = client_streams(seed, "batches", seed_round, clients)  # One generator per client
     # `schedule` has the sample indices of every step, and `load` returns their inputs and labels.
     schedule, load = plan_batches(data, active, local, streams, context)
-    # Padding affects rounding, so it must not depend on which clients train together. It follows
-    # the largest client of the whole run, whose size a private run shows only in `_unrestricted`.
+
+    # The learner may pad mini-batches to `width` samples. Padding affects rounding, so the width
+    # must not depend on which clients train together, and is limited by the largest client of the
+    # whole run. With differential privacy, `context` hides that size, but `_unrestricted` has it.
     max_samples = context._unrestricted.max_samples if context else 0
     width = min(local.batch_size, max(schedule.largest, max_samples))
-    # `beside` returns the loss's reference models, such as a teacher. As entries of the payload,
-    # they are reordered with the clients' state.
+
+    # `loss.beside()` returns the tensors of the loss's reference models, such as a teacher. Adding
+    # them to the payload keeps their rows aligned with the clients when those are sorted.
     if loss:
         payload |= loss.beside()
-    moments = Payload(memory or optimizer.init(start, context))
+    moments = Payload(memory or optimizer.init(start, context))  # This is the optimizer state.
     if getattr(learner, "random", False):  # The model draws random numbers, as dropout does.
-        payload[DRAWS] = _dropout_seeds(seed, round, clients)
+        payload[DRAWS] = _dropout_seeds(seed, seed_round, clients)
 
+    # If the learner trains each client on a real `nn.Module`, its `_plain` provides the modules.
+    plain_path = getattr(learner, "_plain", None)
     training: PlainTraining | _BatchedTraining
-    if path := getattr(learner, "_plain", None):  # It lends each client a real `nn.Module`.
-        # A user's correction may expect the rows of all clients, so they must step together.
+    if plain_path:
+        # This loop normally trains one client after the other. A correction that the user wrote may
+        # expect the rows of all clients, so `in_step` then makes them take each step together.
         has_custom_correction = correct is not None and (context is None or context._is_custom)
         training = PlainTraining(
-            path=path,
+            path=plain_path,
             schedule=schedule,
             load=load,
             optimizer=optimizer,
@@ -205,23 +214,35 @@ def _train_sorted(
 ) -> Fit:
     """Copy the clients' state in the order of the schedule, train it, and restore their order."""
     schedule = training.schedule
-    steps = torch.from_numpy(schedule.steps)
-    is_sorted = (np.diff(schedule.order) > 0).all()
-    # With None, `_select` copies the rows without reordering them.
-    order = None if is_sorted else torch.from_numpy(schedule.order)
-    state = _select(payload, order)
+    steps = torch.from_numpy(schedule.steps)  # Each client's step count, in the original order
+    # `order` lists the clients' positions by decreasing step count, and indexing with `unsort`
+    # undoes it. For example, the steps [2, 5, 3] give order = [1, 2, 0] and unsort = [2, 0, 1].
+    sorted_copy: Callable[[Any], Any]
+    unsort: Tensor | slice
+    is_already_sorted = (np.diff(schedule.order) > 0).all()
+    if is_already_sorted:
+        sorted_copy = _copy
+        unsort = slice(None)
+    else:
+        order = torch.from_numpy(schedule.order)
+        sorted_copy = partial(_select, clients=order)  # Indexing with a tensor makes a copy.
+        unsort = order.argsort()
+
+    state = sorted_copy(payload)
     for name in moments:  # Replace them one by one, which frees the initial tensors.
-        moments[name] = _select(moments[name], order)
-    aligned = {name: _select(value, order) for name, value in aligned.items()}
+        moments[name] = sorted_copy(moments[name])
+    aligned = {name: sorted_copy(value) for name, value in aligned.items()}
+    # A continued optimizer state has the entry "steps", each client's step count so far.
     previous_steps = moments.pop("steps", torch.zeros_like(steps)).cpu()
 
     loss_sums = training.run(state, moments, aligned, previous_steps)
 
-    unsort = slice(None) if order is None else order.argsort()
+    trained_names = training.rates.keys()  # Only the trained parameters have a learning rate.
     buffer_names = [name for name in state if name.startswith(BUFFERS)]
+    # This is the optimizer's method that converts step counts to `Fit.effective_steps`.
     effective_steps = get_hook(training.optimizer, "effective_steps")
     return Fit(
-        params=Payload({name: state[name][unsort] for name in training.rates}),
+        params=Payload({name: state[name][unsort] for name in trained_names}),
         loss=loss_sums.cpu()[unsort] / steps,
         steps=steps,
         moments=moments.at(unsort) | {"steps": previous_steps[unsort] + steps},
@@ -238,6 +259,7 @@ class _BatchedTraining:
     """One round in which all clients take each step together; `train` documents the attributes.
 
     Attributes:
+        rates: the learning rate of each parameter to train, by name.
         width: the largest batch size, to which the learner may pad smaller batches.
     """
 
@@ -266,34 +288,38 @@ class _BatchedTraining:
         device = next(iter(state.values())).device
         batches = self._batches(device)
         if self._may_fuse_steps():
-            losses = self.learner._sgd_steps(state, batches, rates=self.rates, width=self.width)
-            if losses is not None:  # Otherwise, the learner has declined.
-                return losses
+            # `_sgd_steps` either takes all steps, or returns None without consuming a batch.
+            loss_sums = self.learner._sgd_steps(state, batches, rates=self.rates, width=self.width)
+            if loss_sums is not None:
+                return loss_sums
 
         optimizer = self.optimizer
         has_earlier_steps = bool(previous_steps.any())
-        losses = torch.zeros(len(previous_steps), device=device)
+        loss_sums = torch.zeros(len(previous_steps), device=device)
         for step, batch in enumerate(batches, 1):
-            _, _, counts = batch  # the batch size of each client that is still training
+            # `counts` has the batch size of each client that is still training. These clients are
+            # the first rows, so `at` returns views, whose updates in place reach the whole state.
+            _, _, counts = batch
             unfinished = slice(len(counts))
             current = state.at(unfinished)
             params = Payload({name: current[name] for name in self.rates})
-            grads, loss = self._step_gradients(current, params, batch)
+            grads, batch_losses = self._step_gradients(current, params, batch)
             if optimizer.max_grad_norm:
                 grads = _clip(grads, optimizer.max_grad_norm)
             if self.correct is not None:
                 arguments = {name: _select(value, unfinished) for name, value in aligned.items()}
                 grads = Payload(self.correct(grads, params, **arguments))
-            grads = optimizer.decayed(params, grads)
+            grads = optimizer.decayed(params, grads)  # This adds the weight decay.
+            # Adam's bias correction needs the step count, which can differ between clients.
             step_count: int | Tensor = step
             if has_earlier_steps:
                 step_count = (previous_steps[unfinished] + step).to(device, non_blocking=True)
             optimizer._update_in_place(
                 params, grads, moments.at(unfinished), self.rates, step_count
             )
-            losses[unfinished] += loss
+            loss_sums[unfinished] += batch_losses
             del grads  # Free the memory for the next step's gradients.
-        return losses
+        return loss_sums
 
     def _batches(self, device: torch.device) -> Iterator[Batch]:
         for rows, counts in self.schedule:
@@ -304,8 +330,9 @@ class _BatchedTraining:
         """Return whether the learner's own SGD loop, `_sgd_steps`, can replace the general one."""
         if not is_plain_sgd(self.optimizer) or self.correct or self.loss or self.chunk:
             return False
-        # An inherited `_sgd_steps` would bypass an override of `gradients`, so the instance or
-        # class that supplies `gradients` must also define `_sgd_steps`.
+        # `_sgd_steps` does not call `learner.gradients`, so it would ignore a subclass's override
+        # of that method. Find the instance or class that supplies `gradients`, and require that it
+        # also defines `_sgd_steps`.
         for owner in (self.learner, *type(self.learner).__mro__):
             if "gradients" in vars(owner):
                 return "_sgd_steps" in vars(owner)
@@ -318,42 +345,47 @@ class _BatchedTraining:
 
         For an optimizer such as SAM, the gradients are recomputed at the perturbed parameters.
         """
+        # A pass advances the dropout seeds (DRAWS) and updates the buffers in place. The second
+        # pass runs on a snapshot of both from before the first. It thus draws the same dropout
+        # masks, and the real buffers are updated only once.
         snapshot = {}
         if overrides_hook(self.optimizer, "perturb"):
-            # The second pass reuses the dropout masks and buffers.
             snapshot = {
                 name: value.clone()
                 for name, value in state.items()
                 if name == DRAWS or name.startswith(BUFFERS)
             }
-        grads, loss = self._gradients(state, batch)
+        grads, losses = self._gradients(state, batch)
         grads = Payload({name: grads[name] for name in params})
-        perturbed = self.optimizer.perturb(params, grads)
+        perturbed = self.optimizer.perturb(params, grads)  # An ordinary optimizer returns None.
         if perturbed is not None:
             grads, _ = self._gradients(state | perturbed | snapshot, batch)
-        return Payload({name: grads[name] for name in params}), loss
+        return Payload({name: grads[name] for name in params}), losses
 
     def _gradients(self, state: Payload, batch: Batch) -> tuple[Payload, Tensor]:
-        """Compute gradients and losses. The learner's passes shrink if the GPU's memory is full."""
+        """Return the clients' gradients and losses for one mini-batch, at the weights `state`."""
         if self.loss is not None:
             return custom_loss.gradients(self.learner, self.loss, state, *batch)
         compute = partial(self.learner.gradients, state, *batch, pad=self.width, chunk=self.chunk)
         inputs, _, _ = batch
         if inputs.device.type == "cpu":
             return compute()
-        # A retry first restores the buffers, except for FedEx-LoRA's residuals, which are large and
-        # stay unchanged.
-        residuals = f"{BUFFERS}.lora.", f"{BUFFERS}.alike."
+        # If the GPU runs out of memory, the computation is repeated with fewer samples per pass,
+        # after restoring the buffers from a copy. The buffers with these two prefixes are not
+        # copied: they are FedEx-LoRA's corrections to frozen weights, which are large and constant
+        # during local training.
+        constant_prefixes = f"{BUFFERS}.lora.", f"{BUFFERS}.alike."
         buffers = [
             value
             for name, value in state.items()
-            if name.startswith(BUFFERS) and not name.startswith(residuals)
+            if name.startswith(BUFFERS) and not name.startswith(constant_prefixes)
         ]
         return retry_with_smaller_passes(compute, inputs.device, buffers)
 
 
 def _dropout_seeds(seed: int, round: int, clients: Sequence[int]) -> Tensor:
-    # Every step increments a seed, for which the bound leaves room in an int64.
+    """Return each client's seed for the dropout masks of its first step, (C,) int64."""
+    # The learner adds 1 to the seeds in every step. Starting below 2**62, they cannot overflow.
     keys = [rng.integers(2**62) for rng in client_streams(seed, "dropout", round, clients)]
     return torch.tensor(np.array(keys))
 
@@ -367,15 +399,17 @@ def _clip(grads: Payload, limit: float) -> Payload:
     return grads * factors.clamp(max=1)
 
 
-def _select(value: Any, clients: Tensor | slice | None) -> Any:
-    """Select the given clients' rows from a tensor, an array or a dict of tensors.
-
-    If `clients` is None, return a copy of all rows.
-    """
+def _select(value: Any, clients: Tensor | slice) -> Any:
+    """Select the given clients' rows from a tensor, an array or a `Payload`."""
     if isinstance(value, Payload):
         return Payload({name: _select(entry, clients) for name, entry in value.items()})
-    if clients is not None:
-        return value[clients]
+    return value[clients]
+
+
+def _copy(value: Any) -> Any:
+    """Return a copy of a tensor, an array or a `Payload`."""
+    if isinstance(value, Payload):
+        return Payload({name: _copy(entry) for name, entry in value.items()})
     if isinstance(value, Tensor):
         return value.clone(memory_format=torch.contiguous_format)
     return np.array(value)

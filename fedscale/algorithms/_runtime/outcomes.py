@@ -3,10 +3,6 @@
 Each worker process compares some of its trained and evaluated models with the initial weights, and
 collects the results in an `Outcome`. When the run ends, `OutcomeChecker.warnings` reports training
 that was discarded, and tensors that were trained but are evaluated with their initial values.
-
-`models.initial` has the run's initial weights as the engine's arrays, which `models.state_dict`
-converts. A client's `_activity` records what its call did, and `_stored` is its `state` from before
-the call, encoded as bytes.
 """
 
 from __future__ import annotations
@@ -32,16 +28,25 @@ TRAINED = 1e-4
 """The relative change above which a tensor was surely trained."""
 Changes = dict[str, float]
 """The relative distance of each tensor from its initial value, by state dict key."""
+_NOTHING_LEARNED = (
+    "the evaluated weights never changed; check that the update is not zero (state_dict() shares "
+    "the model's memory, so clone the old weights), and that aggregate() and eval_model() use it"
+)
 
 
 def distance(value: Tensor, start: Tensor) -> Tensor:
-    """Return the largest difference between two tensors, relative to the size of `start`."""
+    """Return max |value − start| divided by max |start|, the relative change of a tensor."""
     if not start.numel():
         return torch.zeros(())
     start = start.detach().to(value.device).float()
     difference = (value.detach().float() - start).abs().max()
     scale = start.abs().max().clamp(min=0.01)  # Biases often start at zero.
     return difference / scale
+
+
+def keep_largest(changes: Changes, others: Changes) -> None:
+    """Merge `others` into `changes` in place, keeping the larger change of each tensor."""
+    changes.update({key: max(value, changes.get(key, 0.0)) for key, value in others.items()})
 
 
 @dataclass
@@ -72,11 +77,6 @@ class Outcome:
         return total
 
 
-def keep_largest(changes: Changes, others: Changes) -> None:
-    """Raise each entry of `changes` to its value in `others`."""
-    changes.update({key: max(value, changes.get(key, 0.0)) for key, value in others.items()})
-
-
 def left_untrained(changes: Changes, reference: Changes) -> list[str]:
     """Return the tensors that are unchanged in `changes`, although they changed in `reference`."""
     return [
@@ -86,6 +86,24 @@ def left_untrained(changes: Changes, reference: Changes) -> list[str]:
     ]
 
 
+def has_values(item: Any) -> bool:
+    """Return whether a nested value holds an array, as opposed to only a few single numbers."""
+    if isinstance(item, Mapping | list | tuple):
+        items = item.values() if isinstance(item, Mapping) else item
+        # A container with more than 16 items counts as an array.
+        return len(items) > 16 or any(map(has_values, items))
+    return isinstance(item, Tensor | np.ndarray) and math.prod(item.shape) > 1
+
+
+def _contains(encoded: np.ndarray, value: Tensor) -> bool:
+    """Return whether a message or state, encoded as bytes, seems to hold the tensor `value`.
+
+    The test avoids decoding: it searches for the raw bytes of the tensor's first 16 elements.
+    """
+    first_bytes = value.detach().flatten()[:16].cpu().contiguous().view(torch.uint8)
+    return first_bytes.numpy().tobytes() in encoded.tobytes()
+
+
 class OutcomeChecker:
     """Compares a worker's trained and evaluated models with the initial one."""
 
@@ -93,15 +111,21 @@ class OutcomeChecker:
         self.run = run
         self.models = models
         self.seen = Outcome()
-        self._initial = [models.initial]  # the versions of the weights that count as untrained
+        # This list has the sets of weights that count as untrained. `models.initial` has the run's
+        # initial weights as NumPy arrays, which `models.state_dict` converts to a state dict.
+        self._initial = [models.initial]
         self._watched_round = 0
 
     def add_initial(self, changed: Mapping[str, Any]) -> None:
-        """Count the tensors that `initialize` has set as untrained too."""
+        """Also regard as untrained the tensors that the algorithm's `initialize` has changed."""
         self._initial = [self.models.initial, dict(changed)]
 
     def watches(self, round: int) -> bool:
-        """Return whether to inspect the next client, which is true once per round."""
+        """Return True for the first call in each round, and False for all later ones.
+
+        The engine calls this before a client trains, and stores the result as the client's
+        `_activity.is_watched`. The expensive checks thus cover only one client per round.
+        """
         is_first = round != self._watched_round
         self._watched_round = round
         return is_first
@@ -109,26 +133,33 @@ class OutcomeChecker:
     def changes(
         self, state: Mapping[str, Any], new_models: Iterable[Mapping[str, Tensor]] = ()
     ) -> Changes:
-        """Return how far the tensors of a state dict are from the nearest untrained ones.
+        """Return how far each tensor of the state dict `state` is from its untrained value.
 
-        The module may wrap the run's model. A tensor without a counterpart counts as trained.
+        A tensor can have several untrained values: the run's initial one, one that `initialize` has
+        set, and one in each of `new_models`, the initial state dicts of the models that
+        `eval_model` has created. The nearest one counts. A tensor with no untrained value of its
+        shape gets an infinite distance, so it counts as trained.
         """
-        # The untrained weights are the run's initial ones (`starts[0]`), those that `initialize`
-        # has set, and those of models that the hook has created.
-        starts = [*map(self.models.state_dict, self._initial), *new_models]
-        key_of = self._model_keys(state, initial=starts[0])
+        untrained_states = [*map(self.models.state_dict, self._initial), *new_models]
+        # A name is a tensor's entry in `state`, and a key is its entry in the run's model. They
+        # differ if a module wraps that model: the name "module.fc.weight" has the key "fc.weight".
+        key_by_name = self._model_keys(state, initial=untrained_states[0])
+
+        # Measure each tensor against each of its untrained values, and keep the smallest distance.
         distances = {
-            (name, index): distance(state[name], start[key])
-            for name, key in key_of.items()
-            for index, start in enumerate(starts)
-            if key in start and start[key].shape == state[name].shape
+            (name, index): distance(state[name], untrained[key])
+            for name, key in key_by_name.items()
+            for index, untrained in enumerate(untrained_states)
+            if key in untrained and untrained[key].shape == state[name].shape
         }
-        nearest = dict.fromkeys(key_of, np.inf)
-        # Moving all distances to the CPU at once waits for the GPU only once.
+        nearest = dict.fromkeys(key_by_name, np.inf)
+        # `to_host` moves all distances to the CPU together, which waits for the GPU only once.
         for (name, _), value in to_host(distances).items():
             nearest[name] = min(nearest[name], float(value))
+
+        # If a wrapper holds several copies of the model, a key gets the largest of their changes.
         changes: Changes = {}
-        for name, key in key_of.items():  # Several names can have the same key.
+        for name, key in key_by_name.items():
             keep_largest(changes, {key: nearest[name]})
         return changes
 
@@ -137,10 +168,11 @@ class OutcomeChecker:
     ) -> dict[str, str]:
         """Map the names of the unfrozen float tensors in `state` to their keys in the run's model.
 
-        A wrapper prefixes the names, so "module.fc.weight" maps to "fc.weight". A name that the
-        model's `initial` state dict lacks maps to itself.
+        The key is the longest suffix of the name that the model has, either in its `initial` state
+        dict or among its frozen tensors. For "module.fc.weight", the suffixes are
+        "module.fc.weight", "fc.weight" and "weight". A name without such a suffix is its own key.
         """
-        key_of = {}
+        key_by_name = {}
         for name, value in state.items():
             path = name.split(".")
             suffixes = (".".join(path[index:]) for index in range(len(path)))
@@ -148,10 +180,10 @@ class OutcomeChecker:
                 suffix for suffix in suffixes if suffix in initial or suffix in self.models.frozen
             )
             key = next(known_suffixes, name)
-            is_weight = torch.is_tensor(value) and value.is_floating_point()
-            if is_weight and key not in self.models.frozen:
-                key_of[name] = key
-        return key_of
+            is_float_tensor = torch.is_tensor(value) and value.is_floating_point()
+            if is_float_tensor and key not in self.models.frozen:
+                key_by_name[name] = key
+        return key_by_name
 
     def record_update(
         self,
@@ -165,27 +197,30 @@ class OutcomeChecker:
 
         Args:
             client: the client, after the call.
-            received, sent: the "model" of its message and of its update.
-            others: the rest of its update, and its state if that changed.
-            is_kept: whether the whole model is sent, or lasts until the next exchange.
+            received: the state dict with which its model started.
+            sent: the state dict that it returned as "model"; empty if it returned none.
+            others: the other items that it returned, and its `state` if that changed.
+            is_kept: whether the whole model is sent, or is stored for the round's next exchange.
         """
-        model = vars(client).get("model")  # Reading `client.model` would create the model.
-        activity = client._activity
+        # `client.model` is created on first use, so `vars` has it only if the hook has used it.
+        model = vars(client).get("model")
         if not isinstance(model, nn.Module):
             return
-        # The comparison is expensive, so it covers only the clients that `watches` has chosen.
-        if activity.is_watched:
+        if client._activity.is_watched:
             keep_largest(self.seen.trained, self.changes(model.state_dict()))
-        # With a server, layers that a client trains only for its own use need not be kept.
-        is_kept = is_kept or bool(sent and self.run.regime.server)
-        unsent = {}
-        if not is_kept:
-            unsent = {
-                name: parameter
-                for name, parameter in model.named_parameters()
-                if parameter.requires_grad and name not in sent
-            }
-        # Other arrays in the update or the state may carry the training, for example as a delta.
+
+        # A client that sends a server part of its model may train the rest only for its own use.
+        sends_model_to_server = bool(sent and self.run.regime.server)
+        if is_kept or sends_model_to_server:
+            self.seen.kept.add(client.round)
+            return
+
+        unsent = {
+            name: parameter
+            for name, parameter in model.named_parameters()
+            if parameter.requires_grad and name not in sent
+        }
+        # If `others` has arrays, they may carry the training, for example as a weight difference.
         if unsent and not has_values(others) and self._is_lost(client, unsent, received):
             self.seen.discarded.add(client.round)
         else:
@@ -200,6 +235,8 @@ class OutcomeChecker:
             if name not in start or parameter.shape != start[name].shape:
                 continue
             was_trained = distance(parameter, start[name]) > TRAINED
+            # `_stored` is `client.state` from before the call, encoded as bytes. A parameter that
+            # it holds differs from `start` only because the client has loaded it from there.
             if was_trained and not _contains(client._stored, parameter):
                 return True
         return False
@@ -208,28 +245,34 @@ class OutcomeChecker:
         """Return the warnings about what all workers have seen, once the run has ended."""
         run = self.run
         texts = []
-        # A server may ignore some clients by design, but a gossip client loses its own progress.
+        # A server may ignore some clients by design, so a round counts as lost only if no client's
+        # training was kept. In gossip, every client that discards its training loses its progress.
         lost_rounds = (total.discarded - total.kept) if run.regime.server else total.discarded
         if lost_rounds:
             texts.append(
                 "client_update() trained weights that it neither returned nor stored, so that "
                 'training was discarded; return them as "model", or keep them in client.state'
             )
-        untrained = left_untrained(total.evaluated, total.trained)
+
+        # The evaluated tensors are either BatchNorm statistics or weights.
         statistics = [
             key for key in total.evaluated if key.endswith(("running_mean", "running_var"))
         ]
         weights = [key for key in total.evaluated if key not in statistics]
         no_weight_changed = weights and max(total.evaluated[key] for key in weights) <= ROUNDING
-        if no_weight_changed:
+        if no_weight_changed:  # Warnings about single tensors would add nothing to this one.
             return [*texts, _NOTHING_LEARNED]
+
+        # Clients have trained these tensors, but they are evaluated with their initial values.
+        untrained = left_untrained(total.evaluated, total.trained)
         if any(key in untrained for key in statistics):
             texts.append(
                 "BatchNorm is evaluated with its initial statistics, although training changed "
                 "them; send and aggregate state_dict(), which has the buffers that "
                 "named_parameters() lacks, or restore the client's buffers in eval_model()"
             )
-        # Compression and robust aggregation rules may leave a tensor unchanged by design.
+        # Transforms (compression, privacy and attacks) and aggregation rules with their own `merge`
+        # method may leave a weight unchanged by design.
         is_plain_average = not transforms(run) and not overrides_hook(run.merge, "merge")
         untrained_weights = [key for key in untrained if key not in statistics]
         if is_plain_average and untrained_weights:
@@ -243,37 +286,18 @@ class OutcomeChecker:
         return texts
 
 
-_NOTHING_LEARNED = (
-    "the evaluated weights never changed; check that the update is not zero (state_dict() shares "
-    "the model's memory, so clone the old weights), and that aggregate() and eval_model() use it"
-)
-
-
-def has_values(item: Any) -> bool:
-    """Return whether a nested value holds more than single numbers."""
-    if isinstance(item, Mapping | list | tuple):
-        items = item.values() if isinstance(item, Mapping) else item
-        # A long list of numbers is an array in all but type.
-        return len(items) > 16 or any(map(has_values, items))
-    return isinstance(item, Tensor | np.ndarray) and math.prod(item.shape) > 1
-
-
-def _contains(row: np.ndarray, value: Tensor) -> bool:
-    """Return whether an encoded message or state holds the first values of a tensor."""
-    first = value.detach().flatten()[:16].cpu().contiguous().view(torch.uint8)
-    return first.numpy().tobytes() in row.tobytes()
-
-
 def untrained_module_warnings(client: Client, message: np.ndarray | None) -> list[str]:
     """Return a warning if a loss of `client.train` used new parameters that nothing trained.
 
-    Parameters from the message or the client's state, such as a teacher's, are not new.
+    Parameters from the message or the client's state, such as a teacher's, are not new. `message`
+    is the result of a custom `broadcast`, encoded as bytes, or None if there is no such result.
     """
-    activity = client._activity
+    activity = client._activity  # It records what the client's call of `client_update` has done.
     # `left_out` has the parameters that a loss used but `client.train` did not update, each with
-    # its version at that time.
+    # its `Tensor._version` at that time.
     if not activity.left_out:
         return []
+    # `_stored` is `client.state` from before the call, encoded like the message.
     encoded = [client._stored] if message is None else [client._stored, message]
     optimized = {
         id(parameter)
@@ -286,7 +310,8 @@ def untrained_module_warnings(client: Client, message: np.ndarray | None) -> lis
         was_trained_elsewhere = id(parameter) in optimized or parameter._version != version
         if was_trained_elsewhere:
             continue
-        if not any(_contains(np.asarray(row), parameter) for row in encoded):
+        is_new = not any(_contains(np.asarray(source), parameter) for source in encoded)
+        if is_new:
             return [
                 "the loss of client.train() uses parameters outside the model, which were never "
                 "trained; add them to train(parameters=...), or freeze them with "
