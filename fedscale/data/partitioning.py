@@ -82,16 +82,23 @@ class Partition(Sequence[np.ndarray]):
     def __getitem__(self, key: slice | Sequence[int] | np.ndarray) -> Partition: ...
 
     def __getitem__(self, key: Any) -> np.ndarray | Partition:
+        # Indexing `range(len(self))` resolves negative indices and missing bounds, as for a list.
         if isinstance(key, slice):
-            key = range(len(self))[key]  # Indexing a range resolves negative and missing bounds.
-            if key.step == 1:  # Consecutive clients share this partition's memory.
-                offsets = self.offsets[key.start : key.start + len(key) + 1]
-                return Partition(self.indices[offsets[0] : offsets[-1]], offsets - offsets[0])
-        elif isinstance(key, int | np.integer) or np.ndim(key) == 0:
+            clients = range(len(self))[key]
+            if clients.step != 1:
+                return self._copy_clients(clients)
+            # Consecutive clients share this partition's memory.
+            offsets = self.offsets[clients.start : clients.start + len(clients) + 1]
+            return Partition(self.indices[offsets[0] : offsets[-1]], offsets - offsets[0])
+        if isinstance(key, int | np.integer) or np.ndim(key) == 0:
             client = range(len(self))[key]
             return self.indices[self.offsets[client] : self.offsets[client + 1]]
-        # Any other selection is copied. An empty list would become a float array by default.
-        clients = np.asarray(key, dtype=None if len(key) else np.int64)
+        return self._copy_clients(key)
+
+    def _copy_clients(self, selection: Any) -> Partition:
+        """Return a copy of the clients that a sequence of IDs or a boolean mask selects."""
+        # By default, an empty list would become a float array, which cannot be used as an index.
+        clients = np.asarray(selection, dtype=None if len(selection) else np.int64)
         starts = self.offsets[:-1][clients]
         sizes = self.offsets[1:][clients] - starts
         return Partition.from_sizes(self.indices[_ranges(starts, sizes)], sizes)
@@ -102,8 +109,9 @@ def _ranges(starts: Indices, sizes: Indices) -> Indices:
 
     For example, the starts [10, 20] and the sizes [2, 3] give [10, 11, 20, 21, 22].
     """
-    # A range begins at position `cumsum(sizes) - sizes` of the result. Each value is its own
-    # position plus the difference between its range's start and that position.
+    # The ranges begin at the positions `cumsum(sizes) - sizes` of the result, here [0, 2].
+    # Subtracting these from the starts and repeating them gives [10, 10, 18, 18, 18]. Adding each
+    # element's position, [0, 1, 2, 3, 4], gives the result.
     values = np.repeat(starts - (np.cumsum(sizes) - sizes), sizes)
     values += np.arange(len(values))
     return values
@@ -117,9 +125,11 @@ def _chunks(parts: Partition, width: int = 1) -> Iterator[tuple[slice, Partition
     """
     start = 0
     while start < len(parts):
-        # A group has at most `_CHUNK` samples and allocated values, but at least one client.
+        # A group has at most `_CHUNK` samples. `stop_by_samples` is the last client that starts
+        # within this limit, so all clients before it also end within the limit.
         last_offset = parts.offsets[start] + _CHUNK
         stop_by_samples = int(np.searchsorted(parts.offsets, last_offset, "right")) - 1
+        # The caller also allocates at most `_CHUNK` values, but a group has at least one client.
         stop_by_width = start + _CHUNK // width
         stop = max(start + 1, min(stop_by_samples, stop_by_width))
         yield slice(start, stop), parts[start:stop]
@@ -130,7 +140,9 @@ def sort_rows(parts: Partition) -> Partition:
     """Sort each client's (non-negative) sample indices in place and return the partition."""
     span = int(parts.indices.max(initial=0)) + 1
     for _, chunk in _chunks(parts):
-        # Each client's indices move to a range of their own, so one sort orders all clients.
+        # Adding c · span to the indices of client c keeps the clients apart, so one sort orders all
+        # of them. With a span of 10, [7, 2 | 5, 1] becomes [7, 2 | 15, 11], then [2, 7 | 11, 15],
+        # and finally [2, 7 | 1, 5]. The chunk is a view, so this changes `parts`.
         shift = np.repeat(np.arange(len(chunk)) * span, chunk.sizes)
         chunk.indices += shift
         chunk.indices.sort()
@@ -149,7 +161,8 @@ def group_rows(values: NDArray[np.integer]) -> list[Indices]:
         values = values.astype(np.uint16)  # NumPy sorts 16-bit integers in linear time.
     order = np.argsort(values, kind="stable")
     ordered = values[order]
-    return np.split(order, np.flatnonzero(ordered[1:] != ordered[:-1]) + 1)
+    group_starts = np.flatnonzero(ordered[1:] != ordered[:-1]) + 1
+    return np.split(order, group_starts)
 
 
 def check_enough_samples(samples: int, clients: int, floor: int) -> None:
@@ -175,6 +188,7 @@ def shuffle_by_class(
         ValueError: there are fewer than `floor` samples per client.
     """
     check_enough_samples(len(labels), clients, floor)
+    # The argument `client` selects one of many independent random streams, here one per domain.
     rng = seeds.stream(seed, "partition", client=domain)
     by_class = group_rows(labels)
     for rows in by_class:
@@ -216,52 +230,21 @@ def hold_out_rows(
 
     Each side gets at least one sample, except that a client with a single sample keeps it.
     """
+    # `counts` is the number of samples that each client holds out. For a client with at most one
+    # sample, the upper bound of 0 is below the lower bound, and `np.clip` returns the upper one.
     counts = np.clip(np.floor(fraction * parts.sizes + 0.5), 1, np.maximum(parts.sizes - 1, 0))
     counts = counts.astype(np.int64)
-    chosen = np.zeros(len(parts.indices), bool)
+    is_held_out = np.zeros(len(parts.indices), bool)
     for clients, chunk in _chunks(parts):
-        # A key is the client's number plus a random fraction, so sorting shuffles each client's
-        # samples in their own range. The first ones of each range are held out.
+        # Each sample's key is its client's number plus a random value below 0.5. Sorting by key
+        # therefore shuffles each client's samples, but keeps the clients in their order.
         keys = np.repeat(np.arange(len(chunk)), chunk.sizes) + rng.random(len(chunk.indices)) / 2
+        # In that shuffled order, the first `counts` samples of each client are held out.
         held_out = np.argsort(keys, kind="stable")[_ranges(chunk.offsets[:-1], counts[clients])]
-        chunk_start = parts.offsets[clients.start]
-        chosen[chunk_start + held_out] = True
-    kept = Partition.from_sizes(parts.indices[~chosen], parts.sizes - counts)
-    return kept, Partition.from_sizes(parts.indices[chosen], counts)
-
-
-def dirichlet_counts(
-    sizes: NDArray[np.int64], num_clients: int, alpha: float, rng: np.random.Generator
-) -> Table:
-    """Return sample counts (clients, classes) for a Dirichlet label-skew partition.
-
-    Each client draws class weights from Dir(alpha). The `sizes[k]` samples of class k are divided
-    in proportion to the clients' weights for it.
-    """
-    logs = _log_gamma(alpha, (num_clients, len(sizes)), rng)
-    logs -= np.logaddexp.reduce(logs, axis=1, keepdims=True)  # Each client's weights sum to 1.
-    logs -= logs.max(axis=0)  # Each class's largest weight becomes 1, so not all can underflow.
-    weights = np.exp(logs, out=logs)
-    return np.stack([apportion(int(n), w) for n, w in zip(sizes, weights.T, strict=True)], axis=1)
-
-
-def per_class_dirichlet_counts(
-    sizes: NDArray[np.int64], num_clients: int, alpha: float, rng: np.random.Generator
-) -> Table:
-    """Return sample counts (clients, classes) as NIID-Bench and PFLlib draw them.
-
-    The `sizes[k]` samples of class k are divided in proportions drawn from Dir(alpha) over the
-    clients. A client that already has an equal share of all samples gets no further class.
-    """
-    table = np.zeros((num_clients, len(sizes)), np.int64)
-    client_sizes = np.zeros(num_clients, np.int64)
-    equal_share = sizes.sum() / num_clients
-    for label, size in enumerate(sizes):
-        has_room = client_sizes < equal_share
-        logs = _log_gamma(alpha, (int(has_room.sum()),), rng)
-        table[has_room, label] = apportion(int(size), np.exp(logs - logs.max()))
-        client_sizes += table[:, label]
-    return table
+        chunk_start = parts.offsets[clients.start]  # `held_out` has positions within the chunk.
+        is_held_out[chunk_start + held_out] = True
+    kept = Partition.from_sizes(parts.indices[~is_held_out], parts.sizes - counts)
+    return kept, Partition.from_sizes(parts.indices[is_held_out], counts)
 
 
 def _log_gamma(
@@ -269,7 +252,8 @@ def _log_gamma(
 ) -> NDArray[np.float64]:
     """Return the logarithms of Gamma(alpha) draws, which are unnormalized Dirichlet weights."""
     # Gamma draws with a small shape underflow to 0, so work in log space, using
-    # Gamma(a) = Gamma(a + 1) · U^(1/a) with U uniform in (0, 1].
+    # Gamma(a) = Gamma(a + 1) · U^(1/a) with U uniform in (0, 1]. The first two lines compute
+    # log(U) / a, and bound it so that it stays finite for a tiny a.
     logs: NDArray[np.float64] = np.log(1.0 - rng.random(shape)) / max(alpha, 1e-300)
     np.maximum(logs, -1e300, out=logs)
     logs += np.log(rng.standard_gamma(alpha + 1, shape))
@@ -295,6 +279,42 @@ def apportion(total: int, weights: NDArray[np.floating]) -> NDArray[np.int64]:
     return shares
 
 
+def dirichlet_counts(
+    sizes: NDArray[np.int64], num_clients: int, alpha: float, rng: np.random.Generator
+) -> Table:
+    """Return sample counts (clients, classes) for a Dirichlet label-skew partition.
+
+    Each client draws class weights from Dir(alpha). The `sizes[k]` samples of class k are divided
+    in proportion to the clients' weights for it.
+    """
+    logs = _log_gamma(alpha, (num_clients, len(sizes)), rng)
+    logs -= np.logaddexp.reduce(logs, axis=1, keepdims=True)  # Each client's weights sum to 1.
+    # Only the ratios within a class matter below. Scaling each class's largest weight to 1 keeps
+    # its weights from all underflowing to 0.
+    logs -= logs.max(axis=0)
+    weights = np.exp(logs, out=logs)
+    return np.stack([apportion(int(n), w) for n, w in zip(sizes, weights.T, strict=True)], axis=1)
+
+
+def per_class_dirichlet_counts(
+    sizes: NDArray[np.int64], num_clients: int, alpha: float, rng: np.random.Generator
+) -> Table:
+    """Return sample counts (clients, classes) as NIID-Bench and PFLlib draw them.
+
+    The `sizes[k]` samples of class k are divided in proportions drawn from Dir(alpha) over the
+    clients. A client that already has an equal share of all samples gets no further class.
+    """
+    table = np.zeros((num_clients, len(sizes)), np.int64)
+    client_sizes = np.zeros(num_clients, np.int64)
+    equal_share = sizes.sum() / num_clients
+    for label, size in enumerate(sizes):
+        has_room = client_sizes < equal_share
+        logs = _log_gamma(alpha, (int(has_room.sum()),), rng)
+        table[has_room, label] = apportion(int(size), np.exp(logs - logs.max()))
+        client_sizes += table[:, label]
+    return table
+
+
 def count_deficit(table: Table, floor: int) -> int:
     """Return the total number of samples that clients lack to reach the minimum size `floor`.
 
@@ -315,21 +335,26 @@ def top_up(table: Table, floor: int) -> Table:
     deficits = np.maximum(floor - sizes, 0)
     if not deficits.any():
         return table
-    # `receivers` is the queue of the clients that get the next samples, the currently smallest
-    # first. For example, the sizes [2, 0, 9] and a floor of 3 give the queue [1, 1, 0, 1].
+    # `receivers` is a queue that lists a client once for each sample that it lacks. For example,
+    # the sizes [2, 0, 9] and a floor of 3 give [0, 1, 1, 1]. `_ranges` returns the size that the
+    # client has just before it gets that sample, here [2, 0, 1, 2]. Sorting by these sizes always
+    # serves the currently smallest client next, and gives the queue [1, 1, 0, 1].
     receivers = np.repeat(np.arange(len(table)), deficits)
     receivers = receivers[np.argsort(_ranges(sizes, deficits), kind="stable")]
 
-    by_size = np.argsort(sizes)
-    ascending = sizes[by_size]
+    # In each pass of the loop, all of the currently largest clients give one sample to the front of
+    # the queue. They then tie with the clients that had one sample less, which give in the next
+    # pass too. The largest clients are thus those that began with at least `largest_size` samples.
+    clients_by_size = np.argsort(sizes)
+    ascending_sizes = sizes[clients_by_size]
     largest_size = sizes.max()
     while len(receivers):
-        # The clients that began with at least `largest_size` samples now have exactly that many.
-        # Each of them gives one sample of its most frequent class.
-        largest_clients = np.sort(by_size[np.searchsorted(ascending, largest_size) :])
-        donors = largest_clients[: len(receivers)]
+        first_largest = np.searchsorted(ascending_sizes, largest_size)
+        largest_clients = np.sort(clients_by_size[first_largest:])
+        donors = largest_clients[: len(receivers)]  # The last pass may need only some of them.
         classes = table[donors].argmax(axis=1)
         table[donors, classes] -= 1
+        # Unlike `+=`, `np.add.at` counts a (receiver, class) pair as often as it occurs.
         np.add.at(table, (receivers[: len(donors)], classes), 1)
         receivers = receivers[len(donors) :]
         largest_size = largest_size - 1
@@ -344,14 +369,19 @@ def assign_samples(table: Table, samples: list[Indices]) -> Partition:
     sizes = table.sum(axis=1)
     parts = Partition.from_sizes(np.empty(sizes.sum(), np.int64), sizes)
     cursor = parts.offsets[:-1].copy()  # each client's next free position
-    for rows, column in zip(samples, table.T, strict=True):
-        parts.indices[_ranges(cursor, column)] = rows
-        cursor += column
+    for rows, counts in zip(samples, table.T, strict=True):
+        # Deal out one class: each client fills its next `counts[client]` positions from `rows`.
+        parts.indices[_ranges(cursor, counts)] = rows
+        cursor += counts
     return sort_rows(parts)
 
 
 def _histograms(values: NDArray[np.integer], chunk: Partition, width: int) -> Table:
-    """Count the `values` from 0 to `width` − 1 of each client's samples, as (clients, width)."""
+    """Return a table (clients, width) of how many samples of each client have each value.
+
+    `values` has a number from 0 to `width` − 1, such as the label, for every sample of the dataset.
+    """
+    # A sample of client c with the value v belongs in cell c · width + v of the flattened table.
     cells = np.repeat(np.arange(len(chunk)) * width, chunk.sizes) + values[chunk.indices]
     return np.bincount(cells, minlength=len(chunk) * width).reshape(len(chunk), width)
 

@@ -1,9 +1,7 @@
 """The backdoor attack: `attack.name=backdoor`.
 
-The engine calls `_check_samples` and `_change_samples` to poison the training set, and
-`_targeted_samples` to measure the attack's success. `partition[client]` gives the rows of a
-client's training samples. In the class, `needs` asks for a classification task, and `scales` lists
-the values of `scale` at which a robust aggregation rule should be tested.
+Before training, the engine calls `_check_samples` and `_change_samples` to poison the training set.
+During evaluation, it calls `_targeted_samples` to measure the attack's success.
 """
 
 from __future__ import annotations
@@ -20,7 +18,6 @@ from fedscale.part import Count, Fraction, Positive, RunSettings
 from fedscale.tasks.measures import ATTACK_SUCCESS_RATE
 from fedscale.updates import _trigger
 from fedscale.updates.attacks import Attack
-from fedscale.updates.checks import refuse
 
 if TYPE_CHECKING:
     import torch
@@ -37,8 +34,9 @@ class Backdoor(Attack):
     """
 
     key: ClassVar[str] = "backdoor"
-    needs: ClassVar[Set[str]] = {"classes"}
-    columns: ClassVar[tuple[str, ...]] = (ATTACK_SUCCESS_RATE,)
+    needs: ClassVar[Set[str]] = {"classes"}  # The run must have a classification task.
+    columns: ClassVar[tuple[str, ...]] = (ATTACK_SUCCESS_RATE,)  # It is added to the results.
+    # A warning recommends these values of `scale` for testing a robust aggregation rule.
     scales: ClassVar[tuple[float, ...]] = (1, 3, 10)
     _poisons_samples: ClassVar[bool] = True
 
@@ -59,11 +57,13 @@ class Backdoor(Attack):
     @property
     def changes_updates(self) -> bool:
         """Whether the attack falsifies model updates, and not only the training data."""
-        # A subclass can override `corrupt`, or `craft`, which makes the attack `omniscient`.
+        # A subclass can also falsify updates by overriding `corrupt`, or by overriding `craft`, the
+        # hook that sees the honest clients' updates. `omniscient` is True in the second case.
         return self.scale != 1 or self.omniscient or type(self).corrupt is not Backdoor.corrupt
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
         """Return {setting: reason}; `attack.on` only selects the parameters that are scaled."""
+        # If no update is scaled, the inherited setting `attack.on` has no effect on the run.
         return {} if self.changes_updates else {"on": "attack.scale=1 changes only the data"}
 
     def _warnings(self, run: RunSettings, dataset: object) -> list[str]:
@@ -73,43 +73,44 @@ class Backdoor(Attack):
 
     def _check_samples(self, run: RunSettings, dataset: Dataset, partition: Partition) -> None:
         """Raise a ValueError if the attack cannot poison this dataset and partition."""
-        # `side` is 0 if the samples are not images. Regression and multi-label data have `targets`.
+        # `side` is the smallest height or width of the images, or 0 if the samples are not images.
         side = min(map(_trigger.shortest_side, (dataset.train, dataset.test)))
+        # Only regression and multi-label data have `targets`.
         is_image_classification = side > 0 and dataset.train.targets is None
-        # `faulty` is a mask over the clients, and `indices` has the rows of a partition's samples.
+        # A row is a sample's index in the training set, and `partition.indices` concatenates the
+        # rows of all clients. Indexing with the mask `faulty` keeps only the faulty clients.
         owners_per_row = np.bincount(partition.indices)
         faulty_rows = partition[self.faulty(run)].indices
         shares_faulty_rows = (owners_per_row[faulty_rows] > 1).any()
 
-        needs_images = (
-            f"the trigger needs images with one class each, which {dataset.name} does not have; "
-            "use attack.name=label_flip, or other data"
-        )
-        too_large = (
-            f"attack.trigger_size={self.trigger_size} is too large for images with a side of "
-            f"{side} pixels; use a smaller trigger"
-        )
-        unknown_class = (
-            f"attack.target_class={self.target_class} does not exist; use a class from 0 to "
-            f"{dataset.num_classes - 1}"
-        )
-        poisons_others = (
-            f"{run.data.as_setting} gives a faulty client's samples to other clients too, which "
-            "would poison those; assign each sample to at most one client"
-        )
-        conflicts = {
-            needs_images: not is_image_classification,
-            too_large: self.trigger_size >= side,
-            unknown_class: self.target_class >= dataset.num_classes,
-            poisons_others: shares_faulty_rows,
-        }
-        refuse(self, conflicts)  # This raises the first message whose condition holds.
+        if not is_image_classification:
+            raise ValueError(
+                f"{self.as_setting}: the trigger needs images with one class each, which "
+                f"{dataset.name} does not have; use attack.name=label_flip, or other data"
+            )
+        if self.trigger_size >= side:
+            raise ValueError(
+                f"{self.as_setting}: attack.trigger_size={self.trigger_size} is too large for "
+                f"images with a side of {side} pixels; use a smaller trigger"
+            )
+        if self.target_class >= dataset.num_classes:
+            raise ValueError(
+                f"{self.as_setting}: attack.target_class={self.target_class} does not exist; use a "
+                f"class from 0 to {dataset.num_classes - 1}"
+            )
+        if shares_faulty_rows:
+            raise ValueError(
+                f"{self.as_setting}: {run.data.as_setting} gives a faulty client's samples to "
+                "other clients too, which would poison those; assign each sample to at most one "
+                "client"
+            )
 
     def _change_samples(self, run: RunSettings, dataset: Dataset, partition: Partition) -> Dataset:
         """Return the dataset with a random share of each faulty client's samples poisoned."""
         poisoned = []
         for client in np.flatnonzero(self.faulty(run)).tolist():
             rows = partition[client]
+            # Each client has its own random stream. The 0 is the round: poisoning precedes round 1.
             rng = seeds.component_stream(run.seed, "<poisoned samples>", 0, client)
             count = max(1, int(self.poisoned_fraction * len(rows) + 0.5))
             poisoned.append(rng.permutation(rows)[:count])
@@ -119,7 +120,10 @@ class Backdoor(Attack):
         return replace(dataset, train=train)
 
     def _targeted_samples(self, dataset: Dataset, split: Split) -> tuple[Split, np.ndarray]:
-        """Give the trigger to all samples outside the target class; also return their mask."""
+        """Return `split` with all samples outside the target class poisoned, and their mask.
+
+        They get the target class as their label, so the accuracy on them is the success rate.
+        """
         others = split.labels != self.target_class
         return self._triggered(dataset, split, np.flatnonzero(others)), others
 

@@ -1,11 +1,12 @@
 """The layers and functions that the fast paths are known to compute like PyTorch.
 
-Each of them is stateless, supports `vmap`, and treats the samples along dimension 0 separately,
-provided that its rule below holds. BatchNorm in training mode is the only one that mixes samples.
+The fast paths train many clients at once with `vmap`, and may split or pad their batches. That is
+correct only for operations that are stateless and treat the samples along dimension 0 separately.
+The one exception that the fast paths support is BatchNorm, which mixes samples in training mode.
 
-The fast paths train many clients at once, and may split or pad their batches. `_inspection` admits
-a model to them only if it uses nothing but the entries of `FUNCTIONS` and `LAYERS`. For example,
-the rule of `mean` allows `x.mean(1)` and rejects `x.mean(0)`.
+`FUNCTIONS` and `LAYERS` list these operations, each with a rule that says for which arguments it is
+safe. For example, the rule of `mean` allows `x.mean(1)` and rejects `x.mean(0)`. `_inspection`
+admits a model to the fast paths only if every operation in it is listed and passes its rule.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 Rule = Callable[..., bool]
-"""Returns whether a call with these arguments is allowed. The first one has the batch."""
+"""Takes the arguments of an operation, and returns whether that call is allowed.
+
+The argument `x` of a rule is the operation's input, whose dimension 0 is the batch of samples.
+"""
 
 
 def unpacked(arguments: Sequence[Any]) -> Sequence[Any]:
@@ -37,16 +41,22 @@ def _always(*_: object, **__: object) -> bool:
 def _spares_batch(x: Tensor, dim: object = None, *_: object, **__: object) -> bool:
     """Return whether `dim` gives one or more dimensions, and none of them is dimension 0."""
     axes = dim if isinstance(dim, tuple | list) else [dim]
+    # The remainder converts a negative dimension: for a matrix, -1 is 1 and -2 is 0.
     return bool(axes) and all(type(axis) is int and axis % x.ndim != 0 for axis in axes)
 
 
 def _inserts_after_batch(x: Tensor, dim: int) -> bool:
     """Return whether the batch stays in dimension 0 if a new dimension is inserted at `dim`."""
+    # A negative `dim` counts from the end of the result, which has one dimension more than `x`.
     return bool(dim % (x.ndim + 1) != 0)
 
 
 def _has_channels(x: Tensor, weight: Tensor, *_: object, **__: object) -> bool:
-    """Reject an input without channels, whose samples a convolution would take for channels."""
+    """Return whether a convolution's input has the shape (batch, channels, …).
+
+    PyTorch regards an input with one dimension less as a single sample, so it would convolve over
+    the batch as if that were the channels.
+    """
     return x.ndim == weight.ndim
 
 
@@ -58,9 +68,14 @@ def _first_size_is_batch(x: Tensor, *shape: object) -> bool:
 def _keeps_all_samples(x: Tensor, index: object) -> bool:
     """Return whether `x[index]` is like `x[:, 0]` or `x[..., 0]`, without advanced indexing."""
     first, *rest = index if isinstance(index, tuple) else [index]
-    if not all(item is None or item is ... or isinstance(item, int | slice) for item in rest):
+    is_basic_indexing = all(
+        item is None or item is ... or isinstance(item, int | slice) for item in rest
+    )
+    if not is_basic_indexing:
         return False
     if first is ...:
+        # The items after the ellipsis index the last dimensions, except that None inserts a new
+        # one. They must not reach dimension 0, as they do in `x[..., 0]` if `x` is a vector.
         indexed_dimensions = sum(item is not None for item in rest)
         return indexed_dimensions < x.ndim
     return isinstance(first, slice) and first == slice(None)
@@ -89,7 +104,7 @@ ELEMENTWISE = {
     *_COMPARISONS.split(),
     *_CONVERSIONS.split(),
 }
-"""Functions that broadcast their arguments, any of which may have the batch."""
+"""The functions that work element by element. The batch may be in any of their arguments."""
 DROPOUTS = {"dropout", "dropout1d", "dropout2d", "dropout3d"}
 RESHAPES = {"view", "reshape"}
 JOINS = {"cat", "concat", "stack"}
@@ -107,8 +122,12 @@ FUNCTIONS: dict[str, Rule] = {
     "unsqueeze": _inserts_after_batch,
     "transpose": lambda x, dim0, dim1: _spares_batch(x, (dim0, dim1)),
     "normalize": lambda x, p=2, dim=1, eps=0: _spares_batch(x, dim),
+    # `repeat` must neither add a leading dimension nor repeat dimension 0.
     "repeat": lambda x, *sizes: len(sizes) == x.ndim and sizes[0] == 1,
-    "pad": lambda x, pad, *_, **__: len(pad) // 2 < x.ndim,  # Pairs start at the last dimension.
+    # `pad` has two numbers per dimension, starting at the last, and must not reach dimension 0.
+    "pad": lambda x, pad, *_, **__: len(pad) // 2 < x.ndim,
+    # These products sum over the last dimension of `x`, which for a vector would be the batch. An
+    # `other` that is a matrix is the same for every sample.
     "linear": lambda x, *_, **__: x.ndim > 1,
     "matmul": lambda x, other: x.ndim > 1 and other.ndim == 2,
     "cat": lambda tensors, dim=0: _spares_batch(tensors[0], dim),
@@ -123,7 +142,7 @@ NAMES: dict[int, str] = {
     for owner in (torch, F, operator)
     if callable(function := getattr(owner, name, None))
 }
-"""The names of those functions, by the ID of the function object."""
+"""Maps the `id` of a function object, such as `torch.relu` or `F.relu`, to its name above."""
 
 DROPOUT_LAYERS = nn.Dropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d
 BATCH_NORMS = nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d
@@ -140,12 +159,15 @@ def _spatial_layers(names: str, rule: Rule) -> dict[type[nn.Module], Rule]:
 
 
 def _ordinary_embedding(layer: nn.Embedding, x: Tensor) -> bool:
+    """Return whether the layer has no option that alters its gradient or rescales its weight."""
     if layer.padding_idx is not None or layer.max_norm is not None:
         return False
     return not (layer.scale_grad_by_freq or layer.sparse)
 
 
 def _has_moving_averages(layer: _BatchNorm, x: Tensor) -> bool:
+    """Return whether a BatchNorm layer keeps exponential moving averages of its statistics."""
+    # With `track_running_stats=False` it keeps none, and with `momentum=None` a cumulative average.
     return layer.running_mean is not None and layer.momentum is not None
 
 
@@ -161,7 +183,8 @@ LAYERS: dict[type[nn.Module], Rule] = {
     **dict.fromkeys(BATCH_NORMS, _has_moving_averages),
     nn.Linear: lambda layer, x: x.ndim > 1,
     nn.Flatten: lambda layer, x: _spares_batch(x, layer.start_dim),
+    # LayerNorm normalizes over the last dimensions, which must not include the batch.
     nn.LayerNorm: lambda layer, x: x.ndim > len(layer.normalized_shape),
     nn.Embedding: _ordinary_embedding,
 }
-"""The rule of each exact type of layer, which takes the layer and its input."""
+"""The rule of each class of `torch.nn`. These rules take the layer and its input."""

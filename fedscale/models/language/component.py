@@ -1,13 +1,11 @@
 """The backbone component for Hugging Face language models.
 
-A backbone describes the model: its fields are the settings `backbone.*`. It checks the run's
-configuration, tokenizes the dataset (`read`), loads the weights, and creates the learner, which
-trains many clients at once. The inherited setting `train` is "prompts", "lora", "head" or "all".
+A backbone describes the model: its fields are the settings `backbone.*`. The engine asks it to
+check the run's configuration, tokenize the dataset (`read`), load the weights, and create the
+learner, which trains many clients at once.
 
-`self._kind` is the base class that implements that choice: `Frozen` for prompts, and otherwise
-`ModuleBackbone`. `run.prompts.held` is the number of soft prompts per client. A skeleton is the
-model on the meta device, without weights. `example_columns` returns the table columns of
-instruction data or text pairs, and is empty for plain text.
+Two things decide between the cases below. The model is either causal or an encoder, and the
+inherited setting `train` says what clients train: soft "prompts", "lora", the "head" or "all".
 """
 
 from __future__ import annotations
@@ -56,6 +54,7 @@ class Language(HuggingFaceBackbone):
     @property
     def model(self) -> LanguageModelSpec:
         """The model's configuration and the location of its weights."""
+        # Each model has a generated subclass, whose `source` is a tuple with only this description.
         source: LanguageModelSpec = self.source[0]
         return source
 
@@ -72,12 +71,14 @@ class Language(HuggingFaceBackbone):
         """
         if self.model.causal:
             return "per-token metrics, BOS, whole examples"
+        # `settings` is the model's configuration, in which "rope_" marks rotary embeddings.
         if self.train == "prompts" and any("rope_" in key for key in self.model.settings):
             return "rotary frequencies in float32"
         return "adapters as in PEFT" if self.train == "lora" else ""
 
     @property
     def _has_plain_path(self) -> bool:
+        """Whether each client can train an ordinary module, as `fast_paths=false` requires."""
         return not self.shares_weights
 
     @property
@@ -95,7 +96,8 @@ class Language(HuggingFaceBackbone):
         trained on instruction data.
         """
         metadata = run.data.dataset_metadata
-        # Without metadata, the dataset is unknown and may be instruction data.
+        # `example_columns` returns the table columns that hold instruction data or text pairs, and
+        # [] for plain text. Without metadata, the dataset is unknown and may be instruction data.
         if self.model.causal and (not metadata or example_columns(metadata.preprocessing)):
             return {}
         return {"template": "it applies to causal models on instruction data"}
@@ -104,7 +106,8 @@ class Language(HuggingFaceBackbone):
         """Reject a task, sequence length, dataset or prompt type that the model cannot use."""
         super().check(run)
         metadata = run.data.dataset_metadata
-        if self.model.causal != isinstance(run.task, Tokens):
+        is_next_token_task = isinstance(run.task, Tokens)
+        if self.model.causal != is_next_token_task:
             model_type = "a causal language model" if self.model.causal else "a text encoder"
             suitable_task = "causal_lm" if self.model.causal else "classification"
             raise ValueError(
@@ -117,6 +120,7 @@ class Language(HuggingFaceBackbone):
                 f"data.name={run.data.name}: the texts have no labels; set data.label=NAME, "
                 "or use a causal model with task.name=causal_lm"
             )
+        # `run.prompts` is None without prompt tuning, and its `key` is the setting `prompts.name`.
         if run.prompts and run.prompts.key != "all":
             raise ValueError(
                 f"{run.prompts.as_setting}: this prompt type needs a vision model; with a language "
@@ -146,27 +150,29 @@ class Language(HuggingFaceBackbone):
 
     def _check_length(self, run: RunSettings) -> None:
         """Raise a ValueError if the text, prompts and generated tokens exceed the context."""
-        reserved = {
-            "prompts.count": run.prompts.held if run.prompts else 0,
-            "task.max_new_tokens": getattr(run.task, "max_new_tokens", 0),
-        }
-        # `longest` is the model's context length, or 0 if it has no limit.
-        room = self.model.longest - sum(reserved.values())
-        if self.model.longest <= 0 or self.length <= room:
+        num_prompts = run.prompts.held if run.prompts else 0  # Each soft prompt takes one token.
+        new_tokens = getattr(run.task, "max_new_tokens", 0)
+        context_length = self.model.longest
+        max_length = context_length - (num_prompts + new_tokens)
+        is_unlimited = context_length <= 0
+        if is_unlimited or self.length <= max_length:
             return
-        prompts, generated = reserved.values()
+
         uses = ""
-        if prompts:
-            uses += f", including {prompts} prompts"
-        if generated:
-            uses += f", with task.max_new_tokens={generated}"
-        remedy = f"use a length from 2 to {room}"
-        if room < 2:
-            settings = ["backbone.length", *(name for name, count in reserved.items() if count)]
-            remedy = f"lower {' + '.join(settings)} to a total of at most {self.model.longest}"
+        settings = ["backbone.length"]
+        if num_prompts:
+            uses += f", including {num_prompts} prompts"
+            settings.append("prompts.count")
+        if new_tokens:
+            uses += f", with task.max_new_tokens={new_tokens}"
+            settings.append("task.max_new_tokens")
+        if max_length >= 2:  # 2 is the smallest valid `backbone.length`.
+            remedy = f"use a length from 2 to {max_length}"
+        else:
+            remedy = f"lower {' + '.join(settings)} to a total of at most {context_length}"
         raise ValueError(
             f"backbone.length={self.length}: {self.display_name} accepts at most "
-            f"{self.model.longest:,} tokens{uses}; {remedy}"
+            f"{context_length:,} tokens{uses}; {remedy}"
         )
 
     def check_data(self, run: RunSettings, problem: Problem) -> None:
@@ -176,6 +182,7 @@ class Language(HuggingFaceBackbone):
         """
         from fedscale.models.language import layers
 
+        # The skeleton is the model on the meta device: it has all layers, but no weights.
         skeleton = library.build_skeleton(self.model)
         if self.train == "lora":
             layers._check_lora(skeleton, run.lora or LoRA(), self.rank)
@@ -190,9 +197,10 @@ class Language(HuggingFaceBackbone):
 
         The key includes settings such as the sequence length and the chat template.
         """
-        # If the dataset defines the clients, `read` concatenates (packs) each client's texts.
+        # If the dataset itself says which client has each text, such as its author, `read`
+        # concatenates (packs) each client's texts.
         packed = self.model.causal and run.data._keeps_natural_clients
-        # `answers` is the number of test prompts for which the generation task scores answers.
+        # `answers` is the number of test examples for which the task generates an answer.
         answers = getattr(run.task, "answers", 0)
         return self.length, self.template, packed, answers, self.shares_weights
 
@@ -201,17 +209,22 @@ class Language(HuggingFaceBackbone):
         from fedscale.data.custom import cached
         from fedscale.models.language import tokenization
 
-        tokenization._check_sizes(data.train.images[0])  # `images` holds the texts.
+        # A split keeps its inputs in `images`, even if they are texts.
+        tokenization._check_sizes(data.train.images[0])
         tokenizer = library.load_tokenizer(self.model)
         causal = self.model.causal
         vocabulary = library.build_skeleton(self.model).config.get_text_config().vocab_size
+
+        # Examples with named parts are text pairs for an encoder, and instruction data otherwise.
         if example_columns(data.preprocessing):
             if not causal:
                 return tokenization.pair_dataset(data, tokenizer, self.length)
             chat = self._chat_format(data)
             answers = getattr(run.task, "answers", 0)
             return instruction_dataset(data, chat, vocabulary, self.length, answers)
-        # `marked` adds an encoder's special tokens, such as [CLS] and [SEP].
+
+        # The remaining case is plain text. With `marked`, the tokenizer adds an encoder's special
+        # tokens, such as [CLS] and [SEP].
         tokens = tokenization.tokenize_dataset(
             data, tokenizer, marked=not causal, cache=cached.root() / "tokens"
         )
@@ -230,7 +243,8 @@ class Language(HuggingFaceBackbone):
     def _chat_format(self, data: Dataset) -> ChatFormat:
         """Return the template that renders this instruction dataset as text."""
         columns = example_columns(data.preprocessing)
-        # The columns hold either conversations, or prompts and their responses.
+        # A single column, or a last one with a name that is known for chats, holds whole
+        # conversations. Otherwise, the columns hold instructions and their responses.
         is_chat = len(columns) == 1 or name_key(columns[-1]) in CHAT_COLUMNS
         return ChatFormat.choose(library.load_tokenizer(self.model), self.template, is_chat)
 
@@ -269,6 +283,8 @@ class Language(HuggingFaceBackbone):
 
         It includes the sequence length and whether gradient checkpointing is on.
         """
+        # `_kind` is the base class that implements the setting `train`: `Frozen` for prompt tuning,
+        # and otherwise `ModuleBackbone`, which treats the model like any other `nn.Module`.
         return *self._kind.learner_key(self, run), self.length, self.gradient_checkpointing
 
     def loaded_weight_bytes(self, run: RunSettings) -> int:
@@ -299,6 +315,8 @@ class Language(HuggingFaceBackbone):
                 f"{self.as_setting}: the weights need {needed / 1e9:,.1f} GB of memory, but this "
                 f"machine has {available / 1e9:,.1f} GB; choose a smaller model{precision_hint}"
             )
+        # In this case, each worker loads the model from these files. In all others, the workers get
+        # the weights from `arrays`.
         if self.shares_weights and self.weights == "pretrained":
             return library.fetch_files(self.model, self.sha256)
         return None
@@ -329,9 +347,9 @@ class Language(HuggingFaceBackbone):
 
         if self.shares_weights:
             model = self.load_model(self.model, weights, "float32")
-        else:
+        else:  # `weights` has all of the encoder's weights, or none for a random initialization.
             model = library.build(self.model, weights)
-        model.requires_grad_()
+        model.requires_grad_()  # Both functions return a frozen model.
         return full.CausalLM(model) if self.model.causal else full.Encoder(model, classes)
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Learner:
@@ -345,15 +363,19 @@ class Language(HuggingFaceBackbone):
             return self._kind.learner(self, run, problem, precision, device)
         if self.model.causal or self.train == "lora":
             return LanguageLearner(run, problem, precision, device)
-        # The remaining case is prompt tuning of an encoder.
+        # The remaining case is prompt tuning of an encoder. `localize` returns the model's
+        # description with the path of its files on this worker's machine.
         source = library.localize(self.model, problem.model_files)
         model = self.load_model(source, problem.weights, precision)
         if self.gradient_checkpointing:
             layers.enable_checkpointing(model)
         backbone: Any = prompted.PromptedLanguageModel(model, precision=precision, device=device)
-        learner_class: Any = prompted.Classifier
-        # Without prompts, only a classifier on the encoder's features is trained.
-        if not run.prompts.held:
+        learner_class: Any
+        if run.prompts.held:  # This is the number of soft prompts per client.
+            learner_class = prompted.Classifier
+        else:
+            # Without prompts, only a classifier on the encoder's features is trained. `Promptless`
+            # computes these features once and caches them.
             learner_class = PromptLearner
             backbone = Promptless(backbone)
         return learner_class(backbone, normalise=run.head.normalise, task=run.task)

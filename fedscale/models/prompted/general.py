@@ -1,13 +1,13 @@
 """Prompt tuning with timm's modules and autograd, for models without an optimized path.
 
-This is the fallback for architectures that `prompted.fast` does not support.
+This is the fallback for architectures that `prompted.fast` does not support, and both give the same
+gradients. Prompts are trainable tokens that are inserted into each image's token sequence, after
+the CLS token. They have no position: rotary embeddings (EVA) do not rotate them, and their relative
+position bias (BEiT) is zero.
 
-Both implementations give the same gradients. Prompts follow the CLS token and have no position:
-rotary embeddings (EVA) do not rotate them, and their relative position bias (BEiT) is zero.
-
-Prompts are trainable tokens that are inserted into each image's token sequence. `tokens` embeds
-images once, and `features` runs the blocks on these embeddings and the prompts. To reuse timm's own
-embedding code, the model is run with stand-in blocks that capture their inputs.
+`SlowPrompted.tokens` embeds images once, and `SlowPrompted.features` runs the transformer blocks on
+these embeddings and the prompts. To obtain the blocks' inputs from timm's own code, the model is
+run with its blocks replaced by stand-ins that capture those inputs.
 """
 
 from __future__ import annotations
@@ -33,6 +33,77 @@ TRANSFORMERS = VisionTransformer, Eva, Beit, VisionTransformerRelPos
 """The timm architectures whose blocks attend over all tokens."""
 
 
+class _TokensCapturedError(Exception):
+    """Ends a forward pass early, and carries the input tokens of the first block."""
+
+    def __init__(self, tokens: Tensor) -> None:
+        self.tokens = tokens
+
+
+class _CaptureTokens(nn.Module):
+    """A stand-in for the first transformer block that captures its input tokens.
+
+    It raises an exception that carries the tokens, which also skips the rest of the forward pass.
+    """
+
+    def forward(self, tokens: Tensor, **_: Any) -> Tensor:
+        raise _TokensCapturedError(tokens)
+
+
+class _RecordArguments(nn.Module):
+    """A stand-in for a transformer block that records its tensor keyword arguments.
+
+    It captures inputs such as rotary embeddings and returns the tokens unchanged.
+    """
+
+    def forward(self, tokens: Tensor, **block_kwargs: Any) -> Tensor:
+        self.block_kwargs = {
+            name: value for name, value in block_kwargs.items() if isinstance(value, Tensor)
+        }
+        return tokens
+
+
+def _with_blocks(vit: Any, blocks: Sequence[nn.Module]) -> Any:
+    """Return a shallow copy of a transformer with its blocks replaced."""
+    other = copy.copy(vit)
+    other._modules = {**vit._modules, "blocks": nn.Sequential(*blocks)}
+    return other
+
+
+def _position_encodings(block: Any, block_kwargs: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return the keyword arguments that give a transformer block its positional information.
+
+    `block_kwargs` has the tensors that the model passes to the block, such as a rotary embedding.
+    Some blocks also compute a relative position bias of their own, which could not be extended for
+    prompts there. It is computed here instead, and returned as the keyword argument through which
+    the block accepts a bias from outside.
+    """
+    attn = block.attn
+    if getattr(attn, "relative_position_bias_table", None) is not None:  # BEiT
+        shared = block_kwargs.get("shared_rel_pos_bias", 0)
+        return {"shared_rel_pos_bias": attn._get_rel_pos_bias() + shared}
+    if getattr(attn, "rel_pos", None) is not None:  # VisionTransformerRelPos
+        return {"shared_rel_pos": attn.rel_pos.get_bias()}
+    return block_kwargs
+
+
+def _extend_for_prompts(name: str, value: Tensor, at: int, count: int) -> Tensor:
+    """Extend a rotary embedding or attention bias for `count` prompts inserted at index `at`."""
+    if not count:
+        return value
+    if name == "rope":
+        # A rotary embedding (…, patches, 2·e) has e sines and then e cosines for each patch token.
+        # It has no rows for the `at` tokens before the prompts, so the prompts' rows come first.
+        no_rotation = value.new_zeros(*value.shape[:-2], count, value.shape[-1])
+        no_rotation[..., value.shape[-1] // 2 :] = 1  # sin = 0 and cos = 1
+        return torch.cat([no_rotation, value], -2)
+    # An attention bias (1, heads, tokens, tokens) gets `count` zero rows at index `at`.
+    zero_rows = value.new_zeros(*value.shape[:-2], count, value.shape[-1])
+    with_rows = torch.cat([value[..., :at, :], zero_rows, value[..., at:, :]], -2)
+    # It gets the zero columns by padding the columns from `at` onwards on their left.
+    return torch.cat([with_rows[..., :at], F.pad(with_rows[..., at:], (count, 0))], -1)
+
+
 class SlowPrompted:
     """Runs a frozen vision transformer with prompts, using standard PyTorch autograd.
 
@@ -52,9 +123,12 @@ class SlowPrompted:
         vit = vit.eval().requires_grad_(requires_grad=False).to(self.device)
         self.width = int(vit.embed_dim)
         self.prefix_tokens = vit.num_prefix_tokens
+        # `norm_pre` is the normalization before the first block. `prompted.patches` reads it when
+        # it initializes prompts from image patches.
         self.norm_pre = getattr(vit, "norm_pre", None)
-        # `first` runs the model up to its first block, and `rest` provides the layers from there.
+        # `first` is the model up to its first block, which `tokens` uses to embed images.
         self.first = _with_blocks(vit, [_CaptureTokens()])
+
         # One trial pass records the positional information that the model passes to each block.
         image = torch.zeros(1, 3, spec.image_size, spec.image_size, device=self.device)
         recorders = [_RecordArguments() for _ in vit.blocks]
@@ -64,12 +138,15 @@ class SlowPrompted:
                 _position_encodings(block, recorder.block_kwargs)
                 for block, recorder in zip(vit.blocks, recorders, strict=True)
             ]
+
+        # `rest` provides the blocks and the layers after them, in the requested precision.
         self.rest = copy.deepcopy(vit).to(self.dtype)
-        for block in self.rest.blocks:  # these biases are now passed as block arguments
+        # `block_kwargs` now includes the blocks' own position biases, which are turned off here.
+        for block in self.rest.blocks:
             for name in ("relative_position_bias_table", "rel_pos"):
                 if hasattr(block.attn, name):
                     setattr(block.attn, name, None)
-        self.notes = (
+        self.notes = (  # These warnings are recorded with the run.
             f"{spec.name}: using the slower general implementation, because the optimized one "
             f"does not support models with {reason}",
         )
@@ -108,87 +185,25 @@ class SlowPrompted:
         images. The prompts are removed after the last block, so they are excluded from pooling.
         """
         vit = self.rest
-        at = self.prefix_tokens  # prompts follow the CLS and register tokens
-        x = tokens
-        count = 0
+        at = self.prefix_tokens  # The prompts are inserted after the CLS and register tokens.
+        x = tokens  # (images, tokens, width), with the images of each client next to each other
+        num_prompts = 0
         if prompts is not None and prompts.shape[1]:
-            count = prompts.shape[1]
+            num_prompts = prompts.shape[1]
             inserted = prompts.to(self.dtype)
-            if hasattr(vit, "norm_pre"):
+            if hasattr(vit, "norm_pre"):  # The image tokens have already passed through this layer.
                 inserted = vit.norm_pre(inserted)
-            sizes = torch.tensor(counts or [1] * len(tokens), device=inserted.device)
-            inserted = inserted.repeat_interleave(sizes, 0, output_size=len(tokens))
+            # Repeat each client's prompts for each of its images, to (images, prompts, width).
+            # Without `counts`, every client has one image.
+            repeats = torch.tensor(counts or [1] * len(tokens), device=inserted.device)
+            inserted = inserted.repeat_interleave(repeats, 0, output_size=len(tokens))
             x = torch.cat([x[:, :at], inserted, x[:, at:]], 1)
         for block, block_kwargs in zip(vit.blocks, self.block_kwargs, strict=True):
             extended = {
-                name: _extend_for_prompts(name, value, at, count)
+                name: _extend_for_prompts(name, value, at, num_prompts)
                 for name, value in block_kwargs.items()
             }
             x = block(x, **extended)
-        x = torch.cat([x[:, :at], x[:, at + count :]], 1)
+        x = torch.cat([x[:, :at], x[:, at + num_prompts :]], 1)
         pooled: Tensor = vit.forward_head(vit.norm(x), pre_logits=True)
         return pooled.to(torch.float32, copy=True)  # a view of CLS would keep all tokens in memory
-
-
-class _TokensCapturedError(Exception):
-    def __init__(self, tokens: Tensor) -> None:
-        self.tokens = tokens
-
-
-class _CaptureTokens(nn.Module):
-    """A stand-in for the first transformer block that captures its input tokens.
-
-    It raises an exception that carries the tokens, which also skips the rest of the forward pass.
-    """
-
-    def forward(self, tokens: Tensor, **_: Any) -> Tensor:
-        raise _TokensCapturedError(tokens)
-
-
-class _RecordArguments(nn.Module):
-    """A placeholder transformer block that records its tensor keyword arguments.
-
-    It captures inputs such as rotary embeddings and returns the tokens unchanged.
-    """
-
-    def forward(self, tokens: Tensor, **block_kwargs: Any) -> Tensor:
-        self.block_kwargs = {
-            name: value for name, value in block_kwargs.items() if isinstance(value, Tensor)
-        }
-        return tokens
-
-
-def _with_blocks(vit: Any, blocks: Sequence[nn.Module]) -> Any:
-    """Return a shallow copy of a transformer with its blocks replaced."""
-    other = copy.copy(vit)
-    other._modules = {**vit._modules, "blocks": nn.Sequential(*blocks)}
-    return other
-
-
-def _position_encodings(block: Any, block_kwargs: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Return the keyword arguments that give a transformer block its positional information.
-
-    If the block has a relative position bias, as in BEiT, the result holds that bias. Otherwise,
-    `block_kwargs` is returned unchanged.
-    """
-    attn = block.attn
-    if getattr(attn, "relative_position_bias_table", None) is not None:  # BEiT's
-        shared = block_kwargs.get("shared_rel_pos_bias", 0)
-        return {"shared_rel_pos_bias": attn._get_rel_pos_bias() + shared}
-    if getattr(attn, "rel_pos", None) is not None:
-        return {"shared_rel_pos": attn.rel_pos.get_bias()}
-    return block_kwargs
-
-
-def _extend_for_prompts(name: str, value: Tensor, at: int, count: int) -> Tensor:
-    """Extend a rotary embedding or attention bias for `count` prompts inserted at index `at`."""
-    if not count:
-        return value
-    if name == "rope":  # sines and cosines (…, T, 2·e) of the patch tokens
-        identity = value.new_zeros(*value.shape[:-2], count, value.shape[-1])
-        identity[..., value.shape[-1] // 2 :] = 1  # sin = 0 and cos = 1: no rotation
-        return torch.cat([identity, value], -2)
-    # A bias (1, heads, tokens, tokens) gets zero rows, and then zero columns, for the prompts.
-    zero_rows = value.new_zeros(*value.shape[:-2], count, value.shape[-1])
-    value = torch.cat([value[..., :at, :], zero_rows, value[..., at:, :]], -2)
-    return torch.cat([value[..., :at], F.pad(value[..., at:], (count, 0))], -1)
