@@ -1,12 +1,9 @@
 """D-FROST's experiments: section 6 and appendices A.2 and C to G. Figure 6 is an illustration.
 
-This file declares them for `fedscale reproduce`. An `Item` is a table or figure, whose rows and
-columns map labels to run settings. `named` and `levels` build such a mapping from the values of one
-setting, and `cross` combines mappings into columns. A cell is addressed as (row, *column labels).
-
-A `Claim`, with an ID such as "F1", says that the first cell of each pair is better; `lead` is the
-published margin. `versus` pairs one row with others, and `ranked` pairs each cell with the next.
-`miniature` shrinks a cell's settings for a CPU.
+This file declares them for `fedscale reproduce`. Each `Item` is one table or figure of the paper.
+Its rows and columns map labels to run settings, and each cell is run with the settings of its row
+and column, on top of the item's `settings` and the defaults in `PAPER`. An item also lists the
+values that the paper reports, and the paper's claims, which are checked against our results.
 """
 
 from __future__ import annotations
@@ -29,6 +26,7 @@ OURS = "D-FROST"
 DPSGD = "D-PSGD-PT"
 DFEDAVGM = "DFedAvgM-PT"
 DFEDSAM = "DFedSAM-PT"
+# `named` maps each label to one value of a setting: {"D-PSGD-PT": {"method": "dpsgd_pt"}, ...}.
 METHODS = named(
     "method", {"dpsgd_pt": DPSGD, "dfedavgm_pt": DFEDAVGM, "dfedsam_pt": DFEDSAM, "dfrost": OURS}
 )
@@ -43,6 +41,8 @@ WITH_SELECTION = named(
 )
 FOUR_DATASET: Settings = {"data.name": "four", "data.clients": 40, "graph.degree": 4}
 EXTREME: Settings = {"data.partition": "extreme"}
+# `levels` is like `named`, for numbers: {"α = 0.5": {"data.alpha": 0.5}, ...}. `cross` makes
+# columns, whose headings are tuples with one label per argument: {("α = 0.5",): {...}, ...}.
 PARTITIONS = cross(levels("data.alpha", (0.5, 0.1), "α = {:g}") | {"extreme": EXTREME})
 TOPOLOGY_NAMES = {
     "ring": "ring",
@@ -61,7 +61,11 @@ SAMPLED = "share of clients per round"
 
 def _leads(id: str, partition: str, lead: float) -> Claim:
     """Return the claim that D-FROST beats all baselines on a partition, by `lead` points."""
+    # A cell is addressed as (row label, *column heading). `versus(row, others, *headings)` pairs
+    # the cell of `row` with the cell of every different row in `others`, in each given column.
     pairs = versus(OURS, METHODS, (partition,))
+    # A claim has an ID, such as "F1", and says that the first cell of each pair is the better one.
+    # `lead` is the smallest of these margins according to the paper.
     return Claim(id, f"D-FROST beats every baseline ({partition})", pairs, lead=lead)
 
 
@@ -110,6 +114,7 @@ ITEMS = (
         columns=TOPOLOGIES,
         published={(OURS, "regular"): 79.36, (DFEDSAM, "regular"): 66.74},
         claims=(
+            # Unpacking `TOPOLOGIES` passes its keys, which are the headings of all five columns.
             Claim("F22", "D-FROST leads on every topology", versus(OURS, METHODS, *TOPOLOGIES)),
         ),
     ),
@@ -117,6 +122,7 @@ ITEMS = (
         "table4",
         "Seconds per client and round",
         rows=METHODS,
+        # "measure" selects the result that a cell shows. By default, it is the test accuracy.
         columns=cross(named("measure", {"merge_seconds": "aggregation", "round_seconds": "round"})),
         published={  # appendix F
             (OURS, "aggregation"): 0.63,
@@ -134,6 +140,7 @@ ITEMS = (
             ),
             Claim("F15", "D-FROST is faster than DFedSAM", versus(OURS, [DFEDSAM], ("round",))),
         ),
+        # `choice` documents what we decided where the paper leaves something open.
         choice="The paper used an RTX A6000, so only the order of the times is judged.",
     ),
     Item("figure1", "Convergence on FiveDataset", rows=METHODS, columns=PARTITIONS, kind="curves"),
@@ -143,6 +150,7 @@ ITEMS = (
         rows=METHODS,
         settings={"measure": "consensus_error"},
         kind="curves",
+        # This item has a single column, so `versus` needs no heading.
         claims=(Claim("F20", "D-FROST has the lowest consensus error", versus(OURS, METHODS)),),
     ),
     Item(
@@ -155,6 +163,7 @@ ITEMS = (
             Claim(
                 "F16",
                 "Denser topologies raise D-FROST's accuracy",
+                # `ranked` takes cells from best to worst, and pairs each one with the next.
                 ranked(*((OURS, name) for name in ("fully connected", "regular", "grid", "ring"))),
             ),
         ),
@@ -163,6 +172,8 @@ ITEMS = (
         "figure4",
         "Link failures, more clients and partial participation",
         rows=METHODS,
+        # A heading is (panel title, value on the x axis), such as (DROP, "0.4"). The first argument
+        # of each `cross` only contributes the title, so it has no settings.
         columns=cross({DROP: {}}, levels("graph.link_drop", (0, 0.1, 0.2, 0.3, 0.4)))
         | cross({CLIENTS: {}}, levels("data.clients", (50, 80, 100)))
         | cross({SAMPLED: {}}, levels("regime.participation", (1, 0.6, 0.2))),
@@ -210,7 +221,7 @@ ITEMS = (
                 "F19",
                 "PFPT keeps fewer prompts with a server than without",
                 versus("with a server", ["decentralized"]),
-                needs_paper_scale=True,
+                needs_paper_scale=True,  # A run with a small model cannot confirm or refute this.
             ),
         ),
         choice="We run 10 rounds and add PFPT with a server. A run fails above 2,000 prompts.",
@@ -294,7 +305,7 @@ ITEMS = (
                 "F18",
                 "Annealing gains less than a point",
                 versus("annealed ε", ["fixed ε"]),
-                between=(-math.inf, 1),
+                between=(-math.inf, 1),  # The annealed minus the fixed accuracy must lie in here.
             ),
         ),
         choice="Annealing starts at ε = 1.",
@@ -312,8 +323,13 @@ SMALL_BACKBONES: dict[str, Settings] = {
 
 
 def miniature(settings: Settings) -> Settings:
-    """Shrink the model, the data and the schedule. All methods still share a learning rate."""
-    domains = 1 if settings["data.name"] == "fashion" else 4  # The sizes count per domain.
+    """Return a cell's settings with a model, data and schedule that are small enough for a CPU.
+
+    All methods still share a learning rate.
+    """
+    # The caller has already replaced the dataset by a bundled one: "fashion", or "offline", which
+    # joins four datasets (domains). `data.train_size` and `data.test_size` count per domain.
+    domains = 1 if settings["data.name"] == "fashion" else 4
     return {
         **settings,
         **SMALL_BACKBONES[str(settings["backbone.name"])],
@@ -368,10 +384,10 @@ PAPER = Paper(
     ),
     items=ITEMS,
     datasets={"five": "FiveDataset", "four": "FourDataset", "fmnist": "Fashion-MNIST"},
-    # The miniature replaces each dataset by a bundled one; "offline" joins four small datasets.
+    # These are the bundled datasets that the miniature uses in place of the paper's.
     substitutes={"five": "offline", "four": "fashion", "fmnist": "fashion"},
     miniature=miniature,
     miniature_summary="A bundled transformer trains for 3 rounds of 2 epochs on 80 images, and "
     "two clients are tested on 40.",
-    miniature_seconds=3.5,
+    miniature_seconds=3.5,  # The measured mean CPU time of one miniature run
 )

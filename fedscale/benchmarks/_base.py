@@ -20,8 +20,16 @@ from fedscale.records import _baselines
 
 NAME = r"^[a-z][a-z0-9-]{0,63}$"
 _EXPERIMENT_SLOTS = (
-    *("task", "data", "backbone", "lora", "graph", "privacy", "attack", "devices"),
-    *("early_stopping", "warm_start"),
+    "task",
+    "data",
+    "backbone",
+    "lora",
+    "graph",
+    "privacy",
+    "attack",
+    "devices",
+    "early_stopping",
+    "warm_start",
 )
 """The components all of whose settings belong to the experiment."""
 _EXPERIMENT_SETTINGS = {
@@ -39,6 +47,8 @@ _REQUIRED = {
     "local": "local.lr",
 }
 """What a benchmark must state: either the whole component (the key) or this setting (the value)."""
+_RUN_KEYS = {"method", "seed", "scale", "algorithm", "algorithm.name"}
+"""The settings that each run chooses for itself, and that a benchmark must not state."""
 
 
 def is_condition(key: str) -> bool:
@@ -47,8 +57,11 @@ def is_condition(key: str) -> bool:
     The other settings are a method's hyperparameters, such as `local.lr` and `server.lr`.
     """
     slot, _, name = key.rpartition(".")
-    if (slot or name) in _EXPERIMENT_SLOTS:
-        return key != "data.eval_size"  # The final evaluation uses all samples.
+    # A key without a dot has the slot "". It may name a whole component, as "data" does.
+    component = slot or name
+    if component in _EXPERIMENT_SLOTS:
+        # `data.eval_size` limits only the intermediate evaluations; the final one uses all samples.
+        return key != "data.eval_size"
     return name in _EXPERIMENT_SETTINGS.get(slot, "").split()
 
 
@@ -118,14 +131,18 @@ class Benchmark:
         self.source = source
         self.differences = " ".join(differences.split())
         self.published = dict(published or {})
+        # The baselines may be a single method: its name, its class or an instance.
         is_single = isinstance(baselines, str | type | Part)
         self.baselines: tuple[Any, ...] = (baselines,) if is_single else tuple(baselines)
         self.hyperparameters = dict(hyperparameters or {})
         self.ranges = dict(ranges or {})
-        # Paths are relative to the file that defines the benchmark, which only the stack reveals:
-        # released programs do not name it, and may pass this object to a sweep without a loader.
+
+        # Paths may be relative to the file that defines the benchmark. No argument names that file,
+        # so it is taken from the stack frame that called this constructor.
         caller = sys._getframe(1).f_globals
         folder = Path(caller.get("__file__", "")).parent
+        # The `locate` functions look for a path in the working folder first, and then in `folder`.
+        # They return values that are not paths unchanged.
         stored = _paths.locate(str(file), folder) if file else folder / f"{name}.baselines.jsonl"
         self.file = Path(stored).expanduser().absolute()
         self.settings = {k: _paths.locate_setting(k, v, folder) for k, v in self.settings.items()}
@@ -138,21 +155,15 @@ class Benchmark:
 
     def _check(self) -> None:
         for slot, key in _REQUIRED.items():
-            if self.settings.keys().isdisjoint((slot, key)):
+            if slot not in self.settings and key not in self.settings:
                 raise ConfigError(
                     f"benchmark={self.name}: its settings lack {key}; a benchmark must state "
                     f"{', '.join(_REQUIRED.values())}"
                 )
-        for key in self.settings.keys() & {
-            "method",
-            "seed",
-            "scale",
-            "algorithm",
-            "algorithm.name",
-        }:
+        if run_keys := self.settings.keys() & _RUN_KEYS:
             raise ConfigError(
-                f"benchmark={self.name}: {key} belongs to a run, not to the experiment that all "
-                "methods share; remove it from the settings"
+                f"benchmark={self.name}: {next(iter(run_keys))} belongs to a run, not to the "
+                "experiment that all methods share; remove it from the settings"
             )
         for key, values in self.hyperparameters.items():
             if not isinstance(values, Mapping):
@@ -161,9 +172,15 @@ class Benchmark:
                     "keys are methods; write {'fedprox': {'local.mu': 0.1}}, for example, or put a "
                     "value for all methods in the settings"
                 )
-        by_method = (*self._method_ranges.values(), *self.hyperparameters.values())
-        for keys in (self._shared_ranges, *by_method):
-            for key in (key for key in keys if is_condition(key) or "." not in key):
+        self._check_tunable(self._shared_ranges)
+        for method_values in (*self._method_ranges.values(), *self.hyperparameters.values()):
+            self._check_tunable(method_values)
+
+    def _check_tunable(self, values: Mapping[str, Any]) -> None:
+        """Raise a ConfigError if search ranges or starting values would change the experiment."""
+        for key in values:
+            # A key without a dot is a whole component or a setting of the whole run.
+            if is_condition(key) or "." not in key:
                 raise ConfigError(
                     f"benchmark={self.name}: {key} must be the same for every method; put it in "
                     "the settings, not in ranges or hyperparameters"
@@ -186,12 +203,14 @@ class Benchmark:
     def _starting_values(self, method: str) -> dict[str, Any]:
         """Return a method's hyperparameters: the tuned ones if they are stored."""
         stored = self._stored() if self._starts_tuned else None
-        return {**self.hyperparameters.get(method, {}), **(stored.tuned(method) if stored else {})}
+        tuned = stored.tuned(method) if stored else {}
+        return {**self.hyperparameters.get(method, {}), **tuned}
 
     def _with_ranges(self, method: str, ranges: Mapping[str, str]) -> Benchmark:
         """Return a copy in which a method also searches `ranges`."""
         other = copy.copy(self)
-        other.ranges = {**self.ranges, method: {**self._method_ranges.get(method, {}), **ranges}}
+        method_ranges = {**self._method_ranges.get(method, {}), **ranges}
+        other.ranges = {**self.ranges, method: method_ranges}
         return other
 
     def _without_stored(self, tuned: Mapping[str, Mapping[str, Any]] | None = None) -> Benchmark:

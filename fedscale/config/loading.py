@@ -1,9 +1,8 @@
 """Load custom components given as FILE.py:Class or package.module:Class.
 
-A component is a subclass of `Part`, and its hooks are the methods that fedscale calls. Loading a
-class records its `origin`, which marks it as custom. A setting may also accept other objects, such
-as a function that builds a model: `base.class_for` wraps those in a component class (or returns
-None), and `base.others` describes them for messages.
+A component is a subclass of `Part`, and its hooks are the methods that fedscale calls. `load`
+imports the user's module, checks the class, and sets its attribute `origin`, which marks it as
+custom. `register_custom_class` checks and marks a class that the user passes as an object.
 """
 
 from __future__ import annotations
@@ -41,8 +40,9 @@ class _File:
     """A user's file loaded as a module, with the sibling modules it imports.
 
     Attributes:
-        beside: the modules from the same folder that it has imported so far, by name.
-        imported_at_load: those that it imported while it was executed, and not later in a function.
+        beside: its siblings, the modules from the same folder that it has imported so far, by name.
+        imported_at_load: the siblings that it imported while it was executed. `beside` also has
+            those that its functions import later.
     """
 
     module: types.ModuleType
@@ -52,11 +52,12 @@ class _File:
     @property
     def changed(self) -> bool:
         """Whether the user's file or a sibling module it imports has changed since loading."""
-        files = [vars(module) for module in (self.module, *self.beside.values())]
+        namespaces = [vars(module) for module in (self.module, *self.beside.values())]
+        # `modules.digest` hashes a file as it is now, and the attribute `modules.HASH` holds the
+        # hash from the time of loading.
         return any(
-            # `modules.HASH` is the attribute that holds a file's hash at the time of loading.
             modules.digest(namespace.get("__file__")) != namespace[modules.HASH]
-            for namespace in files
+            for namespace in namespaces
         )
 
 
@@ -91,8 +92,8 @@ def load(text: str, base: type[Part]) -> type[Part]:
             f"package.module:{base.__name__}, with the name of your class after the colon"
         )
     module = load_module(location)
-    cls = getattr(module, name, None)
-    if cls is None:
+    found = getattr(module, name, None)
+    if found is None:
         classes = _usable_names(module, base)
         available_classes = (
             f"it has {', '.join(classes)}" if classes else f"it has no fs.{base.__name__}"
@@ -101,8 +102,9 @@ def load(text: str, base: type[Part]) -> type[Part]:
             f"{location} has no {name}; {available_classes}; check the custom class's name in "
             "FILE.py:Class"
         )
-    if not _is_part(cls, base):
-        cls = base.class_for(cls)
+    # Some settings also accept other objects, such as a function that builds a model. `class_for`
+    # wraps those in a component class and returns None for the rest. `others` describes them.
+    cls: Any = found if _is_part(found, base) else base.class_for(found)
     if cls is None or cls is base:
         alternatives = f", {base.others}" if base.others else ""
         raise ConfigError(
@@ -112,10 +114,17 @@ def load(text: str, base: type[Part]) -> type[Part]:
     if "origin" not in vars(cls):  # The class is loaded for the first time.
         check_overrides_hook(cls)
         cls.origin = Origin(f"{Path(location).name}:{name}")
-        # Record the source code of the class's module and of the siblings that it imports.
-        file = _files.get(vars(module).get("__file__", "")) if location.endswith(".py") else None
-        remember_source(cls, module, *(file.imported_at_load if file else ()))
+        # A hash of the source code of these modules becomes part of the run's ID.
+        remember_source(cls, module, *_siblings_at_load(location, module))
     return cls
+
+
+def _siblings_at_load(location: str, module: types.ModuleType) -> tuple[types.ModuleType, ...]:
+    """Return the sibling modules that FILE.py imported on loading; none for package.module."""
+    if not location.endswith(".py"):
+        return ()
+    file = _files.get(vars(module).get("__file__", ""))
+    return file.imported_at_load if file else ()
 
 
 def _usable_names(module: types.ModuleType, base: type[Part]) -> list[str]:
@@ -139,25 +148,36 @@ def check_overrides_hook(kind: type[Part]) -> None:
     """
     if hasattr(kind, "_check_class"):  # An `Algorithm` has further checks of its own.
         kind._check_class()
+
+    # The user's classes are `kind` and those of its bases that come before fedscale's first one.
     builtin_bases = [base for base in kind.__mro__ if base.__module__.startswith("fedscale.")]
     custom_bases = kind.__mro__[: kind.__mro__.index(builtin_bases[0])]
-    members = {  # the public methods and properties, apart from pydantic's
+    # Collect their public methods and properties, which are the attributes that have `__get__`.
+    # The prefix "model_" belongs to pydantic.
+    custom_members = {
         name: value
         for base in custom_bases
         for name, value in vars(base).items()
         if hasattr(value, "__get__") and not name.startswith(("_", "model_"))
     }
-    methods = {name for name, value in members.items() if isinstance(value, types.FunctionType)}
+    custom_methods = {
+        name for name, value in custom_members.items() if isinstance(value, types.FunctionType)
+    }
+    # These are the names that fedscale's component classes define, including all hooks.
     inherited = {name for base in builtin_bases if issubclass(base, Part) for name in vars(base)}
-    overrides_nothing = members.keys().isdisjoint(inherited)
-    if methods and overrides_nothing:
-        raise _no_hook_error(kind, methods, inherited)
+    overrides_nothing = custom_members.keys().isdisjoint(inherited)
+    if custom_methods and overrides_nothing:
+        raise _no_hook_error(kind, custom_methods, inherited)
 
-    # A method that the class never calls itself may be a misspelling of a hook that it lacks.
-    hooks = [name for name in inherited - members.keys() if callable(getattr(kind, name, None))]
+    # A method that overrides nothing and is never called may be a misspelling of a hook that the
+    # class does not override. `names_used` returns the names to which a class's code refers.
+    hooks_not_overridden = [
+        name for name in inherited - custom_members.keys() if callable(getattr(kind, name, None))
+    ]
     referenced = {name for base in kind.__mro__ for name in names_used(base)}
-    for method in sorted(methods - inherited - referenced):
-        for hook in difflib.get_close_matches(method, hooks, n=1, cutoff=0.8):
+    unused_methods = custom_methods - inherited - referenced
+    for method in sorted(unused_methods):
+        for hook in difflib.get_close_matches(method, hooks_not_overridden, n=1, cutoff=0.8):
             warnings.warn(
                 f"fedscale never calls {kind.__name__}.{method}(); did you mean {hook}()?",
                 stacklevel=2,
@@ -166,7 +186,8 @@ def check_overrides_hook(kind: type[Part]) -> None:
 
 def _no_hook_error(kind: type[Part], methods: set[str], inherited: set[str]) -> ConfigError:
     """Return the error for a class whose `methods` override none of the `inherited` members."""
-    matches = difflib.get_close_matches(min(methods), inherited, n=1)
+    first_method = min(methods)  # Only the alphabetically first one gets a suggestion.
+    matches = difflib.get_close_matches(first_method, inherited, n=1)
     page = "algorithms" if getattr(kind, "slot", "") == "algorithm" else "components"
     advice = (
         f"did you mean {matches[0]}?" if matches else f"see docs/{page}.md for the available hooks"
@@ -197,6 +218,7 @@ def _from_file(location: str) -> types.ModuleType:
     digest = hashlib.sha256(content).hexdigest()
     module = types.ModuleType(f"{path.stem}_{digest[:12]}")
     file = _File(module)
+    # The module carries its siblings and its hash, for the code that detects changes to its source.
     vars(module).update(
         {"__file__": str(path), modules.SIBLINGS: file.beside, modules.HASH: digest}
     )
@@ -207,9 +229,11 @@ def _from_file(location: str) -> types.ModuleType:
         # The file may import the modules in its folder, which are collected in `file.beside`.
         with modules.import_from_folder(str(path.parent), file.beside):
             try:
+                # With `dont_inherit`, the file does not get this module's `__future__` import.
                 exec(compile(content, str(path), "exec", dont_inherit=True), vars(module))
-            except NameError:  # possibly a forward reference: retry with lazy annotations
-                # Without `dont_inherit`, the code gets this module's `__future__` imports.
+            except NameError:
+                # An annotation may name a class that is defined further down. This second attempt
+                # inherits `from __future__ import annotations`, so annotations are not evaluated.
                 exec(compile(content, str(path), "exec"), vars(module))
     except SystemExit:
         raise ConfigError(f"{location}: {_EXITS_ON_IMPORT}") from None
@@ -248,7 +272,9 @@ def register_custom_class(kind: type[Part]) -> None:
     if "origin" in vars(kind) or kind.__module__.startswith("fedscale."):
         return
     check_overrides_hook(kind)
-    wraps_user_object = "source" in vars(kind)  # Such a class is generated at run time.
+    # A class that fedscale generates around a user's object, such as a model function, keeps that
+    # object in `source`. Such a class cannot be imported, so its origin names no module.
+    wraps_user_object = "source" in vars(kind)
     module_is_importable = kind.__module__ in sys.modules and kind.__module__ != "__main__"
     location = f"{kind.__module__}:" if module_is_importable and not wraps_user_object else ""
     kind.origin = Origin(f"{location}{kind.__qualname__}")

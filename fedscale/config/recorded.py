@@ -2,9 +2,6 @@
 
 Results store the names of custom components but not their code, and reading them never runs code.
 To rebuild such a run, the caller passes its custom components again.
-
-The stored entry `code` of a component is the hash of its code if it is custom. A built-in component
-has none, unless a bug fix changed its results: then it starts with `CORRECTION_PREFIX`.
 """
 
 from __future__ import annotations
@@ -35,33 +32,44 @@ def restore_component(slot: str, written: Any, own: Any = None) -> Part:
     Raises:
         ConfigError: `own` is missing or unexpected, or a setting is invalid.
     """
-    base = BASES[slot]
+    base = BASES[slot]  # The base class of all components of this kind, such as `Optimizer`
     if not isinstance(written, Mapping):
         raise ConfigError(
             f"{slot}={written}: expected a component's name and settings as a JSON object; "
             "use the unmodified output of RunConfig.json_text()"
         )
+    # `selector` is the setting that chooses the class, usually "name", as in `optimizer.name=sgd`.
     name = str(written.get(base.selector))
-    key = f"{slot}.{base.selector}={name}"
-    cls = None
-    code = str(written.get("code") or "")
-    if not code or code.startswith(CORRECTION_PREFIX):  # any other code marks a custom component
-        cls = choices(base).get(name) or base.class_for(name)
-    if own is not None:
-        if cls is not None:
-            raise ConfigError(
-                f"{slot}={own}: the run used the built-in {key}; omit this argument, "
-                "which is only needed to restore a custom component"
-            )
-        cls = type(resolve_component(slot, DEFAULTS[slot], own))
-    if cls is None:
-        raise ConfigError(
-            f"{key}: results do not store custom code, so this component cannot be restored; pass "
-            f"it again as {slot}=…, giving either the object or 'FILE.py:Class'"
-        )
+    as_setting = f"{slot}.{base.selector}={name}"
 
-    # `LATER` maps the settings that later releases added to their neutral values. Results store
-    # those values even for classes that lack the setting.
+    # A custom component stores the hash of its code as "code". A built-in one stores nothing there,
+    # unless a bug fix has changed its results: it then stores `CORRECTION_PREFIX` and a label.
+    code = str(written.get("code") or "")
+    has_custom_code = bool(code) and not code.startswith(CORRECTION_PREFIX)
+    built_in_class: type[Part] | None = None
+    if not has_custom_code:
+        # `choices` has the classes with fixed names, and `class_for` creates one for a name such as
+        # "timm:resnet18". Both give None for an unknown name.
+        built_in_class = choices(base).get(name) or base.class_for(name)
+
+    # The class must come from exactly one place: either it is built in, or the caller passes it.
+    if built_in_class is not None and own is not None:
+        raise ConfigError(
+            f"{slot}={own}: the run used the built-in {as_setting}; omit this argument, "
+            "which is only needed to restore a custom component"
+        )
+    if built_in_class is None and own is None:
+        raise ConfigError(
+            f"{as_setting}: results do not store custom code, so this component cannot be "
+            f"restored; pass it again as {slot}=…, giving either the object or 'FILE.py:Class'"
+        )
+    # `resolve_component` builds a component from `own`. Only its class is used, because the
+    # settings must be the stored ones.
+    cls = built_in_class or type(resolve_component(slot, DEFAULTS[slot], own))
+
+    # `LATER` maps each setting that a later release added to the value that gives the earlier
+    # behaviour. A stored run can have that value even if its class lacks the setting, and the class
+    # would reject it.
     inapplicable = [
         setting
         for setting, value in written.items()
@@ -70,8 +78,9 @@ def restore_component(slot: str, written: Any, own: Any = None) -> Part:
     skipped = (base.selector, "code", *inapplicable)
     settings = {setting: value for setting, value in written.items() if setting not in skipped}
     component: Part = make_component(cls, settings)
+    # A bug fix corrected the image normalization of some backbones. If such a backbone was stored
+    # without a "code", its model was trained before the fix and needs the old normalization.
     if not code and hasattr(component, "without_correction"):
-        # A stored model must keep the preprocessing that it was trained with.
         component = component.without_correction()
     return component
 
@@ -94,9 +103,13 @@ def from_json(text: str, **own: Any) -> RunConfig:
                 "the text is not a configuration; expected a JSON object "
                 "as returned by RunConfig.json_text()"
             )
+        # Add the settings that did not exist when the run was stored. Every valid configuration has
+        # a "data" section; without one, the text is left as it is for the checks below.
         if isinstance(tree.get("data"), dict):
             tree = fill_added_settings(tree)
-        if unexpected := sorted(own.keys() - (tree.keys() & BASES.keys())):
+        # The keys of `BASES` are the kinds of components (slots), such as "optimizer".
+        stored_slots = tree.keys() & BASES.keys()
+        if unexpected := sorted(own.keys() - stored_slots):
             raise ConfigError(
                 f"{unexpected[0]}={own[unexpected[0]]}: the run has no such component "
                 "in its stored configuration; remove this keyword argument"
@@ -122,7 +135,7 @@ def changed_components(config: RunConfig, stored: str) -> list[str]:
         stored: the run's `config` column (JSON), from this or an older release.
     """
     tree = json.loads(stored)
-    settings = config.flat()
+    settings = config.flat()  # It has dotted keys, such as "merge.code", whereas `tree` is nested.
     slots = [component.slot for component in config.parts]
     return [
         slot

@@ -4,8 +4,9 @@ Cluster totals are not enough, because a worker cannot span nodes and a GPU frac
 GPUs: 4 workers with 2 CPUs do not fit on 8 single-CPU nodes. Ray would wait forever for such a
 request, so placement is checked first and every wait has a timeout.
 
-A worker is a Ray process that simulates a range of clients. `config.blocks()` returns these ranges,
-so its length is the number of workers. `share` is the number of GPUs per worker, often a fraction.
+A worker is a Ray process that simulates a range of clients. Only Ray's settings `min_workers` and
+`max_workers` use the word differently: they count nodes. `share` is the number of GPUs per worker,
+which is often a fraction.
 """
 
 from __future__ import annotations
@@ -46,21 +47,23 @@ def count_fitting_workers(
 ) -> int:
     """Return how many worker processes can run on `machines` at the same time.
 
-    Each worker needs `cpus` CPUs, `share` GPUs (possibly a fraction) and `memory` bytes of RAM.
+    Each worker needs `cpus` CPUs, `share` GPUs (possibly a fraction) and `memory` bytes of RAM. A
+    resource of which it needs 0 sets no limit.
     """
     count = 0
     for machine in machines:
+        # Each resource limits the number of workers on this machine, and the lowest limit applies.
         unlimited = 10**9  # Unlike infinity, this converts to an integer.
-        available = min(machine.cpus, unlimited) // cpus if cpus else unlimited
+        limit = min(machine.cpus, unlimited) // cpus if cpus else unlimited
         if 0 < share < 1:
-            # A worker cannot span two GPUs. The margin allows for rounded shares, such as 0.3334.
+            # A worker cannot span two GPUs. The margin lets 3 workers fit with a share of 0.3334.
             workers_per_gpu = int(1 / share + 1e-2)
-            available = min(available, int(machine.gpus) * workers_per_gpu)
+            limit = min(limit, int(machine.gpus) * workers_per_gpu)
         elif share:
-            available = min(available, machine.gpus // share)
+            limit = min(limit, machine.gpus // share)
         if memory:
-            available = min(available, machine.memory // memory)
-        count += int(available)
+            limit = min(limit, machine.memory // memory)
+        count += int(limit)
     return count
 
 
@@ -70,8 +73,10 @@ def max_worker_memory(machines: Sequence[Machine], workers: int, cpus: int, shar
     Each of the `workers` processes also needs `cpus` CPUs and `share` GPUs. Return 0 if the
     machines have too few of those.
     """
-    # A machine's n-th worker fits if each reserves at most 1/n of its memory. The answer is the
-    # largest amount at which `workers` such places are left.
+    # A machine has room for an n-th worker if every worker reserves at most 1/n of its memory.
+    # `amounts` lists this bound for every place on every machine. For example, machines with 12 and
+    # 8 GB give 12, 6, 4, … and 8, 4, …. Three workers take the three best places, 12, 8 and 6, so
+    # each can reserve 6 GB.
     amounts = []
     for machine in machines:
         capacity = min(workers, count_fitting_workers([machine], cpus, share))
@@ -99,11 +104,12 @@ def check_fit(config: RunConfig, machines: Sequence[Machine]) -> float:
     Raises:
         ConfigError: The workers do not fit. The message suggests settings that would.
     """
-    workers = len(config.blocks())
+    workers = len(config.blocks())  # `blocks` returns each worker's range of clients.
     cpus = config.cpus
     max_share = largest_share(machines, workers)
-    requested = gpu_share(config.gpus_per_worker)
-    share = max_share if requested < 0 else requested  # A negative request stands for "auto".
+    requested = gpu_share(config.gpus_per_worker)  # It returns a negative number for "auto".
+    share = max_share if requested < 0 else requested
+
     # Check the GPUs alone first, by counting with 0 CPUs per worker.
     if share and (fitting_workers := count_fitting_workers(machines, 0, share)) < workers:
         gpus = sum(machine.gpus for machine in machines)
@@ -112,8 +118,11 @@ def check_fit(config: RunConfig, machines: Sequence[Machine]) -> float:
             f"each need more than the {gpus:g} GPUs available; only {fitting_workers} would fit, "
             f"so use fewer workers or set gpus_per_worker={max_share:g}"
         )
+
+    # The GPUs suffice, so any remaining shortage is one of CPUs.
     possible = count_fitting_workers(machines, cpus, share)
     if possible < workers:
+        # Suggest fewer workers or, if not even one fits, the most CPUs that a suitable node has.
         most_cpus = max((int(node.cpus) for node in machines if node.gpus >= share), default=0)
         largest_fitting_setting = (
             f"workers={possible}" if possible else f"cpus_per_worker={most_cpus}"
@@ -169,17 +178,23 @@ def _autoscaler_limits(address: str) -> tuple[list[dict[str, Any]], int]:
     if address == "local" or not path.is_file():
         return [], 0
     try:
-        content = json.loads(path.read_text())
+        content = json.loads(path.read_text())  # `ray up` writes JSON, despite the file's suffix.
         return list(content["available_node_types"].values()), content["max_workers"]
     except (ValueError, KeyError):  # not written by `ray up`
         return [], 0
 
 
+def _nodes_not_started(address: str, live: Sequence[Machine]) -> list[Machine]:
+    """Return the nodes that the autoscaler may still start in addition to the `live` ones."""
+    # Nodes with the same CPUs and GPUs compare equal, so this subtracts the counts by node type.
+    remaining = Counter(autoscaler_nodes(address)) - Counter(live)
+    return list(remaining.elements())
+
+
 def possible_nodes(address: str) -> list[Machine]:
     """Return the running nodes and those that the autoscaler may add."""
     live = live_nodes()
-    not_started = Counter(autoscaler_nodes(address)) - Counter(live)
-    return [*live, *not_started.elements()]
+    return [*live, *_nodes_not_started(address, live)]
 
 
 def max_node_count(address: str) -> int:
@@ -210,13 +225,15 @@ def admit(
         ConfigError: The run does not fit, or the nodes did not start in time.
     """
     node_types, _ = _autoscaler_limits(address)
-    # The 1 is the head node.
+    # First wait for the nodes that the cluster always has: the head node and the `min_workers`.
     required = 1 + sum(node_type.get("min_workers", 0) for node_type in node_types)
     deadline = time.monotonic() + join_s
     if len(live_nodes()) < required:
         tell(f"waiting for {required} machines, at most {join_s:.0f} s ...")
     while len(live_nodes()) < required and time.monotonic() < deadline:
         time.sleep(min(1.0, join_s))
+
+    # The run must fit on the fully grown cluster. If it does not fit yet, make the cluster grow.
     available = live_nodes()
     share = check_fit(config, possible_nodes(address))
     workers = len(config.blocks())
@@ -249,10 +266,15 @@ def admit_memory(
     """
     live = live_nodes()
     workers = len(config.blocks())
-    future = (Counter(autoscaler_nodes(address)) - Counter(live)).elements()
-    # A future node is assumed to have the memory of a live node of the same type.
-    nodes = [*live, *(live[live.index(node)] for node in future if node in live)]
+    # The autoscaler's configuration does not state memory. A node that has not started is therefore
+    # represented by a live one with the same CPUs and GPUs, or left out if there is none.
+    nodes = list(live)
+    for future_node in _nodes_not_started(address, live):
+        if future_node in live:
+            nodes.append(live[live.index(future_node)])
+
     # The run may use the memory of Ray's object store too, but Ray does not let it reserve that.
+    # The check thus includes the object store, and the reservation does not.
     physical = [replace(node, memory=node.memory + node.object_store) for node in nodes]
     require(needed, max_worker_memory(physical, workers, config.cpus, share), "memory per worker")
     reserved = min(needed, max_worker_memory(nodes, workers, config.cpus, share))

@@ -7,8 +7,8 @@ McPherson and Rowe, "Repeated significance tests on accumulating data", 1969; Je
 "Repeated confidence intervals for group sequential clinical trials", 1984).
 `benchmarks/deciding.py` verifies this by simulation.
 
-In `runs`, each row is a run with its settings, its `name` (method or label), its `score` (higher is
-better) and its `difference` from the baseline run with the same seed.
+`half_width` computes the interval, `judge` turns it into a verdict on one comparison, and
+`standings` judges all configurations of a sweep.
 """
 
 from __future__ import annotations
@@ -37,10 +37,14 @@ MARKER_FILE = "_until.json"
 """File that marks a sweep as having adaptive seeds, so that reports use sequential intervals."""
 
 WORST_CLIENT = "worst client's score"
-"""Column of the per-run table from which the resolution of the score is inferred."""
+"""The column with each run's lowest client score, which `score_resolution` uses."""
 
 MAX_SEEDS = 30
 """Maximum number of seeds per configuration."""
+
+# If each check uses the significance level on the right, the chance of a false positive in any of
+# the checks is the error rate on the left. For example, an overall rate of 5 % needs a level of
+# 0.64 % per check. The levels come from 4,000,000 simulated series of normal differences.
 _LEVELS = {
     1e-4: 6.93e-6,
     2e-4: 1.42e-5,
@@ -52,11 +56,11 @@ _LEVELS = {
     2e-2: 2.22e-3,
     5e-2: 6.40e-3,
 }
-"""Overall error rate → significance level per check, from 4,000,000 simulated normal series."""
 
 _MAX_TEST_SAMPLES = 10**7
 """The largest test set whose size `score_resolution` can infer from an accuracy."""
 
+# `Verdict` explains these words, except "not completed", which means that a run diverged or failed.
 Outcome = Literal["better", "worse", "equal", "known", "undecided", "open", "not completed", ""]
 
 
@@ -89,13 +93,17 @@ def half_width(deviation: float, seeds: int, count: int = 1) -> float:
     """
     if seeds < MIN_SEEDS:
         return math.inf
+    # The comparisons share the overall error rate, `ERROR`, equally (Bonferroni correction).
+    log_error = math.log(ERROR / max(count, 1))
+    # Look up the level per check for that error rate, by interpolating `_LEVELS` on log-log axes.
     log_errors = np.log(list(_LEVELS))
     log_levels = np.log(list(_LEVELS.values()))
-    log_error = math.log(ERROR / max(count, 1))
-    # Below the table's smallest error rate, its overall slope extrapolates conservatively.
+    interpolated = np.interp(log_error, log_errors, log_levels)
+    # Below the table's smallest error rate, `np.interp` returns the first level. The line is then
+    # continued with the table's overall slope, which is conservative. Otherwise, this adds 0.
     slope = (log_levels[-1] - log_levels[0]) / (log_errors[-1] - log_errors[0])
     extrapolation = slope * min(0, log_error - log_errors[0])
-    level = math.exp(np.interp(log_error, log_errors, log_levels) + extrapolation)
+    level = math.exp(interpolated + extrapolation)
     # `stdtrit` is the quantile function of Student's t distribution.
     return float(stdtrit(seeds - 1, 1 - level / 2)) * deviation / math.sqrt(seeds)
 
@@ -125,7 +133,8 @@ def judge(
         return Verdict(direction, width)
     if width <= within:
         return Verdict("known", width)
-    # More seeds are futile if even a mean one standard error larger would never be significant.
+    # More seeds are futile if the mean would not be significant with `MAX_SEEDS` seeds, even if it
+    # grew by one standard error.
     optimistic_mean = abs(mean) + deviation / math.sqrt(seeds)
     is_futile = optimistic_mean < half_width(deviation, MAX_SEEDS, count)
     # With a target width, sampling continues even then, because the interval still narrows.
@@ -155,8 +164,11 @@ def standings(runs: pd.DataFrame, keys: Sequence[str], within: float) -> list[St
         keys: The names of the settings that distinguish configurations.
         within: The confidence interval half-width to stop at; 0 waits for a clear difference.
     """
+    # `runs` has each run's settings, its `name` (method or label), its `score` (higher is better)
+    # and its `difference` from the baseline run with the same seed.
     count = count_comparisons(runs, keys)
     standings = []
+    # `comparisons` returns each group of comparable runs, and the baseline runs within that group.
     for comparable, baseline in comparisons(runs, keys):
         for _, configuration in comparable.groupby(["name", *keys], dropna=False):
             verdict = _judge_configuration(configuration, baseline, within, count)
@@ -176,7 +188,7 @@ def _judge_configuration(
         return Verdict("not completed", math.nan)
     differences = [*runs["difference"].dropna()]
     both = pd.concat([runs, baseline])
-    worst = both.get(WORST_CLIENT, both["score"])
+    worst = both.get(WORST_CLIENT, both["score"])  # Without that column, the score stands in.
     resolution = score_resolution(runs["score"], baseline["score"], worst)
     return judge(differences, within, count, resolution)
 
@@ -192,13 +204,18 @@ def score_resolution(scores: pd.Series, baseline: pd.Series, worst: pd.Series) -
         baseline: The baseline's scores.
         worst: The worst client's score in the runs of both, which is not an average.
     """
-    if not any(side.std() > _ROUNDING_ERROR for side in (scores, baseline)):
+    varies_between_seeds = any(side.std() > _ROUNDING_ERROR for side in (scores, baseline))
+    if not varies_between_seeds:
         return 0.0
+    # One client's accuracy is a multiple of 1/N, whereas an average over clients has finer steps.
+    # The worst client's scores are therefore preferred. However, that client may be stuck at chance
+    # level, and fewer than three distinct values say too little about N.
     values = worst.dropna()
-    if values.nunique() < 3:  # The worst client may be stuck at chance level.
+    if values.nunique() < 3:
         values = pd.concat([scores, baseline]).dropna()
     values = values[np.isfinite(values)]
-    # For example, 0.815 = 163/200 and 0.812 = 203/250 give a resolution of 1/1000.
+    # N is the least common multiple of the denominators. For example, 0.815 = 163/200 and
+    # 0.812 = 203/250 give N = 1000.
     fractions = (Fraction(value).limit_denominator(_MAX_TEST_SAMPLES) for value in values)
     return 1 / math.lcm(*(fraction.denominator for fraction in fractions))
 
