@@ -1,12 +1,12 @@
 """Read CSV and TSV files into Arrow tables, detecting encoding, delimiter and header.
 
-`read_cells` finds the table among any titles and footnotes and returns its cells as strings. `read`
-then gives each column a type. Column names are compared by their `name_key`, which ignores case and
-spacing, and `LABELS` has the recognized names of the label column.
+`read_cells` returns a file's cells as strings, in three steps:
 
-The detected `FileFormat` travels with the table. Its `revision` is the number of the latest fix to
-the readers that changes how this file is read, or 0. It enters the dataset's hash, so that results
-from before that fix are not reused.
+1. `_detect_layout` finds the delimiter, and the header below any titles.
+2. `_read_columns` parses the text below the header.
+3. `_drop_non_data_rows` removes units, totals and footnotes.
+
+`read` then gives each column a type. Both functions attach the detected `FileFormat` to the table.
 """
 
 from __future__ import annotations
@@ -52,17 +52,20 @@ _TOTAL = re.compile(
 _STRAY_QUOTE = re.compile(r'(?m)(^|\t)"(?:[^"]|"")*"[^"\t\n]')
 """Matches a cell that starts with a quotation mark but does not end with one."""
 _NUMBER = re.compile(r"[-+]?[\d.,'’ \u00a0\u202f]*\d[.,]?([eE][-+]?\d+)?\s*%?")
+"""Matches a number in any common format, such as -1.5e3, 1'000, 1 234,5 or 12 %."""
 _BYTE_ORDER_MARKS = {
     b"\xef\xbb\xbf": "utf-8-sig",
     b"\xff\xfe": "utf-16",
     b"\xfe\xff": "utf-16",
 }
 _MAX_FOOTER_ROWS = 20
-"""This many rows without a label at the end of a table are missing labels, not footnotes."""
+"""A footer has fewer rows than this. Longer runs of unlabelled rows are kept as data."""
 _NEIGHBOUR_ROWS = 50
 """The number of adjacent rows from which a column is judged to hold numbers."""
 
-# The values of `FileFormat.revision` for the fixes that `read_cells` detects.
+# Fixes to the readers are numbered. A file's `FileFormat.revision` is the number of the latest fix
+# that changes how this file is read, or 0. It enters the dataset's hash, so that results from
+# before that fix are not reused. These are the numbers of the fixes that `read_cells` detects.
 _HEADER_REVISION = 1
 _INDENTED_CELL_REVISION = 3
 
@@ -90,23 +93,31 @@ def read(
     import pyarrow as pa
 
     table, notes, separator = read_cells(place, label)
+    # `label_name` is "" if the table has no labels, and `client_name` is None if it has no IDs.
     label_name, client_name, _ = find_optional_label(table, label, client)
-    file_format = parsing.FileFormat.of(table)
+    file_format = parsing.FileFormat.of(table)  # `read_cells` has stored it in the table.
 
-    # Texts, client IDs and labels have rules of their own.
+    # `typed` collects the converted columns. Prompts and responses stay strings, and only their
+    # empty cells become nulls.
     verbatim = set(conversations.verbatim_columns(table, text)) - {label_name}
     typed = {name: parsing.mask_empty(table[name]) for name in verbatim}
     if client_name:
+        # `revision` is 1 if earlier releases misread these IDs, and otherwise 0.
         typed[client_name], revision = parsing.parse_clients(table[client_name])
         file_format.revision = max(file_format.revision, revision)
-    if label_name and parsing.has_decimal_labels(table[label_name]):
-        notes += parsing.colliding_labels(table[label_name])
-    elif label_name:
-        typed[label_name] = parsing.parse_labels(table[label_name])
+    if label_name:
+        if parsing.has_decimal_labels(table[label_name]):
+            # Such labels are converted below, like the other numbers. The note warns if that will
+            # merge two labels, such as 1.1 and 1.10.
+            notes += parsing.colliding_labels(table[label_name])
+        else:
+            typed[label_name] = parsing.parse_labels(table[label_name])
 
     # The types of the other columns depend on the file's decimal mark.
     values = {name: table[name] for name in table.column_names if name not in typed}
     file_format.decimal, note = parsing.detect_decimal_mark(values, separator == ";")
+    # If only cells with units or spaces, such as "1,5 €", show the decimal comma, then the fix with
+    # the number `REVISION` affects this file.
     if file_format.decimal == "," and parsing._decimal_comma_in_formatted(values):
         file_format.revision = REVISION
     for name, column in values.items():
@@ -141,22 +152,22 @@ def read_cells(
         features: for a file without labels, the column names that identify its header.
     """
     text, notes = _table_text(place)
-    label_keys: set[str] = set()
-    if not features:
-        label_keys = {name_key(label)} if label else set(LABELS)
-    # A row with one of these names is the header.
+    label_keys = _label_keys(label, features)
+    # A row that contains one of the `known` column names is the header.
     known = label_keys | {name_key(name) for name in features if name and not name.isdecimal()}
     separator, names, body, skipped = _detect_layout(text, known)
     revision = 0
     label_is_position = label.isdecimal() and 0 < int(label) <= len(names)
     if label_is_position and not _is_numbering(names):
-        # A cell that equals the position must not make its row the header, so detect it again.
+        # With label="3", for example, a row of data that contains a 3 may have been taken for the
+        # header. The layout is therefore detected again, without any known names.
         earlier_names = names
         separator, names, body, skipped = _detect_layout(text, set())
         if names != earlier_names:
             revision = _HEADER_REVISION
     if skipped:
         notes.append(f"{skipped} lines above the header are ignored")
+
     table, repeats = _read_columns(body, separator, names)
     if separator == "\t" and "\n\t" in body and _any_cell_matches(table, r"\n\t"):
         # Earlier releases could split a cell with a tab-indented line into several rows.
@@ -164,11 +175,26 @@ def read_cells(
     if repeats:
         notes.append(f"{repeats:,} repeated header rows are ignored")
         revision = max(revision, _HEADER_REVISION)
+
     table, row_notes = _drop_non_data_rows(table, label_keys)
-    has_no_header = names[0] == "1" and _is_numbering(names)  # `_detect_layout` named them 1, 2, …
+    # Without a header, `_detect_layout` names the columns 1, 2, …, and the format stores how many
+    # there are.
+    has_no_header = names[0] == "1" and _is_numbering(names)
     numbered = len(names) if has_no_header else 0
     file_format = parsing.FileFormat(separator, numbered, revision)
     return file_format.attach(table), [*notes, *row_notes], separator
+
+
+def _label_keys(label: str, features: Sequence[str]) -> set[str]:
+    """Return the names that the label column may have, given the arguments of `read_cells`.
+
+    Column names are always compared by their `name_key`, which ignores case and spacing.
+    """
+    if features:  # The file has no labels.
+        return set()
+    if label:
+        return {name_key(label)}
+    return set(LABELS)  # "label", "class", "target" and similar names
 
 
 def _is_numbering(names: Sequence[str]) -> bool:
@@ -192,12 +218,7 @@ def read_text(place: str) -> tuple[str, list[str]]:
             f"the file cannot be read ({error}); check that it is complete and that you have read "
             "permission"
         ) from None
-    encoding = next(
-        (encoding for mark, encoding in _BYTE_ORDER_MARKS.items() if content.startswith(mark)), ""
-    )
-    # In UTF-16 without a byte order mark, every second byte of Latin text is zero.
-    if not encoding and content[1:400:2].count(0) > 100:
-        encoding = "utf-16-le"
+    encoding = _evident_encoding(content)
     notes = []
     try:
         text = content.decode(encoding or "utf-8")
@@ -212,6 +233,18 @@ def read_text(place: str) -> tuple[str, list[str]]:
     return text.replace("\r\n", "\n").replace("\r", "\n").replace("\0", ""), notes
 
 
+def _evident_encoding(content: bytes) -> str:
+    """Return the encoding that a file's first bytes reveal, or "" if they reveal none."""
+    for mark, encoding in _BYTE_ORDER_MARKS.items():
+        if content.startswith(mark):
+            return encoding
+    # In UTF-16 without a byte order mark, every second byte of Latin text is zero. This test looks
+    # at 200 such bytes, of which more than half must be zero.
+    if content[1:400:2].count(0) > 100:
+        return "utf-16-le"
+    return ""
+
+
 def _table_text(place: str) -> tuple[str, list[str]]:
     """Read a delimited file's text, converting space-separated columns to comma-separated ones.
 
@@ -219,7 +252,7 @@ def _table_text(place: str) -> tuple[str, list[str]]:
     """
     text, notes = read_text(place)
     if file_extension(place) in TEXT_EXTENSIONS and not re.search("[,;\t|]", text[:SNIFF_LENGTH]):
-        text = re.sub(r"(?m)^ +| +$", "", text)
+        text = re.sub(r"(?m)^ +| +$", "", text)  # Strip the spaces at both ends of each line.
         text = re.sub(" +", ",", text)
     return text, notes
 
@@ -235,43 +268,55 @@ def _detect_layout(text: str, known: set[str]) -> tuple[str, list[str], str, int
         known: column names that identify the header row.
     """
     start = text
-    if len(text) > SNIFF_LENGTH:
+    if len(text) > SNIFF_LENGTH:  # Examine only the first whole lines, if there are any.
         start = text[: text.rfind("\n", 0, SNIFF_LENGTH) + 1] or text
-    excel_hint = re.match(r'"?sep=(.)"?\n', start)  # Excel's line, such as sep=;
+    excel_hint = re.match(r'"?sep=(.)"?\n', start)  # Excel may write a first line such as sep=;
     separator = excel_hint[1] if excel_hint else _detect_separator(start)
     rows, last_lines = _split_rows(start, separator)
     filled = [sum(bool(cell) for cell in row) for row in rows]
-    table_rows = _find_table_rows(rows, filled, known)
+    table_rows = _find_table_rows(rows, filled, known)  # These are indices into `rows`.
 
-    def rows_below(top: int) -> list[list[str]]:
-        return [rows[number] for number in table_rows if number > top]
+    def rows_below(index: int) -> list[list[str]]:
+        return [rows[number] for number in table_rows if number > index]
 
-    # The header is the first of the top 20 rows that has a known name, or else the first row.
+    # The table starts at the first of its top 20 rows that has a known column name. If there is no
+    # such row, it starts at its first row. `top` is the index of that row.
     headers = (n for n in table_rows[:20] if _is_header(rows[n], rows_below(n), known))
     top = next(headers, table_rows[0])
-    names = rows[top]
+    top_row = rows[top]
     below = rows_below(top)
-    widths = Counter(len(row) for row in below or [names])
-    width = max(len(names), _most_common(widths))
-    if _is_data(names, below, known):  # There is no header, so the columns are numbered.
-        below = [names, *below]
-        lines_above_body = last_lines[top - 1] if top else 0
+    widths = Counter(len(row) for row in below or [top_row])
+    width = max(len(top_row), _most_common(widths))
+
+    if _is_data(top_row, below, known):  # There is no header, so the columns are numbered.
         names = [str(number + 1) for number in range(width)]
+        lines_above_body = last_lines[top - 1] if top else 0
     else:
+        names = _padded_names(top_row, below, width)
         lines_above_body = last_lines[top]
-    # Unnamed columns come last, except that R writes no header for its first column of row names.
-    if below and all(len(row) > len(names) and row[-1] for row in below):
-        names = [*[""] * (width - len(names)), *names]
-    names += [""] * (width - len(names))
+    # Splitting off that many lines leaves the rest of the text as the last item.
     body = (text + "\n").split("\n", lines_above_body)[lines_above_body]
-    skipped = sum(count > 0 for count in filled[:top])
-    if excel_hint:  # The hint is no title.
-        skipped -= 1
-    return separator, names, body, skipped
+
+    title_count = sum(count > 0 for count in filled[:top])
+    if excel_hint:  # The hint was counted, but it is not a title.
+        title_count -= 1
+    return separator, names, body, title_count
+
+
+def _padded_names(header: list[str], below: list[list[str]], width: int) -> list[str]:
+    """Return `width` column names, with "" for the columns that the header does not cover."""
+    padding = [""] * (width - len(header))
+    # R writes row names as the first column, without a name in the header. Every row is then longer
+    # than the header, and not merely because it ends with a delimiter.
+    has_row_names = below and all(len(row) > len(header) and row[-1] for row in below)
+    return [*padding, *header] if has_row_names else [*header, *padding]
 
 
 def _split_rows(text: str, separator: str) -> tuple[list[list[str]], list[int]]:
-    """Return the cells of each row, and its last line's number; a quoted cell may span lines."""
+    """Return the cells of each row, and the number of the line on which each row ends.
+
+    Lines count from 1. A row has several lines if a quoted cell contains a line break.
+    """
     rows = []
     last_lines = []
     reader = csv.reader(StringIO(text), delimiter=separator, skipinitialspace=True)
@@ -289,6 +334,7 @@ def _find_table_rows(rows: list[list[str]], filled: list[int], known: set[str]) 
     fill_counts = Counter(count for count in filled if count)
     if not fill_counts:
         raise BadDataError("the file is empty; provide a header row and one row per sample")
+    # A row of the table fills at least two cells, and at least 60 % as many as a typical row.
     min_filled = max(2, 0.6 * _most_common(fill_counts))
     if table_rows := [number for number, count in enumerate(filled) if count >= min_filled]:
         return table_rows
@@ -317,14 +363,15 @@ def _detect_separator(start: str) -> str:
     best = ","
     best_share = 0.0
     for candidate in "\t;|,":
-        widths = Counter(
+        # Count how many rows have each number of columns if `candidate` is the delimiter.
+        rows_by_width = Counter(
             len(row) for row in csv.reader(StringIO(start), delimiter=candidate) if row
         )
-        rows = widths.total()  # a quoted cell may span several lines
-        widths.pop(1, None)  # These rows do not contain the candidate.
-        if not widths:
+        row_count = rows_by_width.total()
+        rows_by_width.pop(1, None)  # Rows with one column do not contain the candidate.
+        if not rows_by_width:
             continue
-        share = max(widths.values()) / rows
+        share = max(rows_by_width.values()) / row_count
         if share > best_share:
             best = candidate
             best_share = share
@@ -334,31 +381,38 @@ def _detect_separator(start: str) -> str:
 def _is_data(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
     """Return whether a CSV file's first row, `cells`, holds data rather than column names.
 
-    `below` holds the following rows. Pandas' default column names 0, 1, … count as a header.
+    `below` holds the following rows, and `known` the column names that identify a header.
     """
     numbers = [cell for cell in cells if re.fullmatch(r"[-+]?\d*[.,]?\d+([eE][-+]?\d+)?", cell)]
+    words = [cell for cell in cells if cell not in numbers]
+    # The numbers 0, 1, 2, … are the default column names of pandas, and so a header.
     default_names = [str(n) for n in range(len(numbers))]
     if numbers and numbers == default_names:
         return False
-    words = [cell for cell in cells if cell not in numbers]
-    if any(name_key(word) in {*known, *TEXT_COLUMNS} for word in words):
-        below = [row for row in below if row != cells]  # the header may be repeated
 
-    # Values recur in their columns, and names do not.
+    # The main test is that values recur in their columns, whereas names do not. Concatenated files
+    # repeat their header, however, so copies of a row with a recognized name are disregarded.
+    has_recognized_name = any(name_key(word) in {*known, *TEXT_COLUMNS} for word in words)
+    if has_recognized_name:
+        below = [row for row in below if row != cells]
     recurring = [cell for index, cell in enumerate(cells) if cell and _recurs(cell, index, below)]
     filled = [cell for cell in cells if cell]
     if 2 * len(recurring) > len(filled):
         return True
-    # Weaker signs count only in a row that has numbers and no known column name.
+
+    # Otherwise, a row without numbers is a header, and so is a row with a known column name.
     if not numbers or _is_header(cells, below, known):
         return False
+    # A row with numbers is data if one of its words recurs, as a class name does, or if most of its
+    # cells are numbers.
     has_recurring_word = any(cell in words for cell in recurring)
     return has_recurring_word or len(numbers) > len(cells) / 2
 
 
 def _recurs(cell: str, column: int, below: Sequence[Sequence[str]]) -> bool:
     """Return whether a cell's text occurs again in its column of the rows `below`."""
-    return any(row[column : column + 1] == [cell] for row in below)  # A row may be too short.
+    # Unlike an index, a slice also works on a row that is too short.
+    return any(row[column : column + 1] == [cell] for row in below)
 
 
 def _is_header(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
@@ -367,8 +421,9 @@ def _is_header(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[
     A cell does not count if it also occurs in its column in the rows `below`, like "y" in a yes/no
     column.
     """
+    # Concatenated files repeat their header, so copies of a row without numbers are disregarded.
     if not any(map(_NUMBER.fullmatch, cells)):
-        below = [row for row in below if row != cells]  # the header may be repeated
+        below = [row for row in below if row != cells]
     return any(
         name_key(cell) in known and not _recurs(cell, column, below)
         for column, cell in enumerate(cells)
@@ -381,32 +436,60 @@ def _read_columns(body: str, separator: str, names: Sequence[str]) -> tuple[pa.T
     Copies of the header row, as left by concatenating files, are removed. Return the table and the
     number of such copies.
     """
-    import pyarrow as pa
     import pyarrow.compute as pc
 
     if not body.strip(f" \n{separator}"):
         raise BadDataError(
             "the file has a header but no rows; add one row per sample below the header"
         )
+    # The names may be empty or repeated, so the columns are first named by their positions.
     positions = [str(number) for number in range(len(names))]
     table = _parse(body, separator, positions)
-    quoted_tsv = separator == "\t" and '"' in body
-    # A tab in a cell suggests that its quotation marks are text, unless the tab indents a line.
-    if quoted_tsv and (_STRAY_QUOTE.search(body) or _any_cell_matches(table, r"(^|[^\n\t])\t")):
+    if separator == "\t" and _has_literal_quotes(body, table):
         table = _parse(body, separator, positions, quotes=False)
     columns = [pc.utf8_trim_whitespace(column) for column in table.columns]
 
+    # Copies of the header cannot be told from data if it has a single name or only numbers.
     repeats = 0
     if len(names) > 1 and not _is_numbering(names):
-        # Each concatenated file may start with a byte order mark.
-        is_header = pc.equal(pc.utf8_trim(columns[0], '\ufeff"'), names[0])
-        for name, column in zip(names[1:], columns[1:], strict=True):
-            is_header = pc.and_(is_header, pc.equal(column, name))
+        is_header = _equals_header(columns, names)
         repeats = pc.sum(is_header).as_py() or 0
         if repeats:
             columns = [column.filter(pc.invert(is_header)) for column in columns]
+    return _named_table(columns, names), repeats
 
-    # Columns without a name and values are dropped, and repeated names are made unique.
+
+def _has_literal_quotes(body: str, table: pa.Table) -> bool:
+    """Return whether the quotation marks of a TSV file are text, rather than delimiters of cells.
+
+    `table` is the file's `body` as parsed with quoting.
+    """
+    if '"' not in body:
+        return False
+    if _STRAY_QUOTE.search(body):
+        return True
+    # An unmatched quotation mark joins several cells, which leaves tabs inside the joined cell. The
+    # pattern ignores the tabs at the start of a cell's later lines, which are indentation.
+    return _any_cell_matches(table, r"(^|[^\n\t])\t")
+
+
+def _equals_header(columns: Sequence[pa.ChunkedArray], names: Sequence[str]) -> pa.ChunkedArray:
+    """Return a Boolean mask of the rows in which every cell equals its column's name."""
+    import pyarrow.compute as pc
+
+    # Each concatenated file may start with a byte order mark. A quoted cell after that mark also
+    # keeps its quotation marks.
+    is_header = pc.equal(pc.utf8_trim(columns[0], '\ufeff"'), names[0])
+    for name, column in zip(names[1:], columns[1:], strict=True):
+        is_header = pc.and_(is_header, pc.equal(column, name))
+    return is_header
+
+
+def _named_table(columns: Sequence[pa.ChunkedArray], names: Sequence[str]) -> pa.Table:
+    """Build a table with unique names, leaving out columns that have neither a name nor values."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
     kept: dict[str, pa.ChunkedArray] = {}
     for name, column in zip(names, columns, strict=True):
         if name or pc.any(pc.not_equal(column, "")).as_py():
@@ -414,7 +497,7 @@ def _read_columns(body: str, separator: str, names: Sequence[str]) -> tuple[pa.T
             while unique_name in kept:
                 unique_name += ".1"
             kept[unique_name] = column
-    return pa.table(kept), repeats
+    return pa.table(kept)
 
 
 def _any_cell_matches(table: pa.Table, pattern: str) -> bool:
@@ -442,12 +525,12 @@ def _parse(body: str, separator: str, positions: Sequence[str], quotes: bool = T
             ),
             pcsv.ConvertOptions(column_types=dict.fromkeys(positions, pa.string())),
         )
-    except pa.ArrowInvalid:
+    except pa.ArrowInvalid:  # Arrow rejects rows with too few or too many cells.
         return _parse_ragged(body, separator, positions)
 
 
 def _parse_ragged(body: str, separator: str, positions: Sequence[str]) -> pa.Table:
-    """Parse CSV text whose rows differ in length, padding short rows with empty cells."""
+    """Parse CSV text with Python's slower parser, padding short rows with empty cells."""
     import pyarrow as pa
 
     rows: list[list[str]] = []
@@ -484,9 +567,10 @@ def _drop_non_data_rows(table: pa.Table, label_keys: set[str]) -> tuple[pa.Table
         notes.append(f"the row below the header is not data and is ignored ({_preview(table, 0)})")
         table = table.slice(1)
     end = _footer_start(table, label_index)
-    if 0 < len(table) - end < _MAX_FOOTER_ROWS:
+    footer_rows = len(table) - end
+    if 0 < footer_rows < _MAX_FOOTER_ROWS:
         notes.append(
-            f"the last {len(table) - end} rows are totals or have no label, and are ignored "
+            f"the last {footer_rows} rows are totals or have no label, and are ignored "
             f"({_preview(table, end)})"
         )
         table = table.slice(0, end)
@@ -497,7 +581,7 @@ def _drop_empty_rows(table: pa.Table) -> pa.Table:
     import pyarrow.compute as pc
 
     empty = pc.equal(table[0], "")
-    if not pc.any(empty).as_py():
+    if not pc.any(empty).as_py():  # The first column usually shows that no row is empty.
         return table
     for column in table.columns[1:]:
         empty = pc.and_(empty, pc.equal(column, ""))
@@ -505,18 +589,25 @@ def _drop_empty_rows(table: pa.Table) -> pa.Table:
 
 
 def _starts_with_units(table: pa.Table, label_index: int | None) -> bool:
-    """Return whether the first row has neither a label nor digits, or has words above numbers."""
+    """Return whether the first row holds units, such as "cm" and "kg", rather than data."""
     cells = [column[0].as_py() for column in table.columns]
     lacks_label = label_index is not None and not cells[label_index]
-    return (lacks_label and not any(map(_has_digits, cells))) or _is_annotation(table, 0)
+    if lacks_label and not any(map(_has_digits, cells)):
+        return True
+    # Units are words in all of the numeric columns in which the row has a cell.
+    in_numeric_columns = _cells_in_numeric_columns(table, 0, table.slice(1, _NEIGHBOUR_ROWS))
+    return bool(in_numeric_columns) and not any(map(_is_number, in_numeric_columns))
 
 
 def _footer_start(table: pa.Table, label_index: int | None) -> int:
     """Return the index at which the trailing totals and rows without a label begin."""
+    # Move up from the end. The first two rows are never a footer.
+    earliest = max(2, len(table) - _MAX_FOOTER_ROWS)
     end = len(table)
-    while end > max(2, len(table) - _MAX_FOOTER_ROWS):
-        cells = [column[end - 1].as_py() for column in table.columns]
-        is_total = any(_TOTAL.match(cell) for cell in cells) and _is_annotation(table, end - 1)
+    while end > earliest:
+        row = end - 1
+        cells = [column[row].as_py() for column in table.columns]
+        is_total = any(_TOTAL.match(cell) for cell in cells) and _has_word_below_numbers(table, row)
         lacks_label = label_index is not None and not cells[label_index]
         if not is_total and not lacks_label:
             break
@@ -524,31 +615,26 @@ def _footer_start(table: pa.Table, label_index: int | None) -> int:
     return end
 
 
-def _preview(table: pa.Table, row: int) -> str:
-    cells = [column[row].as_py() for column in table.columns]
-    return join_first([cell[:40] for cell in cells if cell])
+def _has_word_below_numbers(table: pa.Table, row: int) -> bool:
+    """Return whether a row has a word, such as "Total", in a column that has numbers above it."""
+    above = table.slice(max(0, row - _NEIGHBOUR_ROWS), min(_NEIGHBOUR_ROWS, row))
+    return not all(map(_is_number, _cells_in_numeric_columns(table, row, above)))
 
 
-def _is_annotation(table: pa.Table, row: int) -> bool:
-    """Return whether a table row looks like units or a footnote rather than data.
-
-    Such a row has text in columns where the neighbouring rows have numbers.
-    """
-    # The first row is compared with those below it, and a footer with those above it.
-    if row == 0:
-        neighbours = table.slice(1, _NEIGHBOUR_ROWS)
-    else:
-        neighbours = table.slice(max(0, row - _NEIGHBOUR_ROWS), min(_NEIGHBOUR_ROWS, row))
-    has_word = False
+def _cells_in_numeric_columns(table: pa.Table, row: int, neighbours: pa.Table) -> list[str]:
+    """Return a row's non-empty cells in the columns where the `neighbours` have only numbers."""
+    cells = []
     for name, column in zip(neighbours.column_names, neighbours.columns, strict=True):
         cell = table[name][row].as_py()
-        if not cell or not all(map(_is_number, column.to_pylist())):
-            continue
-        if not _is_number(cell):
-            has_word = True
-        elif row == 0:  # Totals have numbers, but units do not.
-            return False
-    return has_word
+        if cell and all(map(_is_number, column.to_pylist())):
+            cells.append(cell)
+    return cells
+
+
+def _preview(table: pa.Table, row: int) -> str:
+    """Return the first non-empty cells of a row, shortened for a message."""
+    cells = [column[row].as_py() for column in table.columns]
+    return join_first([cell[:40] for cell in cells if cell])
 
 
 def _has_digits(cell: str) -> bool:
@@ -556,4 +642,5 @@ def _has_digits(cell: str) -> bool:
 
 
 def _is_number(cell: str) -> bool:
+    """Return whether a cell fits a numeric column: it holds a number or marks a missing value."""
     return cell.lower() in parsing.MISSING or bool(_NUMBER.fullmatch(cell))

@@ -1,9 +1,11 @@
 """Read Hugging Face datasets through the `datasets` library.
 
-Each split becomes an Arrow table and then a `RawSplit`, which holds its samples, labels and client
-IDs, and notes for the user. The arguments `label` and `client` name the label and client columns,
-or are "" to use the recognized names. `TESTS` has the names of evaluation splits in order of
-preference.
+`load` fetches a dataset, and `read_splits` converts its training and test splits. Each split
+becomes an Arrow table and then a `RawSplit`, which holds its samples, labels and client IDs, and
+notes for the user.
+
+The arguments `label` and `client` name the label column and the client column. If one is "", the
+column is found by its usual names.
 """
 
 from __future__ import annotations
@@ -42,7 +44,9 @@ def load(name: str) -> Any:
     try:
         import datasets
 
-        if getattr(datasets, "__file__", "") is None:  # a local folder that is named datasets
+        # Without the library, Python imports any local folder named "datasets" as a namespace
+        # package, whose `__file__` is None.
+        if getattr(datasets, "__file__", "") is None:
             raise ImportError
     except ImportError:
         raise BadDataError(
@@ -61,12 +65,20 @@ def load(name: str) -> Any:
         with _from_cache_if_offline():
             return datasets.load_dataset(repository, config or None)
     except Exception as error:  # the library raises many unrelated types
-        # Keep the first line of the library's message, without the details in parentheses.
-        reason = (str(error).splitlines() or [""])[0].partition(" (")[0][:160]
+        reason = _short_reason(error)
         raise BadDataError(
             f"the dataset cannot be loaded ({type(error).__name__}: {reason}); check its name and "
             "the network connection, or use a local copy"
         ) from None
+
+
+def _short_reason(error: Exception) -> str:
+    """Return the start of an error's first line, without any details in parentheses."""
+    lines = str(error).splitlines()
+    if not lines:
+        return ""
+    summary, _, _ = lines[0].partition(" (")
+    return summary[:160]
 
 
 def _is_saved_dataset(folder: str) -> bool:
@@ -82,6 +94,7 @@ def _from_cache_if_offline() -> Iterator[None]:
     from huggingface_hub import constants
     from huggingface_hub.utils import get_session
 
+    # The two libraries each have their own offline flag.
     before = datasets.config.HF_HUB_OFFLINE, constants.HF_HUB_OFFLINE
     if not any(before):
         try:
@@ -107,20 +120,22 @@ def read_splits(
     splits = _splits_by_name(dataset)
     train_rows = to_arrow(splits["train"], client)
     columns.check_client(train_rows.column_names, client)
-    hidden_note = ""
-    examined = ["train"]  # A note lists all other splits as ignored.
-    for name in TESTS:
+
+    # Try the evaluation splits in order of preference, until one has public labels.
+    examined = ["train"]  # The splits that are not examined are listed in a note as ignored.
+    hidden_note = ""  # This note names the last split that was rejected for its hidden labels.
+    for name in TESTS:  # "test", "validation", "dev" and similar names
         if name not in splits:
             continue
-        # The test table is renumbered to give each class the same index as the training table.
+        examined.append(name)
+        # The two splits may number their classes differently, so the test table is renumbered to
+        # match the training table. `classes` holds the resulting class names of each column.
         (_, test_rows), classes, class_notes = columns.align_class_columns(
-            [train_rows, to_arrow(splits[name], client)],
-            [class_names(splits["train"]), class_names(splits[name])],
+            tables=[train_rows, to_arrow(splits[name], client)],
+            names=[class_names(splits["train"]), class_names(splits[name])],
         )
         test = _to_raw_split(test_rows, classes, label, client)
-        examined.append(name)
-        has_public_labels = isinstance(test.labels, EncodedImages) or (test.labels != -1).any()
-        if has_public_labels:
+        if _has_public_labels(test):
             unused_note = ignored_note("splits", splits, examined)
             train = _to_raw_split(train_rows, classes, label, client)
             return train.with_notes(hidden_note, *class_notes, unused_note), test
@@ -130,6 +145,13 @@ def read_splits(
     unused_note = ignored_note("splits", splits, examined)
     train = _to_raw_split(train_rows, class_names(splits["train"]), label, client)
     return train.with_notes(hidden_note, unused_note), None
+
+
+def _has_public_labels(split: RawSplit) -> bool:
+    """Return whether a split has real labels. Benchmarks hide them by setting all to −1."""
+    if isinstance(split.labels, EncodedImages):  # The labels are segmentation masks.
+        return True
+    return bool((split.labels != -1).any())
 
 
 def _splits_by_name(dataset: Any) -> dict[str, Any]:
@@ -163,7 +185,8 @@ def is_transformed(split: Any) -> bool:
     if not hasattr(split, "__len__"):  # a streaming dataset
         return False
     modes = (getattr(feature, "mode", None) for feature in split.features.values())
-    return split.format["type"] == "custom" or any(mode not in (None, "RGB") for mode in modes)
+    has_transform = split.format["type"] == "custom"
+    return has_transform or any(mode not in (None, "RGB") for mode in modes)
 
 
 def class_names(split: Any) -> dict[str, tuple[str, ...]]:
@@ -188,7 +211,8 @@ def to_arrow(split: Any, client: str = "") -> Any:
     rows = split.with_format("arrow")[:]
     if split.format["output_all_columns"]:
         return rows
-    # Label and client columns are kept even if they are hidden. `name_key` normalizes a spelling.
+    # Label and client columns are kept even if they are hidden. `LABELS` and `client_keys` give
+    # their possible names, and `name_key` makes the comparison ignore case and spacing.
     visible = {*map(name_key, split.format["columns"]), *LABELS, *client_keys(client)}
     return rows.select([name for name in rows.column_names if name_key(name) in visible])
 
@@ -198,25 +222,38 @@ def _to_raw_split(
 ) -> RawSplit:
     """Extract samples and labels from an Arrow table, and attach the names of the classes.
 
-    `classes` holds the class names of each Hugging Face `ClassLabel` column. If there is only one,
-    it is the label column of a table of images or lists that otherwise has none.
+    `classes` holds the class names of each Hugging Face `ClassLabel` column.
     """
-    try:
-        split = columns.to_split(rows, label, client)
-    except BadDataError:
-        # If the table lacks a label column, try again with its only `ClassLabel` column.
-        candidates = [name for name in classes if name_key(name) not in client_keys(client)]
-        if label or len(candidates) != 1 or columns.find_column(rows.column_names, LABELS):
-            raise
-        split = columns.to_split(rows, candidates[0], client)
-        # `split.sample` names the column that holds whole samples, such as images. Without one,
-        # the `ClassLabel` column may be just a feature, so the first error stands.
-        if not split.sample:
-            raise
-        split = split.with_notes(Info(f"the labels are the classes in column {split.label}"))
+    split = _find_samples_and_labels(rows, classes, label, client)
     if isinstance(split.labels, EncodedImages):  # The labels are segmentation masks.
         return split
     are_class_indices = split.labels.dtype.kind in "iu" and split.labels.min(initial=0) >= 0
-    if are_class_indices:
-        split = replace(split, classes=classes.get(split.label, ()))
+    if are_class_indices:  # `split.label` is the name of the label column.
+        return replace(split, classes=classes.get(split.label, ()))
     return split
+
+
+def _find_samples_and_labels(
+    rows: Any, classes: Mapping[str, tuple[str, ...]], label: str, client: str
+) -> RawSplit:
+    """Convert an Arrow table to a split, guessing the label column if the table seems to lack one.
+
+    For example, a table with an image column and a single `ClassLabel` column named "species" gets
+    its labels from "species".
+    """
+    try:
+        return columns.to_split(rows, label, client)
+    except BadDataError:
+        class_columns = [name for name in classes if name_key(name) not in client_keys(client)]
+        can_guess = (
+            not label
+            and len(class_columns) == 1
+            and not columns.find_column(rows.column_names, LABELS)
+        )
+        if can_guess:
+            split = columns.to_split(rows, class_columns[0], client)
+            # `split.sample` names the column that holds whole samples, such as images. Without such
+            # a column, the data is tabular, and the `ClassLabel` column may be just a feature.
+            if split.sample:
+                return split.with_notes(Info(f"the labels are the classes in column {split.label}"))
+        raise  # The guess did not help, so the original error is reported.
