@@ -67,6 +67,8 @@ class L2C(fs.Algorithm):
 
     def select(self, server: fs.Server, candidates: list[int]) -> list[int]:
         """Return the neighbours that the node has not removed."""
+        # In gossip, `server` is the node that aggregates, and `candidates` are its neighbours.
+        # `aggregate` stores "peers" in round `prune_round`. Until then, all neighbours are kept.
         peers = server.state.get("peers", candidates)
         return [candidate for candidate in candidates if candidate in peers]
 
@@ -74,37 +76,44 @@ class L2C(fs.Algorithm):
         """Train on the samples that are not held out, and send the change."""
         model = client.model
         n = client.num_samples
-        count = max(1, int(self.validation * n))
-        # The validation samples are drawn in the first round and then kept.
-        is_held_out = client.state.setdefault("is_held_out", torch.randperm(n) < count)
-        # None selects all samples, so a single sample serves both purposes.
+        num_held_out = max(1, int(self.validation * n))
+        # This mask is True at `num_held_out` random positions. The first round's mask is kept.
+        is_held_out = client.state.setdefault("is_held_out", torch.randperm(n) < num_held_out)
+        # A node with a single sample also trains on it, because `indices=None` selects all samples.
         training = ~is_held_out if n > 1 else None
         client.train(model, loader=client.loader(indices=training))
         client.state["buffers"] = dict(model.named_buffers())  # These are not sent or mixed.
         trained = {name: w.detach() for name, w in model.named_parameters() if w.requires_grad}
+        # `message["model"]` holds the weights from before local training.
         return {"change": {name: w - message["model"][name] for name, w in trained.items()}}
 
     def aggregate(self, server: fs.Server, updates: list[fs.Update]) -> None:
         """Apply the weighted changes, and then improve the weights."""
         changes = {update.client_id: update["change"] for update in updates}
-        # In gossip, `server` is the node that aggregates. `server.model` is its model from before
-        # local training, and `server.client` has its data and the state of `client_update`.
+        # `server.model` is this node's model from before local training, and `server.client` has
+        # the node's data and the state that `client_update` has stored.
         node = server.client
         state = server.state
         # α has one entry per node, and the softmax covers the nodes whose changes have arrived.
         alpha = state.setdefault("alpha", torch.zeros(server.num_clients)).requires_grad_()
         mixing_weights = alpha[list(changes)].softmax(0)
+
+        # The new model has the node's own buffers, and the parameters w + Σ weightⱼ Δⱼ.
         server.model.load_state_dict(node.state["buffers"], strict=False)
         for name, change in fs.average(changes.values(), mixing_weights.tolist()).items():
             server.model.get_parameter(name).detach().add_(change)
 
-        # The new model is linear in the mixing weights, so ∂loss/∂weightⱼ = ∇loss · Δⱼ, the slope.
-        # Autograd carries the slopes back through the softmax to α.
+        # By the chain rule, ∂loss/∂weightⱼ = ∇loss · Δⱼ, the slope of the validation loss along Δⱼ.
+        # Autograd carries these slopes back through the softmax to α.
         slopes = self.slopes(server, list(changes.values()))
-        # Adam is created anew in each round, and its moments are kept in `state`.
-        optimizer = torch.optim.Adam([alpha], self.mixing_lr, weight_decay=self.mixing_decay)
-        optimizer.load_state_dict(optimizer.state_dict() | {"state": state.get("adam", {})})
         (alpha.grad,) = torch.autograd.grad(mixing_weights, alpha, grad_outputs=slopes)
+
+        # Adam is created anew in each round. The "state" entry of its state dict has the moments
+        # and the step count, so that entry is restored before the step and saved after it.
+        optimizer = torch.optim.Adam([alpha], self.mixing_lr, weight_decay=self.mixing_decay)
+        checkpoint = optimizer.state_dict()
+        checkpoint["state"] = state.get("adam", {})
+        optimizer.load_state_dict(checkpoint)
         optimizer.step()
         state["adam"] = optimizer.state_dict()["state"]
 
@@ -121,16 +130,21 @@ class L2C(fs.Algorithm):
         for layer in model.modules():
             layer.training = isinstance(layer, nn.RNNBase)
         # Every change has the same keys, which are the names of the trained parameters.
-        parameters = [model.get_parameter(name) for name in changes[0]]
+        names = list(changes[0])
+        parameters = [model.get_parameter(name) for name in names]
+
+        # Accumulate the gradient of the mean validation loss. Each mini-batch's mean loss is
+        # weighted by the mini-batch's share of the validation samples.
         is_held_out = node.state["is_held_out"]
-        total = [torch.zeros_like(parameter) for parameter in parameters]
+        totals = [torch.zeros_like(parameter) for parameter in parameters]
         for x, y in node.loader(shuffle=False, augment=False, indices=is_held_out):
             loss = node.loss(node.predict(model, x), y) * len(y) / int(is_held_out.sum())
-            gradients = torch.autograd.grad(loss, parameters, materialize_grads=True)
-            total = [a + b for a, b in zip(total, gradients, strict=True)]
-        gradient = dict(zip(changes[0], total, strict=True))
-        products = [
+            grads = torch.autograd.grad(loss, parameters, materialize_grads=True)
+            totals = [total + grad for total, grad in zip(totals, grads, strict=True)]
+        gradient = dict(zip(names, totals, strict=True))
+
+        inner_products = [
             float(sum((gradient[name] * delta).sum() for name, delta in change.items()))
             for change in changes
         ]
-        return torch.tensor(products)
+        return torch.tensor(inner_products)

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 CONNECT_DRAWS = 100
 """The most graphs that `connect=resample` draws in search of a connected one."""
 MAX_EDGES = 50_000_000
+"""A graph that is expected to have more edges is rejected."""
 
 
 class Graph(Part):
@@ -74,23 +75,27 @@ class Graph(Part):
         """Convert the NetworkX graph `value` to `graph.*` settings that list its edges as text."""
         if not isinstance(value, nx.Graph):
             return super().settings_for(value)
-        weighted = any(weight != 1 for *_, weight in value.edges(data="weight", default=1))
+        is_weighted = any(weight != 1 for *_, weight in value.edges(data="weight", default=1))
         is_numbered = set(value) == set(range(len(value)))
         is_named = all(isinstance(node, str) for node in value)
-        if weighted or not (is_numbered or is_named) or not value.number_of_edges():
+        is_usable = not is_weighted and (is_numbered or is_named) and value.number_of_edges() > 0
+        if not is_usable:
             raise ValueError(
                 f"graph={value}: this NetworkX graph cannot serve as a topology; use the nodes 0 "
                 f"to {len(value) - 1} (see networkx.convert_node_labels_to_integers) or the "
                 "clients' names, at least one edge, and no edge weights"
             )
-        # An undirected edge lists its smaller node first, so that equal graphs give equal text.
-        order: Any = tuple if value.is_directed() else sorted
-        pairs = sorted(map(order, value.edges()))
+        pairs: list[Any]
+        if value.is_directed():
+            pairs = sorted(tuple(edge) for edge in value.edges())
+        else:  # Each edge lists its smaller node first, so that equal graphs give equal text.
+            pairs = sorted(sorted(edge) for edge in value.edges())
+        # Spaces separate the edges, as in "0-1 1-2", so a space in a node's name becomes "_".
         edges = " ".join(f"{u}-{v}".replace(" ", "_") for u, v in pairs)
         return {"name": "edge_list", "file": "", "edges": edges, "directed": value.is_directed()}
 
     def _for_data(self, data: Data) -> Graph:
-        """Return this topology with what it needs to know about the data's clients."""
+        """Return the topology to use with `data`; a subclass may depend on the data's clients."""
         return self
 
     def _draw_edges(self, clients: int, rng: np.random.Generator) -> EdgeList:
@@ -135,7 +140,7 @@ class Graph(Part):
                 f"the limit is {MAX_EDGES:,}; use a sparser graph or lower data.clients"
             )
         if self.connect == "resample":
-            self.network(run, 1)
+            self.network(run, 1)  # It raises NotConnectedError if no draw is connected.
 
 
 def draw_graph(graph: Graph, clients: int, rng: np.random.Generator) -> Any:
@@ -148,13 +153,13 @@ def draw_graph(graph: Graph, clients: int, rng: np.random.Generator) -> Any:
     if type(graph).draw is Graph.draw:  # No subclass overrides `draw`.
         return graph._draw_edges(clients, rng)
     drawn: Any = graph.draw(clients, rng)
-    if isinstance(drawn, np.ndarray) or sparse.issparse(drawn):
-        if drawn.shape == (clients, clients):
-            matrix = sparse.csr_array(drawn.astype(np.float64))
-            matrix.sum_duplicates()
-            matrix.eliminate_zeros()
-            return matrix
-    elif isinstance(drawn, nx.Graph) and set(drawn) == set(range(clients)):
+    is_matrix = isinstance(drawn, np.ndarray) or sparse.issparse(drawn)
+    if is_matrix and drawn.shape == (clients, clients):
+        matrix = sparse.csr_array(drawn.astype(np.float64))
+        matrix.sum_duplicates()
+        matrix.eliminate_zeros()
+        return matrix
+    if isinstance(drawn, nx.Graph) and set(drawn) == set(range(clients)):
         return drawn
     raise ValueError(
         f"{type(graph).__name__}.draw: returned {type(drawn).__name__}, but must return a graph on "
@@ -169,28 +174,37 @@ def sample_graph(graph: Graph, run: RunSettings, round: int) -> Any:
     The result is an `EdgeList`, or a custom topology's NetworkX graph or CSR mixing matrix.
     """
     clients = run.data.clients
+    # A fixed graph uses the random stream of round 0 in every round, so it is always drawn alike.
     rng = seeds.stream(run.seed, "graph", round if graph.resample else 0)
     drawn, needs_bridges = _draw_acceptable(graph, clients, rng)
-    has_weights = topology.is_mixing_matrix(drawn)
-    if has_weights:
-        # Normalize the CSR matrix's rows again, because float32 weights sum to 1 only roughly.
+    drops_links = bool(graph.link_drop) and round != 0  # No link fails in round 0.
+
+    def surviving_edges(links: Any) -> EdgeList:
+        """Return the edges of `links` that do not fail in this round."""
+        failure_rng = seeds.stream(run.seed, "link_drop", round)
+        return EdgeList.of(links).drop_links(graph.link_drop, failure_rng)
+
+    if topology.is_mixing_matrix(drawn):
+        # Divide each entry of the CSR matrix by its row's sum, because weights that were computed
+        # in float32 sum to 1 only roughly.
         entries_per_row = np.diff(drawn.indptr)
         drawn.data /= np.repeat(drawn.sum(axis=1), entries_per_row)
-    elif hasattr(drawn, "tocsr"):  # Any other sparse matrix is an adjacency matrix.
-        drawn = EdgeList.of(drawn)
-    if needs_bridges:
-        if has_weights:
+        if needs_bridges:
             raise ValueError(
                 f"graph.connect=bridge: the topology {graph.display_name} returned a disconnected "
                 "mixing matrix, and fedscale cannot add edges to custom mixing weights; use "
                 "graph.connect=allow or resample"
             )
+        # `mask_links` moves the weight of each failed link to the diagonal.
+        return topology.mask_links(drawn, surviving_edges(drawn)) if drops_links else drawn
+
+    # The graph is unweighted. `EdgeList.of` accepts each of the types that `draw_graph` returns.
+    is_adjacency_matrix = hasattr(drawn, "tocsr")  # SciPy's sparse matrices have this method.
+    if is_adjacency_matrix:
+        drawn = EdgeList.of(drawn)
+    if needs_bridges:
         drawn = EdgeList.of(drawn).bridged(rng)
-    if graph.link_drop and round:
-        rng = seeds.stream(run.seed, "link_drop", round)
-        edges = EdgeList.of(drawn).drop_links(graph.link_drop, rng)
-        return topology.mask_links(drawn, edges) if has_weights else edges
-    return drawn
+    return surviving_edges(drawn) if drops_links else drawn
 
 
 def _draw_acceptable(graph: Graph, clients: int, rng: np.random.Generator) -> tuple[Any, bool]:
@@ -218,8 +232,10 @@ class _Placed(Graph):
         raise NotImplementedError
 
     def _draw_edges(self, clients: int, rng: np.random.Generator) -> EdgeList:
-        # Build the slower NetworkX graph only if a subclass overrides `shape`.
-        shape = self._shape_edges if type(self).shape is _Placed.shape else self.shape
+        # A custom subclass may override `shape`. Otherwise, `_shape_edges` gives the same structure
+        # without building a NetworkX graph, which is slower.
+        has_custom_shape = type(self).shape is not _Placed.shape
+        shape = self.shape if has_custom_shape else self._shape_edges
         return EdgeList.of(shape(clients)).relabelled(rng.permutation(clients), clients)
 
     def among(self, clients: int) -> Graph:
@@ -246,11 +262,13 @@ class Grid(_Placed):
     key: ClassVar[str] = "grid"
 
     def _shape_edges(self, clients: int) -> EdgeList:
+        # The number of rows is the largest divisor of `clients` that is at most its square root.
         rows = max(r for r in range(1, math.isqrt(clients) + 1) if clients % r == 0)
         nodes = np.arange(clients).reshape(rows, -1)
-        # Link each row to the next one, and then each column.
-        pairs = [np.stack([a[:-1].ravel(), a[1:].ravel()], axis=1) for a in (nodes, nodes.T)]
-        return EdgeList.from_pairs(clients, np.concatenate(pairs))
+        # Link each node to the one below it, and to the one on its right.
+        vertical = np.stack([nodes[:-1].ravel(), nodes[1:].ravel()], axis=1)
+        horizontal = np.stack([nodes.T[:-1].ravel(), nodes.T[1:].ravel()], axis=1)
+        return EdgeList.from_pairs(clients, np.concatenate([vertical, horizontal]))
 
 
 class Complete(Graph):
@@ -265,6 +283,7 @@ class Complete(Graph):
         return clients - 1
 
 
+# The base class of the families that have the setting `degree`.
 class _Degree(Graph):
     degree: Count = 5
     """Number of neighbours per client (the expected number for `erdos_renyi`)."""
@@ -312,7 +331,9 @@ class Regular(_Degree):
         The degree is capped at clients − 1, and raised by 1 if degree × clients is odd.
         """
         degree = min(self.degree, clients - 1)
-        return self.model_copy(update={"degree": degree + degree * clients % 2})
+        if degree * clients % 2 == 1:
+            degree += 1
+        return self.model_copy(update={"degree": degree})
 
 
 class ErdosRenyi(_Degree):
@@ -320,7 +341,7 @@ class ErdosRenyi(_Degree):
 
     key: ClassVar[str] = "erdos_renyi"
 
-    # Adding 0.0 turns −0.0 into 0.0.
+    # The validator adds 0.0, which turns −0.0 into 0.0, so that zero has a single spelling.
     probability: Annotated[
         float, Field(ge=0, le=1, allow_inf_nan=False), AfterValidator(lambda value: value + 0.0)
     ] = 0.0
@@ -333,10 +354,14 @@ class ErdosRenyi(_Degree):
         `found` holds the previous settings and `new` the overrides. If the user sets `degree`, the
         previous edge `probability` is dropped, because it would take precedence over the degree.
         """
-        return {k: v for k, v in found.items() if k != "probability" or "degree" not in new}
+        kept = dict(found)
+        if "degree" in new:
+            kept.pop("probability", None)
+        return kept
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
         """Report that `degree` is ignored when an edge probability is set."""
+        # The result maps each ignored setting to the setting that causes it to be ignored.
         return {"degree": f"graph.probability={self.probability:g}"} if self.probability else {}
 
     def check(self, run: RunSettings) -> None:
@@ -350,7 +375,8 @@ class ErdosRenyi(_Degree):
         return generators.erdos_renyi(clients, probability, rng)
 
     def _mean_degree(self, clients: int) -> float:
-        return self.probability * (clients - 1) or self.degree
+        expected = self.probability * (clients - 1)  # This is 0 if no probability is set.
+        return expected or self.degree
 
     def among(self, clients: int) -> Graph | None:
         """Return the topology to use in a round with only `clients` participating clients.
@@ -387,6 +413,7 @@ class BarabasiAlbert(Graph):
         return EdgeList.of(nx.barabasi_albert_graph(clients, self.attachments, seed=rng))
 
     def _mean_degree(self, clients: int) -> float:
+        # With m attachments, the graph has m (clients − m) edges, and each edge has two ends.
         return 2 * self.attachments * (1 - self.attachments / clients)
 
 
@@ -402,6 +429,7 @@ class RandomGeometric(Graph):
         return generators.geometric(clients, self.radius, rng)
 
     def _mean_degree(self, clients: int) -> float:
+        # Ignoring the square's border, a client is linked to all others in a disc of area πr².
         return min(1, math.pi * self.radius**2) * (clients - 1)
 
 

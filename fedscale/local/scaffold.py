@@ -2,9 +2,8 @@
 
 Without a server, the same update rule is known as gradient tracking.
 
-c_u is stored under the name prefix `kept.own`, which stays on the client, and c under `sent.all`,
-which is averaged like the model: `under` adds a prefix, and `inside` selects by it. `clients.fit`
-trains the parameters `clients.trained`, and calls `correct` on the gradients at every step.
+The code handles many clients at once. Their parameters, gradients and variates are each a
+`Payload`: a dict of tensors with one row per client, which supports elementwise arithmetic.
 """
 
 from __future__ import annotations
@@ -28,13 +27,17 @@ class Scaffold(Local):
     """
 
     key: ClassVar[str] = "scaffold"
+    # The optimizer must allow a round's mean gradient to be recovered from the parameter change.
     needs: ClassVar[Set[str]] = {"mean gradients"}
+    # These two attributes reject runs with differential privacy, and asynchronous runs.
     _privacy_conflict: ClassVar[str] = "sends unprotected control variates"
     _synchronous_only: ClassVar[bool] = True
 
     def initial(self, clients: Clients) -> Payload:
         """Initialize the local and global control variates to zero."""
-        zero = 0 * clients.trained
+        zero = 0 * clients.trained  # `trained` holds the trainable parameters.
+        # `under` adds a prefix to the names. The prefix "kept." keeps c_u on its client, and the
+        # prefix "sent." has c sent and averaged like the model.
         return zero.under("kept.own") | zero.under("sent.all")
 
     def train(self, clients: Clients) -> Payload:
@@ -46,12 +49,18 @@ class Scaffold(Local):
         def correct(grads: Payload, params: Payload, c_u: Payload, c: Payload) -> Payload:
             return grads - c_u + c
 
+        # `inside` selects the tensors with a prefix, and removes the prefix from their names.
         c_u = clients.payload.inside("kept.own")
         c = clients.payload.inside("sent.all")
+        # `fit` trains locally. At each step, it passes the gradients, `c_u` and `c` to `correct`.
         fit = clients.fit(clients.trained, correct=correct, c_u=c_u, c=c)
+
+        # Option II sets c_u⁺ = c_u − c + (w_before − w_after) / (steps · lr). The last term is
+        # `fit.mean_gradient`, so c_u⁺ − c_u = mean_gradient − c. Without a step, c_u is unchanged.
         has_trained = fit.steps > 0
-        change = (fit.mean_gradient - c) * has_trained  # c_u⁺ − c_u
+        change = (fit.mean_gradient - c) * has_trained
         c_u = c_u + change
-        # Aggregation averages the clients' copies of c, which adds (1/M) Σ change to it.
+        # If a server averages k of the M clients equally, `participation_weight` is k/M. Averaging
+        # their copies of c therefore adds (1/k) Σ (k/M) change = (1/M) Σ change to c.
         c = c + change * clients.participation_weight
         return fit.params | c_u.under("kept.own") | c.under("sent.all")

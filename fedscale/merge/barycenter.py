@@ -1,8 +1,7 @@
 """Aggregate prompts by their Wasserstein barycenter, using the POT optimal transport library.
 
-`ot` in the code is POT's module; `ot` in the class docstring is another rule, `merge.name=ot`. The
-`neighbourhood` has the prompts that were `received`, with a row per sender, and the mixing
-`weights`, with a row per receiver. A `place` is a receiver's position in `neighbourhood.ids`.
+Each client trains a set of prompt vectors, whose order has no meaning. The barycenter is the set
+with the lowest weighted transport cost to the senders' sets, so it needs no common order.
 """
 
 from __future__ import annotations
@@ -21,6 +20,7 @@ SINKHORN_STEPS = 100
 """The most Sinkhorn iterations per transport plan."""
 
 
+# In the docstring, `ot` refers to another aggregation rule, `merge.name=ot`.
 class Barycenter(Merge):
     """Aggregate prompts by their balanced Wasserstein barycenter, and heads by the weighted mean.
 
@@ -44,11 +44,14 @@ class Barycenter(Merge):
 
         The solver starts from the client's own prompts or, on a server, from the first sender's.
         """
+        # If no client trains in a server's round, all still hold the server's last result.
         if neighbourhood.run.regime.server and not neighbourhood.step.train:
-            return Payload(prompts=neighbourhood.before["prompts"])  # They are already aggregated.
+            return Payload(prompts=neighbourhood.before["prompts"])
+        # `prompts` is (senders, n, d), and `neighbourhood.weights` is (receivers, senders).
         prompts = neighbourhood.received["prompts"]
         merged = []
-        for place in range(len(neighbourhood.ids)):
+        for place in range(len(neighbourhood.ids)):  # `ids` lists the receivers.
+            # These senders have a non-zero weight. In gossip, the receiver itself comes first.
             senders = neighbourhood.sender_indices(place)
             sets = prompts[senders].double().cpu()
             weights = neighbourhood.weights[place, senders].cpu()
@@ -67,16 +70,24 @@ def barycenter(sets: np.ndarray, weights: np.ndarray, epsilon: float, steps: int
         epsilon: the strength of the entropic regularization.
         steps: the number of barycenter iterations.
     """
-    import ot
+    import ot  # This is the POT library.
 
-    if len(sets) == 1 or not np.isfinite(sets).all():  # The engine reports the divergence.
+    # POT is not given non-finite prompts. Their mean is non-finite too, so the engine then reports
+    # that the run has diverged.
+    if len(sets) == 1 or not np.isfinite(sets).all():
         return sets.mean(0)
-    # POT takes the sets' locations, their (uniform) masses, and the initial barycenter.
-    problem = list(sets), [ot.unif(sets.shape[1])] * len(sets), sets[0]
+    # Each set is a distribution that puts the same mass on each of its n prompts.
+    locations = list(sets)
+    masses = [ot.unif(sets.shape[1])] * len(sets)
+    initial = sets[0]
     if not epsilon:
-        return ot.lp.free_support_barycenter(*problem, weights=weights, numItermax=steps)
+        return ot.lp.free_support_barycenter(
+            locations, masses, initial, weights=weights, numItermax=steps
+        )
     return ot.bregman.free_support_sinkhorn_barycenter(
-        *problem,
+        locations,
+        masses,
+        initial,
         reg=2 * epsilon,  # POT's cost is the squared distance, without the factor ½.
         weights=weights,
         numItermax=steps,

@@ -17,7 +17,13 @@ PREDICTION_NAMES = ("logits", "out")
 
 
 class _Signature(NamedTuple):
-    """The parameters of a model's `forward`, without `self`."""
+    """The parameters of a model's `forward`, without `self`.
+
+    Attributes:
+        names: the names of all parameters other than `*args` and `**kwargs`.
+        required_count: how many of these parameters have no default.
+        is_variadic: whether there is an `*args` or a `**kwargs`.
+    """
 
     names: tuple[str, ...]
     required_count: int
@@ -45,18 +51,26 @@ def separate_inputs(model: nn.Module, x: Any) -> Any:
 
 
 def arguments_for(model: nn.Module, x: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return a tuple `x` as positional arguments and a dictionary as keyword arguments.
+    """Return the positional and keyword arguments with which `model` is called on the batch `x`.
 
-    A `forward` that names none of the keys receives `x` whole. So does one with a single parameter,
-    unless that parameter is the only key.
+    A tuple or dictionary is unpacked if `forward` can take its entries, and is otherwise passed
+    whole. For example:
+
+        forward(a, b) with x = (1, 2)               is called as forward(1, 2)
+        forward(a, b) with x = {"a": 1, "b": 2}     is called as forward(a=1, b=2)
+        forward(a) with x = {"a": 1}                is called as forward(a=1)
+        forward(a) with x = {"a": 1, "b": 2}        is called as forward(x)
+        forward(a) with x = (1, 2)                  is called as forward(x)
     """
     signature = _signature(type(model).forward)
     x = separate_inputs(model, x)
     takes_several = signature.is_variadic or len(signature.names) > 1
     if isinstance(x, Mapping):
-        named_keys = x.keys() & signature.names
-        keys_fit = named_keys and (takes_several or len(x) == 1)
-        if keys_fit or not signature.names:  # `forward(*args, **kwargs)` has no names.
+        keys_in_signature = x.keys() & signature.names
+        has_room_for_all_keys = takes_several or len(x) == 1
+        if keys_in_signature and has_room_for_all_keys:
+            return (), dict(x)
+        if not signature.names:  # This is `forward(*args, **kwargs)`, which accepts any keys.
             return (), dict(x)
     if isinstance(x, tuple | list) and takes_several:
         return tuple(x), {}
@@ -78,9 +92,12 @@ def output_layer_name(calls: Sequence[tuple[str, Any]], outputs: Any, logits: Te
     if outputs is logits:  # The model has a single output, which must come from its last layer.
         candidates = calls[-1:]
     else:
+        # With several outputs, the last layer may have computed another one, such as an auxiliary
+        # head's. So look for the layer that returned the tensor `logits` itself. If the model has
+        # derived `logits` from a layer's result, there is none, and all layers are candidates.
         producers = [(name, result) for name, result in calls if result is logits]
-        # If no layer returned `logits` itself, only the shape can identify the layer.
         candidates = producers or calls
+    # A layer fits if its result has the shape of the logits.
     names = {
         name
         for name, result in candidates
@@ -110,11 +127,14 @@ def select_prediction(outputs: Any, shape: tuple[int, ...]) -> Any:
         if entries.get(name) is not None:
             return entries[name]
     tensors = {name: value for name, value in entries.items() if isinstance(value, Tensor)}
-    # A scalar per sample counts as a prediction of shape (1,).
+    # Look for a tensor of shape (batch, *shape). A tensor of shape (batch,) has one number per
+    # sample, so `or (1,)` treats it like one of shape (batch, 1).
     found = [
         name for name, value in tensors.items() if value.ndim and (value.shape[1:] or (1,)) == shape
     ]
-    if not found:  # the model may have squeezed a batch of one sample
+    if not found:
+        # With a batch of one sample, the model's `squeeze()` may have removed the batch dimension.
+        # The whole shape is then compared, and a scalar is treated like a tensor of shape (1,).
         found = [name for name, value in tensors.items() if (value.shape or (1,)) == shape]
     if len(found) != 1:
         listed = ", ".join(f"{name}: {tuple(value.shape)}" for name, value in tensors.items())

@@ -60,11 +60,14 @@ def parallel_map(
         device: where the work runs; threads are used only for the CPU.
         ahead: how many items may start before the current one finishes; 0 runs them serially.
     """
+    # A call from one of the pool's threads runs serially, because waiting for the pool there could
+    # deadlock.
     nested = threading.current_thread().name.startswith(_THREAD_PREFIX)
     if _threads == 1 or not ahead or nested or device.type != "cpu":
         yield from map(work, items)
         return
-    grad_enabled = torch.is_grad_enabled()  # this mode is thread-local
+    # The gradient mode is thread-local, so each pool thread must be given the caller's mode.
+    grad_enabled = torch.is_grad_enabled()
     pending: deque[Future[Result]] = deque()
 
     def with_grad_mode(item: Item) -> Result:
@@ -72,7 +75,9 @@ def parallel_map(
             return work(item)
 
     def pop_oldest_result() -> Result:
-        pending[0].result()  # Keep it queued until it finishes, in case of an interrupt.
+        # Wait while the future is still in `pending`. If Ctrl-C interrupts the wait, the `finally`
+        # block below then still finds the future.
+        pending[0].result()
         return pending.popleft().result()
 
     try:
@@ -82,7 +87,8 @@ def parallel_map(
                 yield pop_oldest_result()
         while pending:
             yield pop_oldest_result()
-    finally:  # Leave no work running after an error.
+    finally:
+        # After an error, cancel the items that have not started, and wait for those that have.
         wait([future for future in pending if not future.cancel()])
 
 
@@ -104,7 +110,9 @@ def run_backward_passes(
         grads = torch.autograd.grad(losses.sum(), list(params.values()), materialize_grads=True)
         return clients, Payload(zip(params, grads, strict=True)), losses.detach()
 
-    return parallel_map(backward, called, device, ahead=2)  # Backward takes twice as long.
+    # A backward pass takes about twice as long as a forward pass, so two of them in parallel keep
+    # up with the forward passes.
+    return parallel_map(backward, called, device, ahead=2)
 
 
 @lru_cache(maxsize=1)
@@ -148,6 +156,7 @@ def score(  # noqa: PLR0917 (a released signature)
     def score_batch(batch: tuple[slice, slice]) -> tuple[slice, slice, Tensor, Tensor]:
         sample_slice, client_slice = batch
         y = labels[sample_slice].to(learner.device)
+        # `at` selects the clients' rows, and the logits have the shape (clients, samples, classes).
         logits = learner.logits(payload.at(client_slice), inputs[sample_slice].to(learner.device))
         if keep is not None:
             keep[client_slice, sample_slice] = logits.to(keep)
@@ -175,12 +184,14 @@ def collect_scores(
         clients, samples: the total numbers. The losses are NaN if there are no samples.
         device: the device on which the passes ran.
     """
-    # Preallocate: keeping many small results would fragment the heap and grow the process. The
-    # first pass determines the final dtypes, and any further dimensions of the scores.
+    # The results are preallocated, because keeping many small tensors would fragment the heap and
+    # grow the process.
     scores = torch.zeros(clients, samples, dtype=torch.bool, device=device)
     loss = torch.zeros(clients, device=device)
     for sample_slice, client_slice, pass_scores, loss_sums in scored:
-        if scores.ndim < pass_scores.ndim:  # The task keeps several numbers per sample.
+        # The first pass reveals the dtypes, and whether the task has several scores per sample, so
+        # the results are adapted to it. In later passes, this changes nothing.
+        if scores.ndim < pass_scores.ndim:
             scores = pass_scores.new_zeros(
                 (clients, samples, *pass_scores.shape[2:]), device=device
             )
@@ -234,8 +245,11 @@ def plan_training_passes(
         whole: never split or pad a batch, so that only batches of equal size share a pass.
     """
     # First cut the batches into slices, which have at most `chunk` samples unless `whole` is set.
+    # For example, counts=[10, 3] and chunk=8 give the slices 0:8 and 8:10 of the first client, and
+    # 10:13 of the second.
     by_size: defaultdict[int, list[BatchSlice]] = defaultdict(list)
-    for client, (start, stop) in enumerate(pairwise(accumulate(counts, initial=0))):
+    boundaries = accumulate(counts, initial=0)
+    for client, (start, stop) in enumerate(pairwise(boundaries)):
         offset = start
         while not whole and stop - offset > chunk:
             by_size[chunk].append(BatchSlice(client, offset, offset + chunk, before=offset - start))
@@ -243,14 +257,17 @@ def plan_training_passes(
         if offset < stop:
             by_size[stop - offset].append(BatchSlice(client, offset, stop, before=offset - start))
 
-    # Then fill each pass with slices of similar size.
+    # Then fill each pass with slices of similar size. In the example, the slice of 8 samples fills
+    # one pass, and the slices of 3 and 2 samples share another.
     group: list[BatchSlice] = []
     width = 0  # the size of the group's first and largest slice, to which the others are padded
     for size in sorted(by_size, reverse=True):
         for batch_slice in by_size[size]:
-            # Less than half of a padded slice may be padding.
-            is_similar = size == width if whole else 2 * size > width
-            if group and (not is_similar or (len(group) + 1) * width > chunk):
+            # A whole batch must have the group's width. Any other slice must have more than half of
+            # it, so that it consists mostly of samples after padding.
+            is_similar = (size == width) if whole else (2 * size > width)
+            has_room = (len(group) + 1) * width <= chunk
+            if group and not (is_similar and has_room):
                 yield group
                 group = []
             if not group:
@@ -269,7 +286,8 @@ def gather_padded(
     be unsafe: a model may turn an all-zero sample into NaN, and NaN · 0 is NaN.
     """
     width = max(batch.size for batch in group)
-    # `rows` is (clients, width). Its entries beyond a client's `last` sample are padding.
+    # For example, the slices 0:3 and 3:5 give rows = [[0, 1, 2], [3, 4, 5]], last = [[2], [4]] and
+    # index = [0, 1, 2, 3, 4, 4]. The second slice is padded by repeating its last sample, 4.
     rows = np.array([batch.start for batch in group])[:, None] + np.arange(width)
     last = np.array([batch.stop - 1 for batch in group])[:, None]
     index = np.minimum(rows, last).ravel()
@@ -277,6 +295,7 @@ def gather_padded(
         values.index_select(0, to_device(index, values.device)).unflatten(0, rows.shape)
         for values in (inputs, labels)
     )
+    # The mask is (clients, width, 1, …), so that it broadcasts over the dimensions of a label.
     padding = (rows > last).reshape(*rows.shape, *[1] * (labels.ndim - 1))
     return x, y.masked_fill(to_device(padding, y.device), padding_label(y))
 
@@ -308,11 +327,13 @@ def group_adjacent_batches(counts: Sequence[int], chunk: int) -> Iterator[tuple[
         clients = stop_client - first_client
         samples = clients * batch_size
 
-        # Several clients always fit into one pass; a single client's batch may need several.
+        # A group of several clients fits into one pass, so this loop runs once for it. The batch of
+        # a single client may exceed `chunk`, and is then split into several passes.
         samples_per_pass = samples if clients > 1 else min(batch_size, chunk)
         for done in range(0, samples, samples_per_pass):
-            size = min(samples_per_pass, samples - done)
-            sample_slice = slice(first_sample + done, first_sample + done + size)
-            yield slice(first_client, stop_client), sample_slice, size // clients
+            pass_size = min(samples_per_pass, samples - done)
+            sample_slice = slice(first_sample + done, first_sample + done + pass_size)
+            samples_per_client = pass_size // clients
+            yield slice(first_client, stop_client), sample_slice, samples_per_client
         first_client = stop_client
         first_sample += samples

@@ -1,10 +1,8 @@
 """The base class of server optimizers.
 
-A `Payload` is a dict of named tensors with elementwise arithmetic. Besides the trainable parameters
-(`.trained`), it can hold state, whose names start with `kept.` if it is never sent. `under(prefix)`
-prepends a prefix to all names, and `only(prefix)` selects the names that have it.
-
-The engine calls `initial` and `apply`, which wrap the hooks `init` and `update`.
+A subclass implements the hooks `init` and `update`. The engine calls them through `initial` and
+`apply`, which store the optimizer's state beside the model's parameters in one `Payload`. A
+`Payload` is a dict of named tensors that supports elementwise arithmetic.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ from fedscale.part import Clients, Part, Positive, RunSettings, overrides_hook
 from fedscale.payload import Payload
 
 SERVER_STATE = "kept.server"
-"""Prefix of the payload entries that hold the server optimizer's state."""
+"""The name prefix of the optimizer's state in a payload. Entries under `kept.` are never sent."""
 
 
 class ServerOptimizer(Part):
@@ -35,10 +33,8 @@ class ServerOptimizer(Part):
         0.01
     """
 
-    # The slot is the prefix of the settings, as in `server.lr`. `needs` asks for a protocol with a
-    # server.
-    slot: ClassVar[str] = "server"
-    needs: ClassVar[Set[str]] = {"server"}
+    slot: ClassVar[str] = "server"  # This is the prefix of the settings, as in `server.lr`.
+    needs: ClassVar[Set[str]] = {"server"}  # The communication protocol must have a server.
     _supports_gpu: ClassVar[bool] = True
 
     lr: Positive = 1.0
@@ -67,6 +63,7 @@ class ServerOptimizer(Part):
 
     def initial(self, clients: Clients) -> Payload:
         """Return the initial optimizer state, named `kept.server.*` so that it is checkpointed."""
+        # `trained` selects the trainable parameters, and `under` adds a prefix to all names.
         return Payload(self.init(clients.trained)).under(SERVER_STATE)
 
     def apply(self, clients: Clients, before: Payload, merged: Payload) -> Payload:
@@ -76,28 +73,33 @@ class ServerOptimizer(Part):
         `before`.
         """
         params = Payload({name: before[name].clone() for name in merged.trained})
-        # Personal parameters are not aggregated, so their optimizer state is left out.
+        # Personal parameters, such as a client's own head, are trained but not aggregated.
         personal = {name for name in before.trained if name not in params}
         state = Payload()
-        for entry, value in before.only(SERVER_STATE).items():
+        for entry, value in before.only(SERVER_STATE).items():  # `only` selects by name prefix.
+            # A state tensor has the name of its parameter, such as "head.weight", or adds one
+            # prefix to it, such as "m.head.weight" for a momentum.
             name = entry.removeprefix(f"{SERVER_STATE}.")
-            # A state is named like its parameter, or has a prefix, as in "m.head.weight".
-            if name not in personal and name.partition(".")[2] not in personal:
+            _, _, unprefixed_name = name.partition(".")
+            is_personal = name in personal or unprefixed_name in personal
+            if not is_personal:
                 state[name] = value.clone()
         params, state = self.update(params, merged.trained - params, state, clients.step.round)
         return Payload(params) | Payload(state).under(SERVER_STATE)
 
     def check(self, run: RunSettings) -> None:
         """Reject runs that have no global model for the optimizer to update."""
-        # The component that initializes the trained parameters: the prompts if any, or else the
-        # model.
+        # The prompts, or else the backbone, decide whether all clients start from the same values.
         initializer = run.prompts or run.backbone
+        # Each key describes a conflict for the error message, and its value says whether the run
+        # has that conflict.
         conflicts = {
             "the clients do not train": not run.trains,
             "regime.average=none": getattr(run.regime, "average", "") == "none",
             f"{initializer.slot}.init=per_client": getattr(initializer, "init", "") == "per_client",
-            # These aggregation rules compute something other than an average of the global
-            # parameters.
+            # The aggregation rule (`run.merge`) must update the existing global parameters. PFPT
+            # instead builds a new set of prompts, and a rule with a `finalize` hook, such as DENSE,
+            # builds the global model after the last round.
             run.merge.as_setting: run.merge.key == "pfpt" or overrides_hook(run.merge, "finalize"),
         }
         for conflicting_setting, applies in conflicts.items():

@@ -1,8 +1,8 @@
 """Count the floating-point operations of training, from which compute time is simulated.
 
-A probe runs the model on a few samples while `_FlopCounter` intercepts PyTorch's operators. A
-multiply-add counts as two operations. The `Learner` is the object that runs the model, and a
-`Payload` is a dict of its parameters.
+`flops_per_sample` runs the model on a few samples, while `_FlopCounter` intercepts PyTorch's
+operators and adds up their costs. Only matrix products and convolutions are counted, and a
+multiply-add counts as two operations.
 """
 
 from __future__ import annotations
@@ -32,9 +32,11 @@ PROBE_SAMPLES = 64
 
 
 def _outer_product(left: torch.Tensor, right: Any) -> int:
-    """Return the size of `left * right` if it is a column times a row, and otherwise 0.
+    """Return the number of elements of `left * right` if it is an outer product, and otherwise 0.
 
-    Autograd computes the matrix gradient of a matrix-vector product in this way.
+    Elementwise products are normally not counted. However, for y = W x with a vector x, autograd
+    computes the gradient of W as a column (m, 1) times a row (1, n), with broadcasting. That is a
+    matrix product in effect, so it must be counted.
     """
     right_shape: tuple[int, ...] = getattr(right, "shape", ())  # `right` may be a Python number.
     is_column = left.ndim > 1 and left.shape[-1] == 1  # (…, m, 1)
@@ -49,8 +51,14 @@ def _outer_product(left: torch.Tensor, right: Any) -> int:
 
 
 def _trilinear(*args: Any) -> int:
-    """Return the number of terms in the sums of a bilinear layer, or of one of its gradients."""
-    # The operator takes three tensors, and then for each the axes to insert before broadcasting.
+    """Return the multiply-adds of `nn.Bilinear`, or of one of its gradients.
+
+    The operator broadcasts three tensors, multiplies them, and sums over some axes. For example,
+    the layer multiplies the shapes (batch, 1, m, 1), (1, out, m, n) and (batch, 1, 1, n), which
+    gives batch · out · m · n terms.
+    """
+    # The first three arguments are the tensors. The next three list, for each tensor, the positions
+    # at which it gets a new axis of size 1.
     shapes = [list(tensor.shape) for tensor in args[:3]]
     for shape, new_axes in zip(shapes, args[3:6], strict=True):
         for axis in sorted(new_axes):
@@ -58,17 +66,24 @@ def _trilinear(*args: Any) -> int:
     return math.prod(map(max, *shapes))  # The broadcast shape has the largest size on each axis.
 
 
+def _add_matrix_product(bias: torch.Tensor, left: torch.Tensor, right: torch.Tensor) -> int:
+    """Return the multiply-adds of `bias + left @ right`: m · k · n for (m, k) times (k, n)."""
+    return left.numel() * right.shape[-1]
+
+
 _MULTIPLY_ADDS: dict[str, Callable[..., int]] = {
-    **dict.fromkeys(("mv", "dot", "vdot"), lambda left, right: left.numel()),
+    "mv": lambda matrix, vector: matrix.numel(),
+    "dot": lambda left, right: left.numel(),
+    "vdot": lambda left, right: left.numel(),
     "addmv": lambda bias, matrix, vector: matrix.numel(),
     "addr": lambda bias, column, row: column.numel() * row.numel(),
-    **dict.fromkeys(
-        ("addbmm", "addmm_", "baddbmm_"), lambda bias, left, right: left.numel() * right.shape[-1]
-    ),
+    "addbmm": _add_matrix_product,
+    "addmm_": _add_matrix_product,
+    "baddbmm_": _add_matrix_product,
     "_trilinear": _trilinear,
     "mul": _outer_product,
 }
-"""The multiply-adds of the products for which PyTorch has no formula, by operator name."""
+"""For each operator without a formula in PyTorch, a function that counts its multiply-adds."""
 
 
 class _FlopCounter(TorchDispatchMode):
@@ -84,21 +99,24 @@ class _FlopCounter(TorchDispatchMode):
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
-        # With True, PyTorch would import its compiler to exclude this mode from it, taking seconds.
+        # With True, PyTorch would mark this mode as not to be compiled. For that, it would import
+        # its compiler (Dynamo), which takes seconds.
         return False
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **kwargs or {})
-        name = func.overloadpacket.__name__
+        name = func.overloadpacket.__name__  # This is the operator's name, such as "mm".
         if name == "convolution_backward":
-            # Each gradient costs as much as the forward pass. PyTorch's formula ignores groups.
-            gradient, inputs, weight = args[:3]
+            # PyTorch's own formula for this operator ignores the groups of a convolution.
+            grad_output, inputs, weight = args[:3]
             transposed = args[7]
-            wanted = args[10]  # Whether to compute the gradients of (inputs, weight, bias)
-            # Each output value (each input value, if transposed) meets one whole filter.
-            values = (inputs if transposed else gradient).numel()
-            filter_size = math.prod(weight.shape[1:])
-            self.total += 2 * values * filter_size * sum(wanted[:2])
+            wanted = args[10]  # It says whether the inputs, the weight and the bias need gradients.
+            # The forward pass applies one whole filter per output value or, if it is transposed,
+            # per input value.
+            applications = (inputs if transposed else grad_output).numel()
+            forward_flops = 2 * applications * math.prod(weight.shape[1:])
+            # The gradients of the inputs and of the weight each cost as much as the forward pass.
+            self.total += forward_flops * sum(wanted[:2])
         elif formula := self.formulas.get(func.overloadpacket):
             self.total += formula(*args, **kwargs or {}, out_val=result)
         elif name in _MULTIPLY_ADDS:
@@ -115,7 +133,9 @@ def count_operations() -> Iterator[_FlopCounter]:
     backends: list[Any] = [torch.backends.mkldnn, torch.backends.cudnn]
     enabled = [backend.enabled for backend in backends]
     try:
-        for backend in backends:  # Fused attention and recurrent kernels hide their products.
+        # Fused kernels for recurrent layers and attention hide their matrix products from the
+        # counter. They are therefore disabled, and attention uses its plain implementation.
+        for backend in backends:
             backend.enabled = False
         with sdpa_kernel(SDPBackend.MATH), _FlopCounter() as counter:
             yield counter
@@ -139,29 +159,32 @@ def flops_per_sample(
 
     Both counts include frozen layers. A count is 0 if the run does not perform that operation.
     """
+    # The setting `devices.sample_flops` lets the user state the cost of a gradient instead.
     if run.devices and (given := run.devices.sample_flops):
         # A gradient costs about three forward passes, because the backward pass costs two.
         return given, given / 3
-    # A run that does not train has no batch size, and any few samples will do.
-    size = min(PROBE_SAMPLES, len(dataset.train), run.local.batch_size if run.trains else 4)
-    rows = np.linspace(0, len(dataset.train) - 1, size).astype(np.int64)
+    batch_size = run.local.batch_size if run.trains else 4  # Without training, any size will do.
+    size = min(PROBE_SAMPLES, len(dataset.train), batch_size)
+    rows = np.linspace(0, len(dataset.train) - 1, size).astype(np.int64)  # evenly spaced samples
     labels = torch.as_tensor(run.task.targets(dataset.train, dataset)[rows]).to(learner.device)
+    # `model` is a dict of one client's parameters, and `learner` runs the network with them.
     # A model with random layers, such as dropout, reads its seed from the entry `DRAWS`.
     if getattr(learner, "random", False):
         model = model | {DRAWS: torch.zeros(1, dtype=torch.int64)}
 
     def inputs() -> torch.Tensor:
-        """Preprocess the probe's samples, which can include a pass through a frozen backbone."""
+        """Preprocess the samples. This is counted too, because it may run a frozen backbone."""
         prepare: Callable[..., torch.Tensor] = learner.inputs
-        # `Promptless` caches the features of a frozen backbone, which would hide their cost. A new
-        # instance has an empty cache, so its `tokens` method runs the backbone.
+        # `Promptless` wraps a frozen backbone and caches its features, which would hide their cost.
+        # A new wrapper has an empty cache, so its `tokens` method runs the backbone.
         if isinstance(frozen := getattr(learner, "model", None), Promptless):
             prepare = Promptless(frozen.model).tokens
-        return OnDemand(dataset.train, rows, prepare)[torch.arange(size)].to(learner.device)
+        samples = OnDemand(dataset.train, rows, prepare)  # Indexing it calls `prepare`.
+        return samples[torch.arange(size)].to(learner.device)
 
     gradient_flops = 0
     feature_flops = 0
-    # The counter sees only the operations of this thread.
+    # The counter sees only the operations of this thread, so the passes must not run in parallel.
     previous_threads = passes.use_threads(1)
     try:
         if run.trains:
@@ -170,6 +193,7 @@ def flops_per_sample(
                     lambda: learner.gradients(model, inputs(), labels, [size])
                 )
         if run.head.from_statistics:  # The classifier is fitted to the features in closed form.
+            # `features` is a generator over the batches of one client, here the client at index 0.
             feature_flops = count_flops(lambda: list(learner.features(model, inputs(), 0)))
     finally:
         passes.use_threads(previous_threads)

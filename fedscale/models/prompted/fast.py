@@ -1,9 +1,12 @@
 """An optimized frozen vision transformer that batches many clients' images and prompts.
 
-Prompts are trainable tokens that are inserted into each image's token sequence. The layers come
-from `prompted.frozen` and bypass autograd: each `forward` also returns a tape, the tensors that its
-`backward` needs. A block's `mix` is the part that follows the query, key and value (qkv)
-projection: attention and the MLP. The last block (`last`) computes only the CLS token's output.
+Prompts are trainable tokens that are inserted into each image's token sequence. `tokens` embeds the
+images, which does not depend on the prompts, and `features` runs the transformer on the result.
+
+Only the prompts need gradients, so the frozen layers bypass autograd. A layer's `forward` returns
+its output and a tape, which holds the tensors that its `backward` needs.
+
+In the shapes, there are B images of T tokens of width d, and C clients with n prompts each.
 """
 
 from __future__ import annotations
@@ -84,8 +87,12 @@ class FastPrompted:
         self.dtype = DTYPES[precision]
         backbone.eval().requires_grad_(requires_grad=False).to(self.device)
         layers = _convert_layers(backbone, self.dtype, self.device)
-        # `norm_pre` is the initial LayerNorm or None. `embed` includes it for the image tokens, so
-        # only the prompts still need it. `blocks` excludes `last`, and `norm` is the final norm.
+        # The layers are, in order:
+        # - `embed`, which turns images into tokens, and includes `norm_pre` for them;
+        # - `norm_pre`, the initial LayerNorm or None, which must still be applied to the prompts;
+        # - `blocks`, all transformer blocks but the last, so a model with one block has none;
+        # - `last`, the last block, which computes only the output of the CLS token;
+        # - `norm`, the final LayerNorm.
         self.embed, self.norm_pre, self.blocks, self.last, self.norm = layers
         self.width = self.norm.width
         self.spec = spec
@@ -119,7 +126,7 @@ class FastPrompted:
         evaluation computes them once for all clients. Caching them for training would save only 3 %
         of a shallow model's time.
         """
-        if not self.blocks:
+        if not self.blocks:  # The only block is `last`, which computes its own projections.
             return tokens
         normed = self.blocks[0].norm.forward(tokens)[0]  # without the tape
         qkv = self.blocks[0].qkv.forward(normed.flatten(0, 1))
@@ -142,6 +149,7 @@ class FastPrompted:
         sizes = [1] * len(tokens) if counts is None else [int(n) for n in counts]
         if prompts is None:
             prompts = tokens.new_empty(len(sizes), 0, self.width, dtype=torch.float32)
+        # `_Backbone` connects `_forward` and `_backward` to autograd.
         outputs: Tensor = _Backbone.apply(tokens, prompts, sizes, self)
         return F.layer_norm(outputs, (self.width,), self.norm.weight, self.norm.bias, self.norm.eps)
 
@@ -152,68 +160,77 @@ class FastPrompted:
 
         Without `keep_tapes`, the tapes of `blocks` are discarded to save memory.
         """
-        batch = len(tokens)
+        num_images = len(tokens)
         width = self.width
         # After `project`, `tokens[..., :width]` is the embedding of each image token, and
-        # `tokens[..., width:]` is its qkv in the first block.
+        # `tokens[..., width:]` is its query, key and value (qkv) in the first block.
         lacks_qkv = tokens.shape[2] == width
         if lacks_qkv:
             tokens = self.project(tokens)
-        client_prompts = prompts.to(self.dtype)
+        client_prompts = prompts.to(self.dtype)  # (C, n, d)
         tapes: list[Tape] = []
         if self.norm_pre is not None:
             client_prompts, tape = self.norm_pre.forward(client_prompts)
             tapes.append(tape)
-        # `x` has one row per token of every image, prompts included.
-        x = _insert_prompts(tokens[..., :width], client_prompts, counts)
+        x = _insert_prompts(tokens[..., :width], client_prompts, counts)  # (B·(T + n), d)
         for block in self.blocks:
             if block is self.blocks[0]:
-                # Before the first attention layer, a client's prompts are equal for all its images.
-                # Their qkv is therefore computed once per client and inserted into the images' qkv.
+                # `block.forward` would apply `norm`, `qkv` and `mix`, which is the attention and
+                # the MLP. In the first block, `norm` and `qkv` are applied only to the prompts,
+                # once per client, because a client's prompts are still equal for all its images.
                 normed, norm_tape = block.norm.forward(client_prompts)
-                prompt_qkv = block.qkv.forward(normed.flatten(0, 1))
-                prompt_qkv = prompt_qkv.view(*client_prompts.shape[:2], tokens.shape[2] - width)
+                prompt_qkv = block.qkv.forward(normed.flatten(0, 1))  # (C·n, 3·d)
+                qkv_width = tokens.shape[2] - width
+                prompt_qkv = prompt_qkv.view(*client_prompts.shape[:2], qkv_width)  # (C, n, 3·d)
+                # The prompts' qkv is inserted into the images' qkv, just as for the tokens above.
                 x, mix_tape = block.mix(
-                    x, _insert_prompts(tokens[..., width:], prompt_qkv, counts), batch
+                    x, _insert_prompts(tokens[..., width:], prompt_qkv, counts), num_images
                 )
                 tape = norm_tape, mix_tape
             else:
-                x, tape = block.forward(x, batch)
+                x, tape = block.forward(x, num_images)
             if keep_tapes:
                 tapes.append(tape)
-        x, tape = self.last.forward(x, batch)
+        x, tape = self.last.forward(x, num_images)  # `x` is now (B, d).
         return x, (*tapes, tape)
 
     def _backward(self, tapes: Tape, grad: Tensor, counts: list[int], prompt_count: int) -> Tensor:
-        """Map the gradient of the CLS outputs to that of the prompts (clients, prompts, width)."""
-        batch = len(grad)
+        """Map the gradient of the CLS outputs, (B, d), to that of the prompts, (C, n, d)."""
+        num_images = len(grad)
         clients = len(counts)
         if prompt_count == 0:
             return grad.new_empty(clients, 0, self.width, dtype=torch.float32)
-        remaining_tapes = list(tapes)
-        # The prompts follow the CLS token.
-        prompt_rows = slice(1, prompt_count + 1)
+        remaining_tapes = list(tapes)  # Each layer pops its tape, starting with the last layer.
+        prompt_positions = slice(1, prompt_count + 1)  # The prompts follow the CLS token.
+
+        # Backpropagate to the output of the first block. `grad` becomes (B·(T + n), d).
         grad = self.last.backward(remaining_tapes.pop(), grad)
         for block in reversed(self.blocks[1:]):
             grad = block.backward(remaining_tapes.pop(), grad)
-        # In the first block, the prompts get a gradient through the attention layer's projections,
-        # which were computed once per client, and another through the residual connection.
-        via_attention: Tensor | int = 0
+
+        # The prompts enter the first block in two ways: through its qkv, and through its residual
+        # connection. Both gradients are summed over each client's images. Without `blocks`, `grad`
+        # is already the whole gradient of the input tokens, so the first term stays 0.
+        via_qkv: Tensor | int = 0
         if self.blocks:
             block = self.blocks[0]
             norm_tape, mix_tape = remaining_tapes.pop()
-            grad, grad_qkv = block.mix_backward(mix_tape, grad, prompt_rows)
-            grad_qkv = _sum_by_client(grad_qkv.view(batch, prompt_count, -1), counts)
+            # `grad` becomes the gradient of the residual input. `grad_qkv` covers only the prompts.
+            grad, grad_qkv = block.mix_backward(mix_tape, grad, prompt_positions)
+            grad_qkv = _sum_by_client(grad_qkv.view(num_images, prompt_count, -1), counts)
             grad_normed = block.qkv.backward(grad_qkv.flatten(0, 1)).view(clients, prompt_count, -1)
-            via_attention = block.norm.backward(norm_tape, grad_normed)
-        via_residual = _sum_by_client(grad.view(batch, -1, self.width)[:, prompt_rows], counts)
-        grad = via_residual + via_attention
+            via_qkv = block.norm.backward(norm_tape, grad_normed)
+        via_residual = _sum_by_client(
+            grad.view(num_images, -1, self.width)[:, prompt_positions], counts
+        )
+        grad = via_residual + via_qkv  # (C, n, d)
         if self.norm_pre is not None:
             grad = self.norm_pre.backward(remaining_tapes.pop(), grad)
         return grad.float()
 
 
 def _convert_layers(backbone: Any, dtype: torch.dtype, device: torch.device) -> Layers:
+    """Convert a backbone's modules to the frozen layers that have a `forward` and a `backward`."""
     if isinstance(backbone, BundledViT):
         return backbone.read(dtype=dtype, device=device)
     from fedscale.models.prompted import timm
@@ -253,8 +270,10 @@ def _insert_prompts(tokens: Tensor, prompts: Tensor, counts: list[int]) -> Tenso
     x = tokens.new_empty(batch, length + prompt_count, width)
     x[:, :1] = tokens[:, :1]
     x[:, prompt_count + 1 :] = tokens[:, 1:]
-    prompt_rows = x[:, 1 : prompt_count + 1]
-    if len(set(counts)) == 1:  # one copy instead of one per client
+    prompt_rows = x[:, 1 : prompt_count + 1]  # This is a view, so the copies below fill `x`.
+    if len(set(counts)) == 1:
+        # All clients have equally many images, so one copy broadcasts the prompts (C, 1, n, width)
+        # to (C, images per client, n, width).
         prompt_rows.unflatten(0, (-1, counts[0])).copy_(prompts[:, None])
     else:
         for client_rows, client_prompts in zip(prompt_rows.split(counts), prompts, strict=True):

@@ -9,10 +9,9 @@ client without links forms a separate cluster and is exempt from the threshold.
 The result does not depend on edge order or rounding noise. Client IDs only break ties, which occur
 in symmetric graphs such as rings and grids.
 
+`form_clusters` calls `_candidates` for the intermediate clusterings and `_select` to choose one.
 The paper calls clients devices, and writes N for their number, S for the number of clusters and Φ
-for conductance; numbers in parentheses are its equations. A `part` is one cluster as a `Subgraph`:
-its `devices`, its conductance `phi`, whether that value is `exact` or an upper bound, and the
-second largest eigenvalue `lambda2` of its mixing matrix. `Partitions` splits and caches clusters.
+for conductance. Numbers in parentheses, such as (37), refer to its equations.
 """
 
 from __future__ import annotations
@@ -41,10 +40,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-RULES = {
-    "sound": {"accept": "first", "split": "cut", "order": "cure"},
-    "literal": {"accept": "score", "split": "maxmin", "order": "literal"},
-}
 CHOICES = {
     "accept": ("first", "score", "cycle"),
     "split": ("cut", "maxmin"),
@@ -52,22 +47,33 @@ CHOICES = {
     "threshold": ("plain", "with_tau_a"),
     "threshold_size": ("network", "cluster"),
 }
-"""The options that make up a rule; each can be overridden individually.
+"""The options of the algorithm, with their possible values.
 
-A partition is feasible if every cluster reaches its conductance threshold.
+A clustering is feasible if every cluster reaches its conductance threshold.
 
-accept: which feasible partition is selected. Ties go to the smallest S.
-    "first" takes the smallest S, "score" the lowest mean of the clusters' bounds (28), and "cycle"
-    the lowest bound for a whole cycle (33).
-split: where a cluster is cut.
-    "cut" takes the weakest connection, and "maxmin" maximizes the conductance of the worse half.
+accept: which feasible clustering is selected. Ties go to the one with the fewest clusters.
+    "first" takes the one with the fewest clusters.
+    "score" takes the one whose clusters have the lowest mean convergence bound (28).
+    "cycle" takes the one with the lowest convergence bound for a cycle of training and gossip (33).
+split: where a cluster is cut in two.
+    "cut" takes the weakest connection between the halves.
+    "maxmin" maximizes the conductance of the worse half.
 order: which cluster is split next.
-    "literal" follows Algorithm 2. "cure" takes the cluster of lowest Φ among those below their
-    threshold. If there is none, it stops under accept="first", and otherwise follows Algorithm 2.
-threshold: "plain" is (37), and "with_tau_a" multiplies its gradient bound B by `tau_a`.
-threshold_size: the cluster size in (37), which is the mean ⌊N/S⌋ for "network", and the cluster's
-    own size for "cluster".
+    "literal" follows Algorithm 2.
+    "cure" takes the least connected of the clusters that are below their threshold. Once there is
+    no such cluster, splitting stops if accept="first", and otherwise follows Algorithm 2.
+threshold: the formula of the conductance threshold.
+    "plain" is (37).
+    "with_tau_a" multiplies the gradient bound B in (37) by the number of training steps `tau_a`.
+threshold_size: the cluster size that enters (37).
+    "network" is the mean size ⌊N/S⌋.
+    "cluster" is the cluster's own size.
 """
+RULES = {
+    "sound": {"accept": "first", "split": "cut", "order": "cure"},
+    "literal": {"accept": "score", "split": "maxmin", "order": "literal"},
+}
+"""The options that each value of `rule` implies. Each can be overridden individually."""
 COLUMNS = (
     "S",
     "clusters",
@@ -137,8 +143,10 @@ def form_clusters(
         ValueError: an option is unknown, or an argument has an invalid value or length.
     """
     options = _rules(rule, rules)
-    partitions = Partitions(graph, lazy)
+    partitions = Partitions(graph, lazy)  # It analyzes and splits the clusters of this graph.
+    # Only the bound for a whole cycle uses `tau_r` and `gradients`.
     by_cycle = options["accept"] == "cycle"
+    # `inputs` holds the validated constants of the thresholds and the convergence bounds.
     inputs = make_score_inputs(
         partitions,
         labels=labels,
@@ -156,7 +164,8 @@ def form_clusters(
         gradients=gradients,
         cycle=by_cycle,
     )
-    return _select(partitions, inputs, options, _candidates(partitions, inputs, options))
+    candidates = _candidates(partitions, inputs, options)
+    return _select(partitions, inputs, options, candidates)
 
 
 def _candidates(
@@ -164,41 +173,68 @@ def _candidates(
 ) -> list[dict[str, Any]]:
     """Repeatedly split the clusters of clients, following Algorithm 1 of the SSD-FL paper.
 
-    Return a dict for each intermediate clustering, with its clusters, conductances and score.
+    Return one row of `Clusters.candidates` for each intermediate clustering.
     """
-    current, isolated = partitions.start()  # the connected components, and clients without links
-    linked_count = sum(len(part.devices) for part in current)  # the clients that are not isolated
+    # `current` is the clustering, which starts as the connected components. Each cluster (a `part`)
+    # is a `Subgraph`, with its client IDs in `devices` and its conductance in `phi`. The clients
+    # without links are not in `current`, but in `isolated`.
+    current, isolated = partitions.start()
+    if not current:
+        return []
+    linked_count = sum(len(part.devices) for part in current)
     singletons = [partitions.part((device,)) for device in isolated]
-    # Lazy mixing halves every link's weight, and so the conductance; the scale undoes that.
-    scale = 2.0 if partitions.lazy else 1.0
+    scale = _conductance_scale(partitions)
     score = cycle_score if options["accept"] == "cycle" else stationarity_score
     stops_when_feasible = options["order"] == "cure" and options["accept"] == "first"
     rows: list[dict[str, Any]] = []
-    while current:
+    while True:
         thresholds = [
-            threshold(inputs, len(p.devices), linked_count, len(current)) for p in current
+            threshold(inputs, size=len(part.devices), devices=linked_count, clusters=len(current))
+            for part in current
         ]
         passing = [
             _meets_threshold(part, limit, scale)
             for part, limit in zip(current, thresholds, strict=True)
         ]
+        all_parts = [*current, *singletons]
         rows.append(
             {
                 "S": len(current),
-                "clusters": sorted(list(part.devices) for part in [*current, *singletons]),
+                "clusters": sorted(list(part.devices) for part in all_parts),
                 "conductances": [part.phi for part in current],
-                "lower_bounds": [(1 - part.lambda2) / 2 for part in current],  # Cheeger's bound
+                # By Cheeger's inequality, Φ ≥ (1 − λ₂) / 2, where λ₂ is the second largest
+                # eigenvalue of the cluster's mixing matrix.
+                "lower_bounds": [(1 - part.lambda2) / 2 for part in current],
                 "thresholds": thresholds,
-                "score": score(inputs, partitions, [*current, *singletons]),
+                "score": score(inputs, partitions, all_parts),
                 "feasible": all(passing),
             }
         )
+        # A cluster of one client has Φ = 0, so this and all later clusterings are infeasible.
         if any(len(part.devices) == 1 for part in current):
-            break  # A single client has Φ = 0, so this and all later partitions are infeasible.
+            return rows
         if all(passing) and stops_when_feasible:
-            break
+            return rows
         current = _split_one(partitions, inputs, options, current, passing, linked_count)
-    return rows
+
+
+def _conductance_scale(partitions: Partitions) -> float:
+    """Return the factor that makes a conductance comparable with its threshold.
+
+    Lazy mixing halves every link's weight, and therefore the conductance. The factor undoes that.
+    """
+    return 2.0 if partitions.lazy else 1.0
+
+
+def _meets_threshold(part: Subgraph, limit: float, scale: float) -> bool:
+    """Return whether a cluster is connected well enough: `scale` × its conductance ≥ `limit`."""
+    if scale * part.phi < limit - TIE_TOLERANCE:
+        return False
+    if part.exact:
+        return True
+    # For a large cluster, `phi` is only an upper bound on the conductance. The threshold is meant
+    # to guarantee a spectral gap 1 − λ₂ of at least limit² / 2 (35), so that is checked directly.
+    return scale * (1 - part.lambda2) >= limit * limit / 2 - TIE_TOLERANCE
 
 
 def _split_one(
@@ -214,7 +250,8 @@ def _split_one(
     `passing` says whether each cluster reaches its threshold, and `linked_count` is the number of
     clients in all of them.
     """
-    # Rounding makes conductances that differ only by noise tie.
+    # Sort by conductance. After rounding, values that differ only by floating-point noise are
+    # equal, and the smallest client ID decides.
     ascending = sorted(current, key=lambda part: (round(part.phi, 12), part.devices[0]))
     failing = {part.devices for part, passes in zip(current, passing, strict=True) if not passes}
     if options["order"] == "cure" and failing:
@@ -240,27 +277,21 @@ def _algorithm2(
     `ascending` lists the clusters by increasing conductance. The first one whose halves both reach
     the conductance threshold is chosen. If there is none, the least connected cluster is chosen.
     """
-    scale = 2.0 if partitions.lazy else 1.0  # Lazy mixing halves the conductance.
+    scale = _conductance_scale(partitions)
+
+    def reaches_threshold(half: Subgraph) -> bool:
+        """Compare only the conductance, without the spectral gap of `_meets_threshold`."""
+        limit = threshold(
+            inputs, size=len(half.devices), devices=linked_count, clusters=len(ascending)
+        )
+        return scale * half.phi >= limit - TIE_TOLERANCE
+
     for part in ascending:
         halves = partitions.split(part, split)
-        limits = (threshold(inputs, len(p.devices), linked_count, len(ascending)) for p in halves)
-        if all(
-            scale * p.phi >= limit - TIE_TOLERANCE for p, limit in zip(halves, limits, strict=True)
-        ):
+        if all(reaches_threshold(half) for half in halves):
             return part, halves
-    return ascending[0], partitions.split(ascending[0], split)
-
-
-def _meets_threshold(part: Subgraph, limit: float, scale: float) -> bool:
-    """Return whether a cluster is connected well enough: `scale` × its conductance ≥ `limit`.
-
-    If the conductance is only estimated, the spectral gap 1 − `lambda2`, scaled likewise, must also
-    reach `limit`² / 2 (SSD-FL's Eq. 35).
-    """
-    if scale * part.phi < limit - TIE_TOLERANCE:
-        return False
-    # An estimated conductance is only an upper bound, so it does not imply Eq. 35.
-    return part.exact or scale * (1 - part.lambda2) >= limit * limit / 2 - TIE_TOLERANCE
+    least_connected = ascending[0]
+    return least_connected, partitions.split(least_connected, split)
 
 
 def _select(
@@ -269,32 +300,16 @@ def _select(
     options: dict[str, str],
     rows: list[dict[str, Any]],
 ) -> Clusters:
-    """Choose one of the candidate clusterings in `rows` by the option `accept`."""
+    """Choose one of the candidate clusterings in `rows`, and log any warnings about it."""
     _, isolated = partitions.start()
     warnings = []
     if isolated:
         warnings.append(f"{len(isolated)} isolated device(s): each is a cluster of its own")
-    feasible = [row for row in rows if row["feasible"]]
-    best: dict[str, Any]
-    if not rows:  # No client has a link.
+    if rows:
+        best, choice_warnings = _best_row(rows, options["accept"])
+        warnings += choice_warnings
+    else:  # No client has a link.
         best = {"clusters": [[device] for device in isolated]}
-    elif not feasible:
-        best = max(rows, key=lambda row: (round(min(row["conductances"]), 12), -row["S"]))
-        warnings.append(
-            f"no partition reaches its conductance threshold ({rows[0]['thresholds'][0]:.3g} at "
-            f"{rows[0]['S']} clusters), so the clustering whose worst cluster is best connected "
-            "is used"
-        )
-    elif options["accept"] == "first":
-        best = feasible[0]
-    else:
-        lowest = min(row["score"] for row in feasible)
-        best = next(row for row in feasible if row["score"] <= lowest * (1 + TIE_TOLERANCE))
-        if math.isinf(lowest):
-            warnings.append(
-                "the convergence bound is infinite for every feasible partition, so the one "
-                "with the fewest clusters is used; a lower learning rate can make it finite"
-            )
     for line in warnings:
         log.info("cluster formation: %s", line)
     for row in rows:
@@ -302,6 +317,33 @@ def _select(
     import pandas as pd  # takes a third of a second to load
 
     return Clusters(best["clusters"], pd.DataFrame(rows, columns=list(COLUMNS)), tuple(warnings))
+
+
+def _best_row(rows: list[dict[str, Any]], accept: str) -> tuple[dict[str, Any], list[str]]:
+    """Return the candidate clustering that the option `accept` selects, and warnings about it.
+
+    The `rows` are ordered by increasing number of clusters.
+    """
+    feasible = [row for row in rows if row["feasible"]]
+    if not feasible:
+        # Maximize the lowest conductance of any cluster. In a tie, fewer clusters win.
+        best = max(rows, key=lambda row: (round(min(row["conductances"]), 12), -row["S"]))
+        return best, [
+            f"no partition reaches its conductance threshold ({rows[0]['thresholds'][0]:.3g} at "
+            f"{rows[0]['S']} clusters), so the clustering whose worst cluster is best connected "
+            "is used"
+        ]
+    if accept == "first":
+        return feasible[0], []
+    # Take the first clustering whose convergence bound is the lowest, up to rounding.
+    lowest = min(row["score"] for row in feasible)
+    best = next(row for row in feasible if row["score"] <= lowest * (1 + TIE_TOLERANCE))
+    if math.isinf(lowest):
+        return best, [
+            "the convergence bound is infinite for every feasible partition, so the one "
+            "with the fewest clusters is used; a lower learning rate can make it finite"
+        ]
+    return best, []
 
 
 def _rules(rule: str, changes: dict[str, str]) -> dict[str, str]:
