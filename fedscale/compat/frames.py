@@ -12,7 +12,7 @@ from fedscale.compat import clusters, settings
 from fedscale.compat.decorators import warn_once
 
 KEPT = {f"regime.{name}" for name in clusters.CURRENT_SETTINGS}
-"""The columns of the SSD-FL method's current clustering settings."""
+"""The columns of SSD-FL's clustering settings: `regime.clustering`, `.split` and `.order`."""
 
 
 class Records(pd.DataFrame):
@@ -23,6 +23,7 @@ class Records(pd.DataFrame):
 
     @property
     def _constructor(self) -> Callable[..., Records]:
+        """The class that pandas uses for derived frames, so that they accept old names too."""
         return Records
 
     def __getitem__(self, key: Any) -> Any:
@@ -35,17 +36,18 @@ def _add_old_columns(frame: pd.DataFrame, arguments: Iterable[Any]) -> pd.DataFr
     for name in _strings_in(arguments):
         if name in frame.columns:
             continue
-        new_name = settings.current_key(name)
-        was_renamed = new_name != name
+        current_name = settings.current_key(name)  # This is `name` unless the setting was renamed.
         if name in clusters.REMOVED_KEYS and KEPT.issubset(frame.columns):
-            # `regime.rule` and `regime.accept` follow from several of the current settings.
-            new_name = "regime.clustering"
+            # SSD-FL's `regime.rule` and `regime.accept` were removed. `clusters.column` computes
+            # their values from the columns in `KEPT`.
             values = clusters.column(name, frame)
-        elif was_renamed and new_name in frame.columns:
-            values = settings.to_old_column(name, frame[new_name])
+            warn_once(f"{name} is now regime.clustering")
+        elif current_name != name and current_name in frame.columns:
+            # Some renamed settings also had other values, which `to_old_column` restores.
+            values = settings.to_old_column(name, frame[current_name])
+            warn_once(f"{name} is now {current_name}")
         else:
             continue  # The string names no old column, so pandas handles it as usual.
-        warn_once(f"{name} is now {new_name}")
         frame = frame.assign(**{name: values})
     return frame
 
@@ -68,5 +70,6 @@ def _accept_old_columns(method: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
+# These methods take column names as arguments, so `Records` overrides each with a wrapper.
 for _name in ("groupby", "sort_values", "set_index", "pivot", "pivot_table", "drop_duplicates"):
     setattr(Records, _name, _accept_old_columns(getattr(pd.DataFrame, _name)))

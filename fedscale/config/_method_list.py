@@ -1,7 +1,7 @@
 """Describe the built-in methods for `fedscale methods` and the manual.
 
-A method's `mechanism` is the group under which it is listed. Its `parts` are the components that
-define it, by slot, such as "merge". The component `regime` is the communication protocol.
+`indexed` and `by_mechanism` build the list of all methods, grouped by their main mechanism, such as
+personalized aggregation. `describe` gives the details of one method.
 """
 
 from __future__ import annotations
@@ -43,24 +43,35 @@ def indexed() -> dict[str, Entry]:
 def by_mechanism(entries: Mapping[str, Entry]) -> dict[str, list[str]]:
     """Return the methods' names under the title of their mechanism, starting with FedAvg."""
     groups: dict[str, list[str]] = {title: [] for title in MECHANISMS.values()}
-    for name in sorted(entries, key=lambda name: name != "fedavg"):
-        groups[MECHANISMS[entries[name].mechanism]].append(name)
+    fedavg_first = sorted(entries, key=lambda name: 0 if name == "fedavg" else 1)
+    for name in fedavg_first:
+        title = MECHANISMS[entries[name].mechanism]
+        groups[title].append(name)
     return {title: names for title, names in groups.items() if names}
 
 
 def server_use(name: str) -> str:
-    """Return "required", "none", or "optional" if the method also accepts `regime.name=gossip`."""
-    regime = preset(name).regime  # `preset` returns the run configuration of a method.
-    # TT-HF gossips within clusters, but a server averages the clusters.
+    """Return how a method uses a server: "none", "required", or "optional" if it can gossip too."""
+    # `preset` returns a method's run configuration, whose `regime` is the communication protocol.
+    regime = preset(name).regime
+    # The protocol of TT-HF counts as gossip, but it also has a server that averages its clusters.
     has_server = regime.server or regime.key == "tthf"
-    if METHODS[name].sends == "nothing" or not has_server:
+    communicates = METHODS[name].sends != "nothing"
+    if not (communicates and has_server):
         return "none"
+    # Gossip can replace only the plain server protocol, and not a special one such as TT-HF's.
+    if _accepts_gossip(name) and regime.key == "server":
+        return "optional"
+    return "required"
+
+
+def _accepts_gossip(name: str) -> bool:
+    """Return whether a method's configuration remains valid with `regime.name=gossip`."""
     try:
         preset(name, overrides={"regime.name": "gossip"})
     except ConfigError:
-        return "required"
-    # Gossip can replace only the plain server, and not a special protocol such as TT-HF's.
-    return "optional" if regime.key == "server" else "required"
+        return False
+    return True
 
 
 def describe(name: str) -> str:
@@ -80,7 +91,8 @@ def describe(name: str) -> str:
     lines = [f"{name}: {method.summary}"]
     lines += [f"{title}: {text}" for title, text in details.items() if text]
 
-    # The method names the slots, and its run has their components with the final settings.
+    # `method.parts` has the components (`Part`) that define the method, by slot, such as
+    # "optimizer". They are read from the run, which has their final settings or None for each slot.
     slots = [slot for slot, part in method.parts.items() if isinstance(part, Part)]
     parts = [getattr(run, slot) for slot in slots if getattr(run, slot)]
     for part in sorted(parts, key=_display_rank):
@@ -96,6 +108,7 @@ def _display_rank(part: Part) -> int:
 def _describe_component(part: Part) -> list[str]:
     """Return a heading with a component's source file, and one line for each of its settings."""
     cls = type(part)
+    # `as_setting` is the setting that selects the component, such as "optimizer.name=sgd".
     lines = [f"{part.as_setting}  ({inspect.getsourcefile(cls)})"]
     for key in cls.model_fields:
         if key not in part.derived:  # Derived settings are computed, not set by users.

@@ -1,10 +1,10 @@
 """Count the samples of runs that use only a subset of their dataset.
 
-The counts follow from a run's settings and warnings, which every release has stored.
+`subset_of` derives the counts from a run's settings and warnings alone, so it also works on stored
+results. `subset_note` and `log_subset` turn the counts into a message for the user.
 
-A dataset consists of one or more source datasets, called domains, and `data.train_size` and
-`data.test_size` apply to each of them. `CATALOGUE` has the domains of the built-in datasets. Custom
-data is identified by its content hash, `data.sha256`.
+A dataset consists of one or more source datasets, called domains. The settings `data.train_size`
+and `data.test_size` give the number of samples to take from each domain.
 """
 
 from __future__ import annotations
@@ -25,21 +25,18 @@ from fedscale.data.custom import loading
 log = logging.getLogger(__name__)
 
 _OPTIONS = {
-    f"data.{field.replace('side', 'image_size')}": field for field in loading.ReadOptions._fields
+    ("data.image_size" if field == "side" else f"data.{field}"): field
+    for field in loading.ReadOptions._fields
 }
-"""The settings that control how custom data is read → their fields in `ReadOptions`.
+"""Maps each setting that controls how custom data is read to its field in `ReadOptions`.
 
-For example, "data.label" → "label". Only "data.image_size" → "side" has another name.
+For example, "data.label" maps to "label", and "data.image_size" maps to "side".
 """
 SETTINGS = (
     "data.name", "data.sha256", "data.train_size", "data.test_size", "data.validation",
     *_OPTIONS,
 )  # fmt: skip
 """The settings that determine a run's subset."""
-_log_once = cache(partial(log.warning, "%s"))
-"""Logs a message. The cache skips the call if the message has been logged before."""
-_output = ContextVar[Callable[[str], object]]("output")
-"""The function that prints messages instead of `_log_once`, within a `printed_by` block."""
 
 
 class Count(NamedTuple):
@@ -89,28 +86,38 @@ def subset_of(run: Mapping[str, Any]) -> Subset | None:
 
     `run` holds the `SETTINGS` and, optionally, the run's `warnings`. Any of them may be missing.
     """
-    # Drop the settings that are not set: 0, "", or a table's NaN, which differs from itself.
-    run = {key: value for key, value in run.items() if value == value and value}
-    if not run.keys() & {"data.train_size", "data.test_size"}:
+    run = {key: value for key, value in run.items() if _is_set(value)}
+    if "data.train_size" not in run and "data.test_size" not in run:
         return None
     name = str(run.get("data.name", ""))
     domains = _domains(run)
     train = _count(run, domains, train=True)
     test = _count(run, domains, train=False)
-    if "data.validation" in run:  # The test set is not used.
+    if "data.validation" in run:  # The run is evaluated on held-out training samples instead.
         test = Count()
     if train.partial or test.partial:
         return Subset(loading.short_name(name), train, test)
     return None
 
 
+def _is_set(value: Any) -> bool:
+    """Return whether a setting has a value other than 0, "" or the NaN of an empty table cell."""
+    is_not_nan = value == value  # Only NaN differs from itself.
+    return bool(is_not_nan and value)
+
+
 def _domains(run: Mapping[str, Any]) -> tuple[Domain, ...]:
     """Return the sizes of a run's source datasets, or () if they are unknown on this machine."""
-    if "data.sha256" not in run:  # A built-in dataset
+    # Only custom data has a content hash. `CATALOGUE` lists the domains of the built-in datasets.
+    if "data.sha256" not in run:
         return CATALOGUE.get(run.get("data.name", ""), ())
-    defaults = loading.ReadOptions._field_defaults
-    # A table may hold an integer as a float, so each option is converted to its default's type.
-    options = {name: type(defaults[name])(run[key]) for key, name in _OPTIONS.items() if key in run}
+    options = {}
+    for key, field in _OPTIONS.items():
+        if key in run:
+            # A table may hold an integer as a float, so the value gets the type of its default.
+            option_type = type(loading.ReadOptions._field_defaults[field])
+            options[field] = option_type(run[key])
+    # The metadata is None unless this machine has already read the data with these options.
     metadata = loading.cached_metadata(run["data.sha256"], loading.ReadOptions(**options))
     # Custom data is a single domain, whose name does not matter here.
     return (metadata.domain(name=""),) if metadata else ()
@@ -121,12 +128,19 @@ def _count(run: Mapping[str, Any], domains: tuple[Domain, ...], train: bool) -> 
     key = "train_size" if train else "test_size"
     asked = int(run.get(f"data.{key}", 0))  # per domain; 0 asks for the whole split
     total = sum(domain.size(train) for domain in domains)
-    # If the run could not use the requested size, its warning lists the actual ones, as in
-    # "data.train_size=505: 500, 500 samples per domain are used". The match's group 1 is that list.
-    if adjusted := re.search(ADJUSTED_SIZE.format(key), run.get("warnings", "")):
-        return Count(sum(map(int, adjusted[1].split(","))), total)
-    # `Domain.size` rejects a request for fewer samples than there are classes.
-    if not domains or 0 < asked < max(domain.classes for domain in domains):
+
+    # If the run could not use the requested size, a warning lists the actual size of each domain:
+    # "data.train_size=505: 500, 500 samples per domain are used". The pattern captures "500, 500".
+    if warning := re.search(ADJUSTED_SIZE.format(key), run.get("warnings", "")):
+        actual_sizes = warning[1].split(",")
+        return Count(sum(map(int, actual_sizes)), total)
+
+    # Otherwise, `Domain.size` computes the actual size. It caps the request at the split's size and
+    # rounds a subset down to a multiple of the class count. The request itself is reported if the
+    # domains are unknown, or if it is below the class count, which `Domain.size` would reject.
+    if not domains:
+        return Count(asked, total)
+    if 0 < asked < max(domain.classes for domain in domains):
         return Count(asked, total)
     return Count(sum(domain.size(train, asked) for domain in domains), total)
 
@@ -134,9 +148,17 @@ def _count(run: Mapping[str, Any], domains: tuple[Domain, ...], train: bool) -> 
 def subset_note(data: Data, dataset: Dataset | None = None) -> str:
     """Return the sample counts of a subset and how to use the whole dataset; "" if it is whole."""
     run = {key: getattr(data, key.removeprefix("data.")) for key in SETTINGS}
+    # A subclass of `Data` may redeclare one of these settings for its own purposes, so the values
+    # that the data is read with come from `read_options`.
     run |= {key: getattr(data.read_options, name) for key, name in _OPTIONS.items()}
     run["warnings"] = "; ".join(size_warnings(data, dataset)) if dataset else ""
     return str(subset_of(run) or "")
+
+
+# `cache` skips a call whose argument it has seen before, so each message is logged only once.
+_log_once = cache(partial(log.warning, "%s"))
+# Within a `printed_by` block, this variable holds the function that replaces `_log_once`.
+_output = ContextVar[Callable[[str], object]]("output")
 
 
 def log_subset(data: Data, dataset: Dataset | None = None) -> None:

@@ -2,9 +2,8 @@
 
 To regenerate the reference: `python -m fedscale.config.help_texts > docs/settings.md`
 
-A slot, such as "merge", is a kind of component. `BASES` and `DEFAULTS` give each slot's base class
-and default component. A class's `selector` is the setting that chooses it, such as `name`, and its
-`derived` settings are computed and therefore left out of the reference.
+The reference starts with the settings of the run itself. It then has one section per slot. A slot
+is a kind of component, such as "optimizer", and the user chooses one of several classes for it.
 """
 
 from __future__ import annotations
@@ -85,39 +84,50 @@ def settings_help(run: RunConfig) -> dict[str, str]:
 
 def render_reference() -> str:
     """Render the settings reference, docs/settings.md."""
+    # `preset` returns a method's default run configuration. The main methods come first.
     runs = {method: preset(method) for method in dict.fromkeys((*MAIN_METHODS, *METHODS))}
-    lines = [START, "## Run\n"]
-    for key in RunConfig.model_fields:
-        if key not in (*BASES, "method", "scale", "overridden"):
-            values = {method: getattr(runs[method], key) for method in MAIN_METHODS}
-            setting = _with_defaults(key, values["fedavg"], values)
-            lines.append(f"- {setting}: {_description(RunConfig, key)}")
-    for slot in BASES:
+    lines = [START, *_run_section(runs)]
+    for slot in BASES:  # `BASES` maps each slot to the base class of its components.
         components = {method: getattr(run, slot) for method, run in runs.items()}
         lines += _slot_section(slot, components)
     return "\n".join(lines) + "\n"
 
 
+def _run_section(runs: dict[str, RunConfig]) -> list[str]:
+    """Render the settings that belong to no component, given each method's default run."""
+    # The slots have their own sections, and the other three fields record where a run came from.
+    omitted = (*BASES, "method", "scale", "overridden")
+    lines = ["## Run\n"]
+    for key in RunConfig.model_fields:
+        if key not in omitted:
+            values = {method: getattr(runs[method], key) for method in MAIN_METHODS}
+            setting = _with_defaults(key, values["fedavg"], values)
+            lines.append(f"- {setting}: {_description(RunConfig, key)}")
+    return lines
+
+
 def _slot_section(slot: str, components: dict[str, Any]) -> list[str]:
     """Render the Markdown reference for one kind of component, such as "merge".
 
-    `components` gives the component of that kind that each method uses by default. A setting is
-    listed under its class, or after all classes if several of them share it.
+    `components` gives the component of that kind that each method uses by default, or None.
     """
     classes = _documented_classes(slot)
     default_component = components[REFERENCE_METHODS.get(slot, "fedavg")]
-    # Each key is the tuple of the names of the classes that have these settings.
-    settings = _setting_lines(classes, components, default_component)
+    lines_by_owners = _setting_lines(classes, components, default_component)
     lead = _default_sentence(slot, classes, components, default_component)
-
     lines = [f"\n## `{slot}`\n", lead, ""]
+
+    # Each class is listed with the settings that no other class has.
     for name, cls in classes.items():
         lines.append(f"- **`{name}`**: {_first_line(cls)}")
-        # The settings that only this class has are listed here, which leaves the shared ones.
-        lines += [f"    {line}" for line in settings.pop((name,), [])]
-    for group in sorted(settings, key=len, reverse=True):
+        own_lines = lines_by_owners.get((name,), [])
+        lines += [f"    {line}" for line in own_lines]
+
+    # The shared settings follow, starting with those that the most classes have.
+    groups = [owners for owners in lines_by_owners if len(owners) > 1]
+    for group in sorted(groups, key=len, reverse=True):
         scope = "all" if len(group) == len(classes) else ", ".join(f"`{name}`" for name in group)
-        lines += [f"\nShared by {scope}:\n", *settings[group]]
+        lines += [f"\nShared by {scope}:\n", *lines_by_owners[group]]
     return lines
 
 
@@ -128,18 +138,22 @@ def _default_sentence(
     default_component: Any,
 ) -> str:
     """Say which of a slot's `classes` is the default, and which the main methods use instead."""
-    names = {cls: name for name, cls in classes.items()}
-    chosen = {
-        method: names[type(components[method])]
-        for method in MAIN_METHODS
-        if type(components[method]) in names
-    }
+    name_of_class = {cls: name for name, cls in classes.items()}
+    # The selector is the setting that chooses the class, such as `merge.name`.
     selector = f"{slot}.{BASES[slot].selector}"
-    if type(default_component) in names:
-        return f"The default is {_with_defaults(selector, names[type(default_component)], chosen)}."
-    # The slot is empty by default. A `key` is the name by which a built-in class is selected.
+    if type(default_component) in name_of_class:
+        default_name = name_of_class[type(default_component)]
+        name_by_method = {
+            method: name_of_class[type(components[method])]
+            for method in MAIN_METHODS
+            if type(components[method]) in name_of_class
+        }
+        return f"The default is {_with_defaults(selector, default_name, name_by_method)}."
+
+    # The slot is empty by default. If the user sets one of an optional slot's settings, the slot
+    # gets the component `DEFAULTS[slot]`. Its `key` is "" if it has no name that a user can select.
     if slot in OPTIONAL_SLOTS and DEFAULTS[slot].key:
-        implied = names[type(DEFAULTS[slot])]
+        implied = name_of_class[type(DEFAULTS[slot])]
         return f"The default is `{selector}=none`, or `{implied}` if you set one of its keys."
     return f"`{selector}` is unset by default."
 
@@ -151,9 +165,10 @@ def _documented_classes(slot: str) -> dict[str, type[Part]]:
         # The built-in algorithms are imported only on demand.
         classes |= {name: Algorithm._import(name) for name in Algorithm._lazy_names()}
     if slot in ("algorithm", "transform"):
+        # The base class stands in for any subclass that the user loads from a file.
         classes |= {"FILE.py:CLASS": BASES[slot]}
     if slot == "backbone":
-        # Defining these Pydantic classes would slow down the start of every command.
+        # At the top of the file, these imports would slow down the start of every command.
         from fedscale.models.language.component import Language
         from fedscale.models.named import HuggingFaceVisionBackbone, PretrainedVisionBackbone
 
@@ -170,33 +185,53 @@ def _setting_lines(
 ) -> dict[tuple[str, ...], list[str]]:
     """Render one Markdown list item per setting, grouped by the classes that have the setting.
 
+    Each key of the result is a tuple of class names, such as ("regular", "erdos_renyi"). Its value
+    holds the items for the settings that exactly these classes have.
+
     Args:
         classes: the alternatives for one kind of component, such as all optimizers, by name.
         components: each method's default component of that kind.
-        default_component: a class inherits its values when the user switches to that class.
+        default_component: the component that is used unless the user chooses another class.
     """
-    # (key, default, description) → the names of the classes that agree in all three.
-    owners: dict[tuple[str, Any, str], list[str]] = {}
-    for name, cls in classes.items():
-        inherited = inherited_settings(default_component, cls, {}) if default_component else {}
-        for key, field in cls.model_fields.items():
-            if key not in cls.derived:
-                default = inherited.get(key, field.default)
-                owners.setdefault((key, default, _description(cls, key)), []).append(name)
-
     lines: dict[tuple[str, ...], list[str]] = {}
-    for (key, default, text), names in owners.items():
-        types = [classes[name] for name in names]
-        exceptions = {}  # the methods whose presets change the default
-        for method, component in components.items():
-            if type(component) in types and (value := _preset_value(component, key)) != default:
-                exceptions[method] = value
-        # The other methods are named only if no main method differs.
-        of_main = {method: exceptions[method] for method in MAIN_METHODS if method in exceptions}
-        values = of_main or exceptions
-        setting = _with_defaults(f"{types[0].slot}.{key}", default, values)
+    for (key, default, text), names in _setting_owners(classes, default_component).items():
+        owners = [classes[name] for name in names]
+        exceptions = _differing_presets(key, default, owners, components)
+        setting = _with_defaults(f"{owners[0].slot}.{key}", default, exceptions)
         lines.setdefault(tuple(names), []).append(f"- {setting}: {text}")
     return lines
+
+
+def _setting_owners(
+    classes: dict[str, type[Part]], default_component: Part | None
+) -> dict[tuple[str, Any, str], list[str]]:
+    """Map each setting, as (key, default, description), to the names of the classes with it."""
+    owners: dict[tuple[str, Any, str], list[str]] = {}
+    for name, cls in classes.items():
+        # When the user switches from the default component to `cls`, some values are kept. For
+        # example, `local.lr` is kept after `local.name=fedprox`. They replace the class's defaults.
+        kept = inherited_settings(default_component, cls, {}) if default_component else {}
+        for key, field in cls.model_fields.items():
+            if key not in cls.derived:  # Derived settings are computed, so users do not set them.
+                default = kept.get(key, field.default)
+                owners.setdefault((key, default, _description(cls, key)), []).append(name)
+    return owners
+
+
+def _differing_presets(
+    key: str, default: Any, owners: list[type[Part]], components: dict[str, Any]
+) -> dict[str, Any]:
+    """Return the values of the setting `key` that differ from `default`, by method.
+
+    Only methods whose component is of a class in `owners` have the setting. If any main method
+    differs, the other methods are left out.
+    """
+    differing = {}
+    for method, component in components.items():
+        if type(component) in owners and (value := _preset_value(component, key)) != default:
+            differing[method] = value
+    of_main_methods = {method: differing[method] for method in MAIN_METHODS if method in differing}
+    return of_main_methods or differing
 
 
 def _preset_value(component: Part, key: str) -> Any:
@@ -222,8 +257,12 @@ def _description(kind: type[BaseModel], key: str) -> str:
     """Return a setting's docstring, followed by its allowed values unless it already names them."""
     text = field_help(kind)[key]
     field = kind.model_fields[key]
-    values = get_args(field.annotation) if get_origin(field.annotation) is Literal else ()
-    if all(f"`{value}`" in text for value in values if value != field.default):
+    if get_origin(field.annotation) is not Literal:
+        return text
+    values = get_args(field.annotation)
+    # The docstring need not name the default, which is shown beside the key.
+    alternatives = [value for value in values if value != field.default]
+    if all(f"`{value}`" in text for value in alternatives):
         return text
     listed = ", ".join(f"`{value}`" for value in values)
     return f"{text} Values: {listed}."

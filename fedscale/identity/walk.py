@@ -4,10 +4,12 @@ These objects form a reference graph that may contain cycles. The hash depends o
 contents, so memory addresses do not matter, and a copy hashes like its original. The label strings
 in this module are hashed too and must not be reworded.
 
-`Walk.hash` has two phases. It first turns every reachable object into a `Node`, using its
-`Description`: a label (`words`) and (name, value) children (`parts`). `_hash_graph` then hashes the
-nodes. Installed code is represented by its name only, and `stable_name` gives the name that it had
-before any renaming. A `Name` is a string that stands for an object in this way.
+`Walk.hash` has two phases. It first turns every reachable object into a `Node`, which has a label
+and children. For example, a function's label contains its bytecode, and its children include its
+constants and the global variables that it reads. `_hash_graph` then hashes the nodes.
+
+Only the user's code is followed in this way. The functions and classes of installed packages are
+represented by their names.
 """
 
 from __future__ import annotations
@@ -49,9 +51,20 @@ PROCESS = uuid.uuid4().hex
 _unhashable: dict[int, Any] = {}
 """Unhashable values, kept alive so that their `id` is never reused."""
 hashes_before_runs: dict[Variable, dict[bytes, bytes]] = {}
-"""For each variable that a run modified: its hash after the run → its hash before."""
+"""For each variable that a run modified, a map from its hash after the run to its hash before.
+
+The module `fingerprint` fills it, so that running custom code does not change that code's hash.
+"""
 _UNDEFINED = Name("nothing")
-"""Stands for a variable or attribute that has no value."""
+"""Stands for a variable that has no value. A `Name` is a string hashed in place of an object."""
+
+
+@dataclass(frozen=True)
+class _Global:
+    """A global variable's value, with the `id` of the namespace that holds it."""
+
+    owner: int
+    value: Any
 
 
 @dataclass
@@ -64,9 +77,9 @@ class Node:
     reader: str
     """Where the object is used, such as "TABLE of my_loss", for warnings."""
     words: bytes = b""
-    """The encoded label of the object's `Description`."""
+    """The object's label, such as its type and its scalar properties, encoded as UTF-8."""
     parts: list[int | bytes] = field(default_factory=list)
-    """The children, as node indices or encoded scalars."""
+    """The children. A scalar is stored as bytes, and any other as its index in `Walk.nodes`."""
     places: list[Variable | None] = field(default_factory=list)
     """For each child, the variable that holds it, or None if no variable does."""
     ordered: bool = True
@@ -101,8 +114,9 @@ class Walk:
 
     def hash(self, value: Any) -> str:
         """Return a hash of `value` and of all functions, classes and values that it refers to."""
-        self._node_index(value, folder="", reader="")
-        for node in self.nodes:  # the list grows during the loop
+        self._node_index(value, folder="", reader="")  # This adds the root, `nodes[0]`.
+        for node in self.nodes:  # `_add_children` appends new nodes, which the loop then visits.
+            # A `Description` has a label (`words`) and (name, value) pairs of children (`parts`).
             try:
                 description = self._describe_node(node)
             except UnhashableValueError as error:
@@ -120,29 +134,34 @@ class Walk:
 
         Scalars are stored directly as bytes. Other values become nodes that are visited later.
         """
-        value = node.value
-        is_code = isinstance(value, type | types.FunctionType)
-        referrer = value.__qualname__ if is_code else node.reader
+        parent = node.value
+        is_code = isinstance(parent, type | types.FunctionType)
+        # Warnings locate a value by the function or class through which it was reached.
+        referrer = parent.__qualname__ if is_code else node.reader
         folder = node.folder
-        if isinstance(value, types.FunctionType):
-            folder = modules.folder_of(value.__globals__)
+        if isinstance(parent, types.FunctionType):
+            folder = modules.folder_of(parent.__globals__)
         for name, part in parts:
-            # A variable belongs to a namespace, a function or a class. It is tracked because a run
-            # may modify it.
+            # Find the variable that holds the child, because a run may later modify that variable.
             variable: Variable | None
             if type(part) is _Global:
                 child = part.value
                 variable = (part.owner, name)
-            else:
+            elif is_code:  # The child is an attribute of a class, or belongs to a function.
                 child = part
-                variable = (id(value), name) if is_code else None
+                variable = (id(parent), name)
+            else:  # The child is a part of another value, such as an item of a list.
+                child = part
+                variable = None
+
             try:
-                encoded = values.encode_scalar(child, folder)
-            except UnhashableValueError as error:
+                encoded = values.encode_scalar(child, folder)  # It is None unless this is a scalar.
+            except UnhashableValueError as error:  # The child is a string with a memory address.
                 reader = f"{name} of {referrer}" if is_code else referrer
                 self.strange.setdefault(reader, str(error))
                 encoded = f"only here {PROCESS}".encode()
-            if encoded is None:  # not a scalar
+            if encoded is None:
+                # Some children have the name "", which is left out of the location.
                 reader = f"{name} of {referrer}" if is_code and name else referrer
                 node.parts.append(self._node_index(child, folder, reader))
             else:
@@ -158,9 +177,11 @@ class Walk:
         return self._index_by_id[id(value)]
 
     def _describe_node(self, node: Node) -> Description:
+        """Return the label and the children of a node's object, depending on the object's kind."""
         value = node.value
         if isinstance(value, types.FunctionType):
             return self._describe_function(value)
+        # An object from a user's compiled extension is represented by the hash of its file.
         if extension := modules.compiled_module_hash(value):
             module_name, file_hash = extension
             self.compiled.add(module_name)
@@ -171,10 +192,14 @@ class Walk:
             return self._describe_class(value)
         if isinstance(value, types.ModuleType):
             return self._describe_module(value)
+        # The first function returns None for anything but PyTorch and pandas objects.
         return tensors.describe_tensor_like(value) or values.describe_value(value)
 
     def _describe_module(self, module: types.ModuleType) -> Description:
+        """Describe an installed module by its name, and a user module by all of its variables."""
         if modules.is_installed_module(vars(module)):
+            # `stable_module` and `stable_name` give the names that fedscale's own code had before
+            # any renaming, so that a renaming does not change the run IDs.
             return Description(f"installed {stable_module(module.__name__)}")
         self._record_access(module, "*")
         names = sorted(name for name in vars(module) if not name.startswith("__"))
@@ -186,6 +211,7 @@ class Walk:
         self.read.setdefault(module.__name__, set()).add(name)
 
     def _describe_function(self, function: types.FunctionType) -> Description:
+        """Describe a function by its name if it is installed, or else by its code and values."""
         namespace = function.__globals__
         is_user_code = not modules.is_installed_module(namespace)
         if _is_importable_from_package(function):
@@ -196,7 +222,8 @@ class Walk:
             # A `functools.singledispatch` function is defined by its implementations.
             return Description("by type", [("", dict(function.registry))])
         # What remains is user code, or an installed function that its name does not identify, such
-        # as a decorator's wrapper. Only user code has its global variables followed.
+        # as a decorator's wrapper. `body` has the bytecode as `text`, its `constants`, and the
+        # global variables and imports that it `reads`.
         body = code.normalize_bytecode(function.__code__)
         parts = [("a constant", constant) for constant in body.constants]
         parts += [("a default", default) for default in function.__defaults__ or ()]
@@ -204,7 +231,7 @@ class Walk:
         cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
         parts += [(name, _cell_content(cell)) for name, cell in cells]
         parts += sorted(vars(function).items())
-        if is_user_code:
+        if is_user_code:  # The global variables of installed code are not followed.
             self.homes.add(str(namespace.get("__name__")))
             parts += [self._resolve_reference(reference, namespace) for reference in body.reads]
         return Description(f"function {[name for name, _ in parts]} {body.text}", parts)
@@ -212,9 +239,11 @@ class Walk:
     def _resolve_reference(self, read: Reference, namespace: Mapping[str, Any]) -> tuple[str, Any]:
         """Look up a global variable or import used by a function that is being hashed.
 
-        Return its name and current value, so that the value becomes part of the hash. For
-        `config.lr`, where `config` is a user module or a namespace, that is only `lr`. For any
-        other object, it is all of `config`.
+        Return its name and current value, so that the value becomes part of the hash.
+
+        For the expression `config.lr`, `read.name` is "config" and `read.attributes` is ("lr",). If
+        `config` is a user module or a namespace, the result is only `lr`, so its other attributes
+        do not affect the hash. If it is any other object, the result is all of `config`.
         """
         value = self._resolve_root(read, namespace)
         owner = id(namespace)
@@ -240,31 +269,40 @@ class Walk:
         if isinstance(module, str):  # the name of an installed or missing module
             return Name(module)
         self._record_import(module, namespace)
-        if read.top:  # `import a.b` binds the top-level package `a`.
+        # The statement `import a.b` binds the top-level package `a`, which `_record_import` has
+        # just stored in `late`.
+        if read.top:
             return self.late[module.__name__.partition(".")[0]]
         return module
 
     def _record_import(self, module: types.ModuleType, namespace: Mapping[str, Any]) -> None:
         """Record a user module that a function with the globals `namespace` imports in its body."""
-        # Importing `a.b.c` also needs `a` and `a.b`, each with its submodule as an attribute.
-        packages = module.__name__.split(".")
-        # A file that fedscale loaded keeps the modules beside it in this dict, by name.
+        # If fedscale loaded the function's file from a path, it keeps the modules from the same
+        # folder in this dict, which takes precedence over `sys.modules`.
         siblings = namespace.get(modules.SIBLINGS) or {}
-        for count in range(1, len(packages) + 1):
-            name = ".".join(packages[:count])
+        # Importing `a.b.c` involves the modules `a`, `a.b` and `a.b.c`. It also accesses the
+        # attribute `b` of `a`, and the attribute `c` of `a.b`.
+        segments = module.__name__.split(".")
+        for count in range(1, len(segments) + 1):
+            name = ".".join(segments[:count])
             self.late[name] = siblings.get(name) or sys.modules.get(name) or module
-            if count < len(packages):
-                self._record_access(self.late[name], packages[count])
+            if count < len(segments):
+                self._record_access(self.late[name], segments[count])
+        # The module counts as used even if the function reads none of its attributes.
         self._record_access(module, "__name__")
 
     def _describe_class(self, kind: type) -> Description:
+        """Describe a class by its name if it is installed, or else by its bases and members."""
         if _is_importable_from_package(kind):
             return Description(f"installed {stable_name(kind.__module__, kind.__qualname__)}")
         self.homes.add(kind.__module__)
         parts: list[tuple[str, Any]] = [("a base", base) for base in kind.__bases__]
-        if "__made__" in vars(kind):  # a class generated from a user's function or object
+        # `__made__` marks a class that fedscale has generated to wrap a user's function or model.
+        # Such a class is fully determined by the wrapped object, its attribute `source`.
+        if "__made__" in vars(kind):
             return Description("made", [*parts, ("", vars(kind)["source"])])
-        # A metaclass of fedscale may name another one to hash, which keeps existing run IDs valid.
+        # A metaclass of fedscale can set `_hashed_as` to another metaclass, which is then hashed in
+        # its place. Run IDs thus do not depend on that metaclass.
         metaclass = vars(type(kind)).get("_hashed_as", type(kind))
         parts += [("its metaclass", metaclass), *_pydantic_fields(kind)]
         unhashed = _UNHASHED
@@ -282,14 +320,6 @@ class Walk:
         return Description(f"class {kind.__name__} {sorted(members)}", parts)
 
 
-@dataclass(frozen=True)
-class _Global:
-    """A global variable's value, with the `id` of the namespace that holds it."""
-
-    owner: int
-    value: Any
-
-
 def _global_variable(name: str, namespace: Mapping[str, Any]) -> Any:
     """Return the value to hash for a global variable, or a `Name` that stands for it."""
     if name.startswith("__") and name.endswith("__"):
@@ -302,7 +332,7 @@ def _global_variable(name: str, namespace: Mapping[str, Any]) -> Any:
 def _cell_content(cell: types.CellType) -> Any:
     try:
         return cell.cell_contents
-    except ValueError:
+    except ValueError:  # The closure's variable has not been assigned yet.
         return _UNDEFINED
 
 
@@ -324,9 +354,12 @@ def _is_importable_from_package(item: Any) -> bool:
 def _pydantic_fields(kind: Any) -> Iterator[tuple[str, Any]]:
     """Yield the fields and validators that a pydantic class adds to its bases."""
     fields = vars(kind).get("__pydantic_fields__") or vars(kind).get("model_fields") or {}
+    # `fields` includes the inherited fields, whereas the annotations are only the class's own.
     for name in sorted(fields.keys() & inspect.get_annotations(kind).keys()):
         info = fields[name]
         yield name, (name, info.annotation, info.default, info.default_factory, info.metadata)
+    # This dataclass has one dict per category of decorator, such as `field_validators`. Each maps a
+    # method's name to a record whose `info` holds the decorator's arguments.
     decorators = vars(kind).get("__pydantic_decorators__")
     if not decorators:
         return
@@ -340,25 +373,32 @@ def _pydantic_fields(kind: Any) -> Iterator[tuple[str, Any]]:
 def _hash_graph(nodes: list[Node], seen: dict[Variable, bytes]) -> str:
     """Return the hash of a graph of functions, classes and values whose root is `nodes[0]`.
 
-    Nodes that reach no cycle are hashed bottom-up. The rest are rehashed from their children until
-    an iteration distinguishes no further nodes.
+    Nodes that reach no cycle are hashed bottom-up. The others, such as mutually recursive
+    functions, have no such order, and are hashed by iterative refinement as in the
+    Weisfeiler–Lehman algorithm. They all start with the same empty hash. Each iteration rehashes
+    them from their labels and their children's previous hashes, until the number of distinct hashes
+    stops changing.
     """
     acyclic = _hash_acyclic_nodes(nodes, seen)
     if 0 in acyclic:  # The root reaches all nodes, so the graph has no cycle.
         return acyclic[0].hex()
     cyclic = [index for index in range(len(nodes)) if index not in acyclic]
+    # `before` and `after` hold the hashes of all nodes, by index, before and after an iteration.
     before = acyclic | dict.fromkeys(cyclic, b"")
     distinct_before = 0
     while True:
         after = acyclic | {index: _hash_node(nodes[index], before, seen) for index in cyclic}
         distinct_after = len({after[index] for index in cyclic})
         if distinct_after == distinct_before:
-            # The root's hash covers only the nodes within as many edges as there were iterations,
-            # so the last two hashes of every node are included.
-            transitions = sorted({before[index] + after[index] for index in cyclic})
-            return hashlib.sha256(b"".join([after[0], *transitions])).hexdigest()
+            break
         before = after
         distinct_before = distinct_after
+
+    # Each iteration carries information along one edge, so the root's hash may not yet depend on
+    # distant nodes. The result therefore also covers the last two hashes of every node in `cyclic`.
+    # They are sorted, so that the numbering of the nodes does not matter.
+    transitions = sorted({before[index] + after[index] for index in cyclic})
+    return hashlib.sha256(b"".join([after[0], *transitions])).hexdigest()
 
 
 def _hash_acyclic_nodes(nodes: list[Node], seen: dict[Variable, bytes]) -> dict[int, bytes]:
@@ -371,6 +411,7 @@ def _hash_acyclic_nodes(nodes: list[Node], seen: dict[Variable, bytes]) -> dict[
         pending_children[index] = len(children)
         for child in children:
             parents.setdefault(child, []).append(index)
+    # A node is ready to be hashed once all its children are. One that reaches a cycle never is.
     ready = [index for index, count in enumerate(pending_children) if count == 0]
     while ready:
         index = ready.pop()

@@ -1,16 +1,18 @@
 """Summarize results over seeds, given the DataFrames that `fedscale.load` returns.
 
-A "reference" is a baseline run that the sweep declares for comparison. References have a non-empty
-`label` column, and all other runs have an empty one.
+The table `rounds` has one row per run and round, and the table `runs` has one row per run. Their
+dotted columns, such as `local.lr`, hold the settings, which the code also calls keys. A reference
+is a baseline run that the sweep declares for comparison. Only references have a non-empty `label`.
+A run's score is the primary metric of its task, such as accuracy.
 
-`rounds` has one row per run and round, and `runs` has one per run. Their dotted columns, such as
-`local.lr`, hold the settings; the part before the dot is a component's slot. A case is a named
-scenario of the sweep. The objective is a column that ranks runs in place of the task's score.
+The main function is `sweep_table`, which works in three steps:
 
-`sweep_table` works in three steps: `summarize_runs` reduces each run to its final metrics,
-`compared_runs` adds its difference from the baseline, and `_statistics` averages over the seeds.
-The functions before them choose the table's columns, and those after them select rounds, name runs
-and format values.
+1. `summarize_runs` reduces each run to its final metrics.
+2. `compared_runs` adds each run's difference from the baseline.
+3. `_statistics` averages over the seeds.
+
+The first part of the file chooses the table's columns. The last part has helpers for other reports,
+which select rounds, name runs and format values.
 """
 
 from __future__ import annotations
@@ -51,6 +53,7 @@ _NOTHING_TO_DRAW = (
 HASH = re.compile("[0-9a-f]{64}")
 """A SHA-256 digest, such as that of a custom component's code."""
 COSTS = ("merge_seconds", "bytes_sent")
+"""The columns with the time of aggregation and the communication volume."""
 _RESERVED = (
     "name",
     "reference",
@@ -61,8 +64,9 @@ _RESERVED = (
     "completed",
     "stored",
 )
-"""Columns of the per-run table whose names an additional metric cannot take."""
+"""The columns that the summary uses internally, whose names an additional metric cannot take."""
 TO_TARGET = ("target.rounds", "target.bytes", "target.reached")
+"""The columns that a target score adds: the rounds and bytes needed, and the successful runs."""
 
 
 class _Options(NamedTuple):
@@ -111,13 +115,15 @@ def columns(tasks: Sequence[Measure]) -> list[str]:
     `tasks` lists the runs' primary metrics, such as accuracy.
     """
     return [
-        "runs",
+        "runs",  # the number of completed runs
         *_with_std(score.name for score in tasks),
         "difference",
         "difference_ci",
+        # An "own" score evaluates each client on its own data distribution.
         *_with_std(f"{score.name}_own" for score in tasks),
         *_with_std(["consensus_error", "prompt_spread"]),
         *COSTS,
+        # Each other status, such as "failed", has a column that counts its runs.
         *(status for status in STATUSES if status != "completed"),
     ]
 
@@ -132,8 +138,12 @@ def extra_metrics(rounds: pd.DataFrame) -> list[str]:
 
     Metric components, tasks and custom components can record such columns.
     """
+    # `SCHEMAS` lists the standard columns of the stored tables, and `RunConfig` has the settings.
     known = {*SCHEMAS["rounds"].names, *SCHEMAS["runs"].names, *RunConfig.model_fields}
-    known -= BASES.keys()  # Slots have dotted columns, so a metric may share a slot's name.
+    # The components of `RunConfig` (`BASES`) appear only in dotted columns such as `privacy.name`.
+    # A plain column named like a component is therefore a metric.
+    known -= BASES.keys()
+    # Each primary metric has several columns, such as `accuracy_mean` and `accuracy_min`.
     primary = {
         name for score in scores.primary_metrics(rounds) for name in scores.columns_of(score)
     }
@@ -171,24 +181,40 @@ def varying_keys(records: pd.DataFrame) -> list[str]:
         records: Any table that `fedscale.load` returns.
     """
     runs = records.drop_duplicates("run_id")
+    # `TOP_LEVEL_KEYS` are the settings without a dot, such as `rounds`.
     keys = [name for name in runs.columns if "." in name or name in TOP_LEVEL_KEYS]
     group_columns = [name for name in ("label", "method", "case") if name in runs.columns]
-    counts = runs.groupby(group_columns, dropna=False)[keys].nunique()
+    value_counts = runs.groupby(group_columns, dropna=False)[keys].nunique()
+    # A column such as `merge.code` holds the hash of a custom component's code.
     code_keys = [name for name in keys if name.endswith(".code")]
-    varying = [name for name in keys if (counts[name] > 1).any() and name not in code_keys]
+    varying = [name for name in keys if (value_counts[name] > 1).any() and name not in code_keys]
     varying += [name for name in code_keys if _code_varies(runs, name)]
 
     def count_distinct(names: Sequence[str]) -> int:
+        """Return how many runs can be told apart by their group, seed and the settings `names`."""
         return len(runs[[*group_columns, "seed", *names]].drop_duplicates())
 
-    # `nunique` ignores missing values. Add the settings that some runs merely lack, until all runs
-    # can be told apart.
+    # `nunique` ignores missing values, so it overlooks a setting that has one value in some runs
+    # and is missing in the others. Add such settings until all runs can be told apart.
     for name in keys:
         if count_distinct(varying) == len(runs):
             break
         if count_distinct([*varying, name]) > count_distinct(varying):
             varying.append(name)
     return ["case", *varying] if _named_cases(records) else varying
+
+
+def _named_cases(records: pd.DataFrame) -> bool:
+    """Return whether any run belongs to a case, which is a named scenario of the sweep."""
+    return "case" in records.columns and bool((records["case"].fillna("") != "").any())
+
+
+def _code_varies(runs: pd.DataFrame, code_key: str) -> bool:
+    """Return whether one component has several hashes in a column such as `merge.code`."""
+    prefix = code_key.removesuffix(".code")
+    # This column says which component a run uses.
+    name_key = "data.partition" if prefix == "data" else f"{prefix}.name"
+    return bool((runs.groupby(name_key)[code_key].nunique() > 1).any())
 
 
 def _differing_conditions(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
@@ -198,36 +224,36 @@ def _differing_conditions(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
     can happen when two sweeps write to the same folder. Redundant data settings are omitted.
     """
     swept = runs[runs["label"] == ""]  # without references
-    case = ["case"] if "case" in keys else []
+    case_keys = ["case"] if "case" in keys else []
     data_keys = [
         name
         for name in runs.columns
         if name.startswith("data.") and not name.endswith((".code", ".eval_size"))
     ]
-    # Prefer settings that the table already shows, then those of all runs, then the dataset's name.
-    data_keys.sort(
-        key=lambda name: (name not in keys, swept[name].isna().any(), name != "data.name")
-    )
+
+    def priority(name: str) -> tuple[bool, bool, bool]:
+        """Return a sort key that prefers the settings with these properties, in this order."""
+        is_shown = name in keys
+        is_in_all_runs = not swept[name].isna().any()
+        is_dataset_name = name == "data.name"
+        return not is_shown, not is_in_all_runs, not is_dataset_name  # False sorts before True.
 
     def count_distinct(names: Sequence[str]) -> int:
-        compared = [*case, *names]
+        """Return the number of distinct combinations of the case and the settings `names`."""
+        compared = [*case_keys, *names]
         return len(swept[compared].drop_duplicates()) if compared else 1
 
+    # Data settings often change together, such as a dataset's name and its hash. A setting is
+    # therefore added only if it distinguishes runs that the earlier ones do not.
     differing: list[str] = []
-    for name in data_keys:  # A setting is redundant unless it tells further runs apart.
+    for name in sorted(data_keys, key=priority):
         if count_distinct([*differing, name]) > count_distinct(differing):
             differing.append(name)
+    # These two settings are added whenever they vary within a case, even if they are redundant.
     for name in ("rounds", "precision"):
         if name in runs.columns and count_distinct([name]) > count_distinct([]):
             differing.append(name)
     return [name for name in differing if name not in keys]
-
-
-def _code_varies(runs: pd.DataFrame, code: str) -> bool:
-    """Return whether one component has several hashes in a column such as `merge.code`."""
-    slot = code.removesuffix(".code")
-    selector = f"{slot}.partition" if slot == "data" else f"{slot}.name"
-    return bool((runs.groupby(selector)[code].nunique() > 1).any())
 
 
 def select_rows(records: pd.DataFrame, where: Mapping[str, Any]) -> pd.DataFrame:
@@ -257,15 +283,13 @@ def group_by_settings(
     for values in combinations.itertuples(index=False, name=None):
         where = dict(zip(keys, values, strict=True))
         known = {key: value for key, value in where.items() if pd.notna(value)}
-        # Every combination matches itself. One that lacks settings may match others too, and then
-        # its runs appear in their groups instead of in one of its own.
+        # For example, if the combinations are ("ring",), ("grid",) and (NaN,), then the last one
+        # has no known value and matches all three. It gets no group of its own, because
+        # `select_rows` includes its runs in the other two groups.
         matches = (combinations[list(known)] == pd.Series(known)).all(axis=1)
-        if matches.sum() == 1:
+        matches_only_itself = matches.sum() == 1
+        if matches_only_itself:
             yield values, select_rows(records, where)
-
-
-def _named_cases(records: pd.DataFrame) -> bool:
-    return "case" in records.columns and bool((records["case"].fillna("") != "").any())
 
 
 def final_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
@@ -278,7 +302,7 @@ def final_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
         ValueError: A completed run has no evaluated round.
     """
     done = rounds[rounds["status"] == "completed"]
-    evaluated = done[scores.round_scores(done).notna()]
+    evaluated = done[scores.round_scores(done).notna()]  # Other rounds have NaN as their score.
     if missing := set(done["run_id"]) - set(evaluated["run_id"]):
         raise InvalidResultsError(
             "these runs are marked as completed but never evaluated: "
@@ -286,7 +310,7 @@ def final_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
         )
     # Under early stopping, `until_best` drops the rounds after each run's best one.
     last = _finals.until_best(evaluated).groupby("run_id", sort=False).tail(1)
-    costs = _finals.final_values(done, COSTS)
+    costs = _finals.final_values(done, COSTS)  # These are means over all rounds, by run ID.
     return last.drop(columns=[*COSTS]).join(costs, on="run_id").reset_index(drop=True)
 
 
@@ -299,17 +323,21 @@ def summarize_runs(rounds: pd.DataFrame) -> pd.DataFrame:
     finals = final_rounds(rounds)
     if finals.empty:
         return finals
+    # Replace the metrics of the last evaluation by their means over the last evaluations.
     names = _metric_columns(rounds)
     values = _finals.final_values(rounds, names, last=_options.get().last)
     return finals.drop(columns=names).join(values, on="run_id")
 
 
 def _metric_columns(rounds: pd.DataFrame) -> list[str]:
-    """Return the names of the columns of `rounds` that hold metrics, including the objective."""
+    """Return the names of the columns of `rounds` that hold metrics."""
     names = [name for score in scores.primary_metrics(rounds) for name in scores.columns_of(score)]
-    # A score may be named like a column that describes the run, such as "precision".
+    # Leave out the columns that describe the run. For example, the column "precision" holds the
+    # floating-point precision, even if the task's score has the same name.
     names = [name for name in names if name not in SCHEMAS["runs"].names]
     names += ["consensus_error", "prompt_spread", *extra_metrics(rounds)]
+    # The objective is a column that the user has chosen to rank the runs in place of their score.
+    # It is None if there is no such choice.
     if objective := _objective.current(rounds):
         names.append(objective.column)
     return [name for name in dict.fromkeys(names) if name in rounds]
@@ -323,13 +351,17 @@ def _costs_to_target(rounds: pd.DataFrame, target: float) -> pd.DataFrame:
     done = rounds[rounds["status"] == "completed"].sort_values("round", kind="stable")
     # `factor` converts a stored score to displayed units, such as 0.8 to 80 %.
     thresholds = {score.name: target / score.factor for score in scores.primary_metrics(done)}
+    # `metric_names` gives the name of each row's score, which can differ between tasks.
     margin = scores.round_scores(done) - scores.metric_names(done).map(thresholds)
-    sent = _finals.running_total(done, "bytes_sent")
-    # In the order of `TO_TARGET`: the round, the bytes so far, and 1 to count the run as reached.
-    values: list[pd.Series | int] = [done["round"], sent, 1]
-    costs = done[["run_id"]].assign(**dict(zip(TO_TARGET, values, strict=True)))
+    cost_columns: dict[str, pd.Series | int] = {
+        "target.rounds": done["round"],
+        "target.bytes": _finals.running_total(done, "bytes_sent"),
+        "target.reached": 1,  # `_statistics` counts the runs that have this value.
+    }
+    costs = done[["run_id"]].assign(**cost_columns)
     reached = costs[margin >= -1e-7]  # Scores may have been rounded to float32.
-    return reached.drop_duplicates("run_id").set_index("run_id")
+    first_reached = reached.drop_duplicates("run_id")  # The rows are sorted by round.
+    return first_reached.set_index("run_id")
 
 
 def sweep_table(
@@ -372,16 +404,22 @@ def sweep_table(
     all_runs = rounds if runs is None else runs
     primary_metrics = scores.primary_metrics(all_runs)
     if until is not None:
+        # Add the columns `verdict`, such as "better", and `half_width`, from the sequential test.
+        # `until` is in percentage points, whereas the scores are fractions.
         by_run = by_run.join(verdicts_by_run(by_run, config_keys, within=until / 100))
+    # The more comparisons the table makes, the wider each interval must be for all to hold at once.
     num_comparisons = count_comparisons(by_run, config_keys)
 
     standard_columns = columns(primary_metrics)
     # Of these columns, the metrics are those that come with a standard deviation.
     standard_metrics = [name for name in standard_columns if f"{name}_std" in standard_columns]
     extra = [summary_column(name, rounds) for name in extra_metrics(rounds)]
+    # `_objective.VALUE` is the name of the column that holds the objective.
     added_metrics = [*extra, _objective.VALUE] if objective else extra
     table = _statistics(by_run, keys, [*standard_metrics, *added_metrics], num_comparisons)
-    if objective:  # `sign` is −1 for a minimized objective, whose difference was negated so far.
+    if objective:
+        # `compared_runs` multiplies the objective by `sign`, which is −1 if it is minimized. The
+        # table shows the difference of the original values, so that factor is undone.
         table["difference"] *= objective.sign
     table = _sort_rows(table, keys, order)
     optional = [name for name in ("verdict", *TO_TARGET) if name in table]
@@ -389,21 +427,21 @@ def sweep_table(
     table = table[shown].reset_index(drop=True)
 
     options = _options.get()
+    # The code that prints or exports the table reads these attributes, mostly for the caption.
     table.attrs |= {
         "scores": [score.name for score in primary_metrics],
-        # The additional metrics, which the task does not define.
-        "noted": extra,
-        "compared": describe_baseline(by_run, config_keys),
+        "noted": extra,  # the columns of the additional metrics
+        "compared": describe_baseline(by_run, config_keys),  # such as "the best method"
         "comparisons": num_comparisons,
         "ranked_by": objective,
-        "unpaired": unpaired(by_run, config_keys),
+        "unpaired": unpaired(by_run, config_keys),  # methods that share no seed with the baseline
         "last": options.last,
         "target": options.target,
-        "split": scores.split_name(rounds),
-        "sample": scores.client_sample_note(rounds),
-        "round": _finals.reported_round(rounds, options.last),
-        "subset": _subsets.caption(all_runs),
-        "experiment": _experiment.phrases(all_runs),
+        "split": scores.split_name(rounds),  # such as "test" or "validation"
+        "sample": scores.client_sample_note(rounds),  # a note if only some clients were evaluated
+        "round": _finals.reported_round(rounds, options.last),  # such as "final evaluation"
+        "subset": _subsets.caption(all_runs),  # a note if only a part of the dataset was used
+        "experiment": _experiment.phrases(all_runs),  # such as ["model mlp", "ring graph"]
     }
     return table
 
@@ -413,6 +451,7 @@ def _sort_rows(table: pd.DataFrame, keys: Sequence[str], order: Sequence[Any]) -
     position = {value: index for index, value in enumerate(order)}
 
     def rank(column: pd.Series) -> pd.Series:
+        """Return the values by which a column is sorted; values that `order` lacks come last."""
         if position and keys and column.name == keys[0]:
             return column.map(lambda value: position.get(value, len(position)))
         return column
@@ -430,16 +469,18 @@ def compared_runs(
 
     The arguments are those of `sweep_table`.
     """
-    by_run = (rounds if runs is None else runs).drop_duplicates("run_id")
-    keys = _identifying_keys(by_run, key)
+    distinct_runs = (rounds if runs is None else runs).drop_duplicates("run_id")
+    keys = _identifying_keys(distinct_runs, key)
     options = _options.get()
     extra = {name: summary_column(name, rounds) for name in extra_metrics(rounds)}
     finals = summarize_runs(rounds)
-    by_run = _final_metrics(by_run, finals, keys, extra)
+    by_run = _final_metrics(distinct_runs, finals, keys, extra)
     if objective := _objective.current(rounds):
+        # Copy the objective's final values into the column `_objective.VALUE`.
         values = finals.set_index("run_id").reindex(columns=[objective.column]).astype(float)
         by_run = by_run.join(values.set_axis([_objective.VALUE], axis=1), on="run_id")
-        # An objective has no per-client values, so it also stands in for the worst client's score.
+        # The objective replaces the score, with `sign` = −1 if it is minimized. It has no
+        # per-client values, so it also replaces the score of the worst client.
         by_run["score"] = by_run[WORST_CLIENT] = objective.sign * by_run[_objective.VALUE]
     if options.target is not None:
         by_run = by_run.join(_costs_to_target(rounds, options.target), on="run_id")
@@ -451,12 +492,28 @@ def _identifying_keys(runs: pd.DataFrame, key: str | Sequence[str]) -> list[str]
     """Return the requested `key` or keys, and all others that tell the table's rows apart."""
     keys = list(dict.fromkeys([*_checked_keys(runs, key), *varying_keys(runs)]))
     keys += _differing_conditions(runs, keys)
-    # The evaluation interval affects only means over several evaluations, and costs to a target.
+    # The evaluation interval `eval_every` matters if the options average several evaluations or set
+    # a target. It then becomes a key if it varies among runs that would otherwise share a row.
     interval_matters = _options.get() != _DEFAULT_OPTIONS
     if interval_matters and "eval_every" in runs and "eval_every" not in keys:
         configurations = runs.groupby([*dict.fromkeys(["label", "method", *keys])], dropna=False)
         if configurations["eval_every"].nunique().max() > 1:
             keys.append("eval_every")
+    return keys
+
+
+def _checked_keys(records: pd.DataFrame, key: str | Sequence[str]) -> list[str]:
+    """Return one or several keys as a list, after checking that `records` has these columns."""
+    keys = [key] if isinstance(key, str) else list(key)
+    for name in keys:
+        if name not in records.columns:
+            last_word = name.split(".")[-1]
+            similar = [column for column in records.columns if column.split(".")[-1] == last_word]
+            did_you_mean = f"; did you mean {similar[0]}?" if similar else ""
+            raise InvalidResultsError(
+                f"key={name!r}: there is no such column in the results; use the full name of a "
+                f"setting, such as local.lr{did_you_mean}"
+            )
     return keys
 
 
@@ -482,36 +539,53 @@ def _final_metrics(
     finals = finals.set_index("run_id")
     metric_columns = [*summary_names, "consensus_error", "prompt_spread", *extra, *COSTS]
     values = finals.reindex(columns=metric_columns).rename(columns={**summary_names, **extra})
+    # Whatever the task, `score` holds the mean over the clients. The column `WORST_CLIENT` holds
+    # the minimum, from which the sequential test infers how finely the score is resolved.
     values["score"] = scores.round_scores(finals)
     values[WORST_CLIENT] = scores.round_scores(finals, "min")
+
     run_columns = dict.fromkeys(["run_id", "label", "method", "status", "seed", *keys])
     by_run = runs[list(run_columns)].join(values, on="run_id")
-    by_run["measure"] = scores.metric_names(runs)
+    by_run["measure"] = scores.metric_names(runs)  # the name of the score, such as "accuracy"
     by_run["reference"] = by_run["label"] != ""
     by_run["name"] = run_names(by_run)
-    # A setting in which a reference does not vary is left empty, so that it matches every value.
-    for name, group in by_run[by_run["reference"]].groupby("name"):
-        for column in keys:
-            if group[column].nunique(dropna=False) == 1:
-                is_other_run = by_run["name"] != name
-                by_run[column] = by_run[column].where(is_other_run)
+    _clear_fixed_settings_of_references(by_run, keys)
     for status in STATUSES:  # `_statistics` sums these columns to count the runs.
         by_run[status] = by_run["status"] == status
     return by_run
 
 
+def _clear_fixed_settings_of_references(by_run: pd.DataFrame, keys: Sequence[str]) -> None:
+    """Replace by NaN, in place, each setting that has the same value in all runs of a reference.
+
+    A missing setting matches every value. For example, a reference with one learning rate then
+    serves as the baseline at every learning rate of the sweep.
+    """
+    for name, reference_runs in by_run[by_run["reference"]].groupby("name"):
+        for column in keys:
+            if reference_runs[column].nunique(dropna=False) == 1:
+                is_other_run = by_run["name"] != name
+                by_run[column] = by_run[column].where(is_other_run)
+
+
 def _statistics(
     by_run: pd.DataFrame, keys: Sequence[str], measures: list[str], num_comparisons: int
 ) -> pd.DataFrame:
-    """Return each configuration's means, standard deviations and confidence interval."""
+    """Return each configuration's means, standard deviations and confidence interval.
+
+    `by_run` comes from `compared_runs`, and `measures` names its metric columns.
+    """
     grouped = by_run.groupby(["reference", "name", *keys], dropna=False)
     table = grouped[[*measures, *COSTS, "difference"]].mean()
     spread = grouped[measures].std(ddof=1)
+    # pandas calls `half_width(differences, num_comparisons)`, which computes a t-interval.
     table["difference_ci"] = grouped["difference"].agg(half_width, num_comparisons).astype(float)
     if "target.reached" in by_run:
+        # A run that misses the target has NaN in these columns, which `mean` and `count` skip.
         table[[*TO_TARGET]] = grouped[[*TO_TARGET]].mean()
         table["target.reached"] = grouped["target.reached"].count()
     if "verdict" in by_run:  # With `until`, sequential intervals replace the t-intervals.
+        # All runs of a configuration have the same verdict and half-width.
         table["verdict"] = grouped["verdict"].first()
         widths = grouped["half_width"].first()
         table["difference_ci"] = widths.where((widths > 0) & (widths < np.inf))
@@ -545,28 +619,14 @@ def run_names(runs: pd.DataFrame) -> pd.Series:
 
     A label that several methods share becomes `label (method)`.
     """
-    several = runs.groupby("label")["method"].transform("nunique") > 1
-    labels = runs["label"].where(~several, with_method(runs))
+    is_shared = runs.groupby("label")["method"].transform("nunique") > 1
+    labels = runs["label"].where(~is_shared, with_method(runs))
     return labels.where(runs["label"] != "", runs["method"])
 
 
 def with_method(records: pd.DataFrame) -> pd.Series:
     """Return "label (method)" for each result row, to tell apart baselines with the same label."""
     return records["label"] + " (" + records["method"] + ")"
-
-
-def _checked_keys(records: pd.DataFrame, key: str | Sequence[str]) -> list[str]:
-    keys = [key] if isinstance(key, str) else list(key)
-    for name in keys:
-        if name not in records.columns:
-            last_word = name.split(".")[-1]
-            similar = [column for column in records.columns if column.split(".")[-1] == last_word]
-            did_you_mean = f"; did you mean {similar[0]}?" if similar else ""
-            raise InvalidResultsError(
-                f"key={name!r}: there is no such column in the results; use the full name of a "
-                f"setting, such as local.lr{did_you_mean}"
-            )
-    return keys
 
 
 def format_value(value: Any) -> str:

@@ -1,12 +1,13 @@
 """Run the validation stage of `--tune`, then plan test runs with the best hyperparameters.
 
-`plan` holds the searches on validation data, and `final` the test runs. A `Stage` is a group of Ray
-Tune trials. The generators here (`Stages`) yield each stage to `_run_all`, and continue when its
-trials have ended. A search's `study.points` lists the hyperparameters of its trials, and
-`search.space.base` is its untuned configuration, which has `total_steps` rounds. A trial has one
-run per seed.
+`tune` is the entry point. It calls `_validate`, which runs one hyperparameter search per method and
+grid point on validation data. It then calls `_plan_tests`, which schedules the best hyperparameters
+of each search for testing. Throughout the file, `plan` holds the searches and `final` holds the
+test runs.
 
-`tune` is the entry point. It calls `_validate` for the trials, and then `_plan_tests`.
+A trial tries one combination of hyperparameters, with one run per seed. A `Stage` is a group of
+trials that Ray Tune runs together. The generators in this file yield a stage to have it run, and
+continue when its trials have ended.
 """
 
 from __future__ import annotations
@@ -35,6 +36,9 @@ if TYPE_CHECKING:
 class ValidationRunner(TuneRunner):
     """Runs the validation trials of `--tune`, and keeps their workers for the test runs."""
 
+    # `TuneRunner._stages` loads the data and runs the trials. This class overrides three of its
+    # steps: `_session`, `_search_work` and `_search_stage`.
+
     plan: TuningPlan
 
     def __init__(
@@ -48,14 +52,16 @@ class ValidationRunner(TuneRunner):
     def _session(self) -> AbstractContextManager[None]:
         """Connect to Ray for as long as `stack` is open, which includes the test runs."""
         self.stack.enter_context(super()._session())
-        return nullcontext()
+        return nullcontext()  # The end of the caller's `with` block must not disconnect.
 
     def _search_work(self) -> tuple[int, int]:
         """Return how many runs and training rounds remain in all searches."""
-        seeds = len(self.plan.request.seeds)
-        searches = self.plan.searches
-        rounds = sum(search.remaining * search.space.base.total_steps for search in searches)
-        return seeds * self.remaining_samples, seeds * rounds
+        runs_per_trial = len(self.plan.request.seeds)
+        # A search's `space.base` is its untuned configuration, which has `total_steps` rounds.
+        rounds_per_seed = sum(
+            search.remaining * search.space.base.total_steps for search in self.plan.searches
+        )
+        return runs_per_trial * self.remaining_samples, runs_per_trial * rounds_per_seed
 
     def _search_stage(self) -> Stage:
         """Return one stage with the remaining trials of all searches."""
@@ -63,30 +69,13 @@ class ValidationRunner(TuneRunner):
         from fedscale.sweep.pruning import Pruning
         from fedscale.sweep.tuning_searcher import TuningSearcher
 
-        def prepare(search: Search, number: int) -> list[RunConfig]:
-            """Return the runs of a trial that is about to start; an invalid trial has none."""
-            point = search.study.points[number]
-            base = search.space.base
-            if error := search.space.error(point):
-                self.console.print(f"{search.title}: trial {number + 1} counts as failed: {error}")
-                # Remove the trial's rounds and runs from the totals of the progress display.
-                seeds = len(search.seeds)
-                self.progress.expect(-seeds * base.total_steps, runs=-seeds)
-            # The display has assumed the rounds of `base`, and is corrected if the runs differ.
-            return self._prepare_runs(search.runs(point), assumed=base)
-
-        def on_pruned(trial: tuple[Search, int], result: dict[str, Any]) -> None:
-            """Record that the scheduler has stopped a trial early, after Ray Tune's `result`."""
-            search, number = trial
-            runs = search.runs(search.study.points[number])
-            self._record_pruned(runs, search.study.pruning_reason(number), result)
-
         plan = self.plan
-        searcher = TuningSearcher(plan.searches, plan.mode, prepare)
+        # The searcher suggests the trials, and calls `_prepare_trial` before each of them starts.
+        searcher = TuningSearcher(plan.searches, plan.mode, self._prepare_trial)
         # `Recovery` is the scheduler that only handles crashes; `Pruning` also stops poor trials.
-        scheduler = Pruning(searcher, on_pruned) if plan.request.prune else Recovery()
-        # Idle workers are kept for reuse, except on a cluster, where they would block others or
-        # cost money.
+        scheduler = Pruning(searcher, self._on_trial_pruned) if plan.request.prune else Recovery()
+        # On this machine, idle workers are kept for reuse. On a cluster, they would block other
+        # jobs or cost money.
         if plan.address == "local":
             scheduler.kept_workers = self.parallel_runs()
         # With `num_samples=-1`, Ray Tune starts trials until the searcher has no more.
@@ -95,6 +84,28 @@ class ValidationRunner(TuneRunner):
         )
         # `is_followed` lets the test runs join the same Tune experiment, and reuse its workers.
         return replace(stage, is_followed=True)
+
+    def _prepare_trial(self, search: Search, number: int) -> list[RunConfig]:
+        """Return the runs of a search's trial `number`, or [] if its values are invalid."""
+        hyperparameters = search.study.points[number]
+        untuned = search.space.base
+        if error := search.space.error(hyperparameters):
+            self.console.print(f"{search.title}: trial {number + 1} counts as failed: {error}")
+            # `expect` adds to the totals of the progress display, so negative numbers remove the
+            # trial's rounds and runs from them.
+            num_runs = len(search.seeds)
+            self.progress.expect(-num_runs * untuned.total_steps, runs=-num_runs)
+        runs = search.runs(hyperparameters)  # The list is empty after an error.
+        # `_prepare_runs` adds the runs to the plan and returns them. It also corrects the display's
+        # total, which assumed that each run has as many rounds as the untuned configuration.
+        return self._prepare_runs(runs, assumed=untuned)
+
+    def _on_trial_pruned(self, trial: tuple[Search, int], result: dict[str, Any]) -> None:
+        """Save that the scheduler stopped a trial early; `result` is the trial's last report."""
+        search, number = trial
+        hyperparameters = search.study.points[number]
+        runs = search.runs(hyperparameters)
+        self._record_pruned(runs, search.study.pruning_reason(number), result)
 
 
 @backward_compatible("suspect_runs.warn_before_tuning")
@@ -127,10 +138,12 @@ def tune(
         has_winners = _plan_tests(plan, final, console, stop)
         if has_winners and test:
             tester = TuneRunner(final, console, stop)
-            tester.free_memory = runner.free_memory  # The kept workers occupy some of it now.
+            # The free memory was measured before the trials. A new measurement would be too low,
+            # because the workers that the test runs will reuse already occupy memory.
+            tester.free_memory = runner.free_memory
             yield from test(tester)
 
-    _run_all(stages(), stop)
+    _run_all(stages(), stop)  # This runs the trials of each stage that the generator yields.
     return has_winners
 
 
@@ -138,22 +151,15 @@ def _validate(
     plan: TuningPlan, final: Plan, console: Console, stop: StopHandler, stack: ExitStack
 ) -> Generator[Stage, None, ValidationRunner]:
     """Yield the stage of the remaining trials, if there are any, and return their runner."""
-    # `every` has run configurations that represent a plan in checks and estimates.
+    # Print the searches, and the datasets and weights that must be downloaded for them. A plan's
+    # `every` lists configurations that are representative of all its runs.
     for line in (*plan.describe(), *downloads.pending(plan.every)):
         console.print(line, highlight=False)
     import_tune()
     with plan.only_writer():  # This locks the results folder.
         # The ledger manages the saved results; `pack` combines their many small files.
         plan.ledger.pack(console)
-
-        # Find the runs that earlier invocations have finished, unless `--fresh` discards them.
-        if not plan.request.fresh:
-            plan.done = plan.ledger._completed()
-            copy_searches(plan, console)
-        recorded = plan.recorded()
-        for search in plan.searches:
-            plan.restore_search_runs(search.study, search.runs, recorded)
-
+        _resume_searches(plan, console)
         runner = ValidationRunner(plan, console, stop, stack)
         # Loading the test runs' data now reveals an unusable test set before hours of trials.
         if runner.remaining_samples and plan.request.train:
@@ -167,10 +173,23 @@ def _validate(
     return runner
 
 
+def _resume_searches(plan: TuningPlan, console: Console) -> None:
+    """Add the results of earlier invocations to `plan`, unless `--fresh` discards them."""
+    if not plan.request.fresh:
+        plan.done = plan.ledger._completed()  # the IDs of the completed runs
+        # Another sweep in the results folder may have finished more trials of the same search.
+        copy_searches(plan, console)
+    # The saved runs of the finished trials become part of the plan again.
+    saved_runs = plan.recorded()
+    for search in plan.searches:
+        plan.restore_search_runs(search.study, search.runs, saved_runs)
+
+
 def _is_finished(plan: TuningPlan, console: Console, stop: StopHandler) -> bool:
     """Print the failures of the searches, and return whether all of their trials have ended."""
     for name, reason in plan.reasons.items():
         console.print(f"{name}: {reason}")
+    # `plan.reasons` has the key `ABORTED` after an error that ended the whole sweep.
     if stop.requested or ABORTED in plan.reasons:
         return False
     return not any(search.remaining for search in plan.searches)
@@ -181,9 +200,10 @@ def _plan_tests(plan: TuningPlan, final: Plan, console: Console, stop: StopHandl
     if not _is_finished(plan, console, stop):
         return False
     adopt_winners(plan, final)
-    # These warnings name settings whose values made no difference to the trials.
+    # `findings` holds lines for the sweep's final summary. These warnings name the settings whose
+    # values made no difference to the trials.
     final.findings += _no_effect.warnings(plan.folder, plan.run_ids)
-    if final.grid:  # It now holds the test runs.
+    if final.grid:  # `adopt_winners` has put the test runs there.
         seeds = ", ".join(map(str, final.request.seeds))
         console.print(f"testing the best values with seeds {seeds}")
     return bool(final.grid)
@@ -195,7 +215,7 @@ def adopt_winners(plan: TuningPlan, final: Plan) -> None:
     The test runs, one per seed, replace the untuned runs in the sweep plan `final`.
     """
     selections = []
-    test_runs = {}  # (configuration, label of a baseline or ""), by run ID
+    test_runs = {}  # The keys are run IDs, so that equal runs are planned only once.
     for search in plan.searches:
         selected = search.select()
         if selected is None:
@@ -208,6 +228,7 @@ def adopt_winners(plan: TuningPlan, final: Plan) -> None:
         selections.append(selection)
         for seed in final.request.seeds:
             run = winner.replace({"seed": seed})
+            # The label is the display name of a baseline, and "" for any other method.
             test_runs[run.run_id] = (run, search.point.label)
         for key in selection.at_edge:
             search_range = search.space.axes[key].text(search=True)

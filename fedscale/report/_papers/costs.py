@@ -1,13 +1,8 @@
 """Plot compute time, communication volume, prompt counts and the error of gossiped classifiers.
 
-These figures belong to the shipped sweeps on prompt tuning and one-shot learning. `rounds` is the
-table from `fedscale.load`, with one row per run and round. Its dotted columns, such as `local.lr`,
-hold the run's settings. `lines` groups its rows by configuration and yields (colour, name, rows).
-`canvas` creates a figure with two panels, titled by `describe`, and `finish` adds the legend.
-
-A `score` describes the task's primary metric: `score.mean` names its column of means over clients,
-and `score.factor` converts it for display (100 for percentages). A reference is a run that the
-sweep declares as a baseline; only references have a `label`.
+These figures belong to the shipped sweeps on prompt tuning and one-shot learning. Each has two
+panels, and is drawn from `rounds`, the table from `fedscale.load` with one row per run and round.
+The table's dotted columns, such as `local.lr`, hold the run's settings.
 """
 
 from __future__ import annotations
@@ -55,20 +50,23 @@ def cost_bars(rounds: pd.DataFrame, key: str = "method", **_: object) -> Figure:
         rounds: The per-round results, from `fedscale.load(folder)`.
         key: The setting whose values get one bar each.
     """
-    completed = rounds[rounds["run_id"].isin(completed_rounds(rounds)["run_id"])]
+    # `completed_rounds` keeps only the evaluated rounds, but the costs of all rounds count.
+    completed_ids = completed_rounds(rounds)["run_id"]
+    completed = rounds[rounds["run_id"].isin(completed_ids)]
     per_run = _costs_per_run(completed, key)
     names = list(dict.fromkeys(per_run["name"]))
     by_name = per_run.groupby("name")[["train", "merge", "bytes"]]
     mean = by_name.mean().loc[names]
     spread = by_name.std(ddof=1).fillna(0).loc[names]
 
-    figure, panels = canvas(describe(completed))
+    figure, panels = canvas(title=describe(completed))  # The title lists the runs' settings.
     x = np.arange(len(names))
     _draw_times(panels[0], x, mean, spread)
     panels[1].bar(x, mean["bytes"] / 1e3, color=COLORS[2])
     panels[1].set_ylabel("kB sent per client and round")
     for axes in panels:
         axes.set_xticks(x, [*map(plot_text, names)], rotation=20, ha="right")
+    # `finish` adds the legend of the given panel below the figure, and returns the figure.
     return finish(figure, panels[0], title="", note="")
 
 
@@ -124,21 +122,24 @@ def prompts_curve(
         key: the setting whose values get a line each.
     """
     evaluated = _recorded(rounds, "prompts_mean", "a run that has reached its first evaluation")
-    figure, panels = canvas(describe(evaluated))
+    figure, panels = canvas(title=describe(evaluated))
+    # `score` describes the task's metric, such as accuracy. `score.mean` names the column with its
+    # mean over the clients, and `score.factor` converts it for display (100 for percentages).
     score = scores.primary_metrics(evaluated)[0]
     quantities = (
         ("prompts_mean", 1.0, "prompts per client"),
         (score.mean, score.factor, score.label),
     )
     for axes, (column, factor, y_label) in zip(panels, quantities, strict=True):
-        for color, name, part in lines(evaluated, key):
+        for color, name, part in lines(evaluated, key):  # `part` has one configuration's rows.
             count = part["run_id"].nunique()
             label = f"{name} ({count} run{'s' if count != 1 else ''})"
-            mean_line(axes, (factor * part[column]).groupby(part["round"]), color, label)
+            by_round = (factor * part[column]).groupby(part["round"])
+            mean_line(axes, by_round, color, label)  # It draws the means with error bars.
         set_integer_axis(axes, "communication round")
         axes.set_ylabel(y_label)
     panels[0].set_ylim(bottom=0)
-    return finish(figure, panels[0], "mean ± standard deviation over runs", "")
+    return finish(figure, panels[0], title="mean ± standard deviation over runs", note="")
 
 
 def decay_rate(error: pd.Series) -> float:
@@ -170,20 +171,22 @@ def head_error_curve(
         rounds: The per-round results, from `fedscale.load(folder)`.
         key: the setting whose values get a line each.
     """
-    completed = rounds[(rounds["status"] == "completed") & (rounds["label"] == "")]  # no references
+    # A reference is a run that the sweep declares as a baseline. Only references have a `label`.
+    completed = rounds[(rounds["status"] == "completed") & (rounds["label"] == "")]
     needed = "a completed run whose clients compute their classifier heads by gossip"
     gossiped = _recorded(completed, "head_error", needed)
-    figure, panels = canvas(describe(gossiped))
+    figure, panels = canvas(title=describe(gossiped))
     score = scores.primary_metrics(gossiped)[0]
     for color, name, part in lines(gossiped, key):
         means = score.factor * part.groupby("round")[score.mean].mean()
         _draw_head_error(panels[0], part, color, name)
         panels[1].plot(means.index, means, color=color, marker="o", markersize=3)
-    # The references appear as horizontal lines at their final scores.
+    # The references appear as horizontal lines at their final scores, with a legend of their own
+    # inside the second panel.
     for label, part in final_rounds(rounds[rounds["label"] != ""]).groupby("label"):
         mean = score.factor * part[score.mean].mean()
         panels[1].axhline(mean, color="#555555", linestyle="--", label=str(label))
-        add_legend(panels[1], panels[1], frameon=False)
+        add_legend(parent=panels[1], axes=panels[1], frameon=False)
     panels[0].set_yscale("log")
     panels[0].set_ylabel("relative error of clients' heads (dashed: ρ per round)")
     panels[1].set_ylabel(split_label(score, rounds))
@@ -195,12 +198,14 @@ def head_error_curve(
 def _draw_head_error(axes: Axes, rounds: pd.DataFrame, color: str, name: str) -> None:
     """Draw one configuration's measured error and, dashed, the decay that its ρ predicts."""
     error = rounds.groupby("round")["head_error"].mean()
+    # ρ is taken from the first round in which each run recorded it, and averaged over the runs.
     rho = rounds.groupby("run_id", observed=True)["rho"].first().mean()
     shown = error[error > 1e-12]  # A logarithmic axis cannot show an exact solution.
     decays = rho > _CONVERGED  # Otherwise, a single exchange gives the exact average.
     label = f"{name}: {decay_rate(error):.3f}/round, ρ {rho:.3f}" if decays else name
     axes.plot(shown.index, shown, color=color, marker="o", markersize=3, label=label)
     if len(shown) and decays:
+        # The prediction starts at the first measured error, and shrinks by the factor ρ per round.
         predicted = shown.iloc[0] * rho ** (shown.index - shown.index[0])
         axes.plot(shown.index, predicted, color=color, linestyle="--", linewidth=0.8)
 
