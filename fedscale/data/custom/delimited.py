@@ -68,6 +68,7 @@ _NEIGHBOUR_ROWS = 50
 # before that fix are not reused. These are the numbers of the fixes that `read_cells` detects.
 _HEADER_REVISION = 1
 _INDENTED_CELL_REVISION = 3
+_LITERAL_QUOTES_REVISION = 7
 
 
 def file_extension(path: str) -> str:
@@ -168,10 +169,12 @@ def read_cells(
     if skipped:
         notes.append(f"{skipped} lines above the header are ignored")
 
-    table, repeats = _read_columns(body, separator, names)
+    table, repeats, was_misread = _read_columns(body, separator, names)
     if separator == "\t" and "\n\t" in body and _any_cell_matches(table, r"\n\t"):
         # Earlier releases could split a cell with a tab-indented line into several rows.
         revision = _INDENTED_CELL_REVISION
+    if was_misread:
+        revision = _LITERAL_QUOTES_REVISION
     if repeats:
         notes.append(f"{repeats:,} repeated header rows are ignored")
         revision = max(revision, _HEADER_REVISION)
@@ -430,11 +433,11 @@ def _is_header(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[
     )
 
 
-def _read_columns(body: str, separator: str, names: Sequence[str]) -> tuple[pa.Table, int]:
+def _read_columns(body: str, separator: str, names: Sequence[str]) -> tuple[pa.Table, int, bool]:
     """Parse the CSV text below the header into a table of whitespace-trimmed strings.
 
-    Copies of the header row, as left by concatenating files, are removed. Return the table and the
-    number of such copies.
+    Copies of the header row, as left by concatenating files, are removed. Return the table, the
+    number of such copies, and whether earlier releases misread the text's quotation marks.
     """
     import pyarrow.compute as pc
 
@@ -445,8 +448,14 @@ def _read_columns(body: str, separator: str, names: Sequence[str]) -> tuple[pa.T
     # The names may be empty or repeated, so the columns are first named by their positions.
     positions = [str(number) for number in range(len(names))]
     table = _parse(body, separator, positions)
+    was_misread = False
     if separator == "\t" and _has_literal_quotes(body, table):
-        table = _parse(body, separator, positions, quotes=False)
+        literal = _parse(body, separator, positions, quotes=False)
+        # Earlier releases kept the quoting if the rows had different numbers of cells.
+        lines = filter(None, body.split("\n"))
+        is_ragged = any(line.count(separator) + 1 != len(names) for line in lines)
+        was_misread = is_ragged and not literal.equals(table)
+        table = literal
     columns = [pc.utf8_trim_whitespace(column) for column in table.columns]
 
     # Copies of the header cannot be told from data if it has a single name or only numbers.
@@ -456,7 +465,7 @@ def _read_columns(body: str, separator: str, names: Sequence[str]) -> tuple[pa.T
         repeats = pc.sum(is_header).as_py() or 0
         if repeats:
             columns = [column.filter(pc.invert(is_header)) for column in columns]
-    return _named_table(columns, names), repeats
+    return _named_table(columns, names), repeats, was_misread
 
 
 def _has_literal_quotes(body: str, table: pa.Table) -> bool:
@@ -515,7 +524,7 @@ def _parse(body: str, separator: str, positions: Sequence[str], quotes: bool = T
 
     quotes = quotes and '"' in body
     if quotes and f'{separator} "' in body:  # Arrow cannot skip spaces before quotes.
-        return _parse_ragged(body, separator, positions)
+        return _parse_ragged(body, separator, positions, quotes)
     try:
         return pcsv.read_csv(
             pa.BufferReader(body.encode()),
@@ -526,16 +535,22 @@ def _parse(body: str, separator: str, positions: Sequence[str], quotes: bool = T
             pcsv.ConvertOptions(column_types=dict.fromkeys(positions, pa.string())),
         )
     except pa.ArrowInvalid:  # Arrow rejects rows with too few or too many cells.
-        return _parse_ragged(body, separator, positions)
+        return _parse_ragged(body, separator, positions, quotes)
 
 
-def _parse_ragged(body: str, separator: str, positions: Sequence[str]) -> pa.Table:
+def _parse_ragged(body: str, separator: str, positions: Sequence[str], quotes: bool) -> pa.Table:
     """Parse CSV text with Python's slower parser, padding short rows with empty cells."""
     import pyarrow as pa
 
     rows: list[list[str]] = []
+    reader = csv.reader(
+        StringIO(body),
+        delimiter=separator,
+        skipinitialspace=True,
+        quoting=csv.QUOTE_MINIMAL if quotes else csv.QUOTE_NONE,
+    )
     try:
-        for row in csv.reader(StringIO(body), delimiter=separator, skipinitialspace=True):
+        for row in reader:
             if any(cell.strip() for cell in row[len(positions) :]):
                 raise BadDataError(
                     f"row {len(rows) + 1} has {len(row)} values for {len(positions)} columns "

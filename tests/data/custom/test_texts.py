@@ -12,6 +12,7 @@ from fedscale.config import ConfigError
 from fedscale.data.custom import loading
 from fedscale.data.custom.loading import BadDataError
 from fedscale.data.custom.metadata import ReadOptions
+from tests.data.custom.helpers import is_corrected
 
 TEXTS = [f'Part {n}, it said "so",\nand went on; {"é" * n}' for n in range(1, 13)]
 LABELS = ["good", "bad", "bad"] * 4
@@ -77,6 +78,16 @@ def test_stray_quotes_do_not_merge_rows():
     with open("t.tsv", "w") as file:
         file.write("\n".join(["label\tsentence", *rows]))
     assert read("t.tsv")[0] == [row[2:] for row in rows]
+
+
+def test_stray_quotes_do_not_merge_rows_of_unequal_length():
+    mark = '"'
+    texts = [f"{mark * (n % 3 == 0)}the {n}{mark} pipe of {n}" for n in range(1, 13)]
+    rows = [f"{n % 2}\t{text}" + "\t" * (n == 4) for n, text in enumerate(texts)]
+    with open("t.tsv", "w") as file:
+        file.write("\n".join(["label\tsentence", *rows]))
+    assert read("t.tsv")[0] == texts
+    assert is_corrected("t.tsv")
 
 
 def test_text_folders_by_class_or_client():
