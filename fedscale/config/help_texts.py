@@ -75,7 +75,7 @@ def _own_field_help(kind: type) -> dict[str, str]:
 @backward_compatible("calls.help_texts")
 def settings_help(run: RunConfig) -> dict[str, str]:
     """Return the help text of each of a run's settings, by dotted key."""
-    texts = field_help(RunConfig)
+    texts = dict(field_help(RunConfig))  # The original is cached.
     for part in run.parts:
         for name, text in field_help(type(part)).items():
             texts[f"{part.slot}.{name}"] = text

@@ -222,6 +222,7 @@ def _parse(table: TextTable) -> DeviceFile:
 
     devices = []
     clients = []
+    line_numbers = []
     has_decimal_commas = any(re.fullmatch(r"\d+,\d+", cell) for _, cells in rows for cell in cells)
     for number, row in rows:
         cells = row + [""] * len(header)  # The padding fills the last columns of a short row.
@@ -239,12 +240,13 @@ def _parse(table: TextTable) -> DeviceFile:
         except ValueError as error:
             raise ValueError(f"line {number}: {error}") from None
         clients.append("" if client_position is None else cells[client_position])
+        line_numbers.append(number)
 
     # A column such as "name" or "host" may merely label the devices, whereas a column whose title
     # starts with "client" must identify the clients. If it has numbers, no row may lack one.
     strict = client_position is not None and header[client_position].lower().startswith("client")
     if strict and "" in clients and any(to_number(client) is not None for client in clients):
-        line_number, _ = rows[clients.index("")]
+        line_number = line_numbers[clients.index("")]
         raise ValueError(
             f"line {line_number} of the CSV file has no client ID; fill it in, or "
             "remove the client column to assign the devices in row order"

@@ -54,6 +54,7 @@ def test_spreadsheet_exports_give_the_same_devices(content, tmp_path):
     [
         ("", "empty"),
         ("client,speed,bandwidth\n1,1,1\n,2,2", "line 3 .* has no client ID"),
+        ("client,speed,bandwidth\n1,1,1\ntotal,1,1\n,2,2", "line 4 .* has no client ID"),
         ("speed,bandwidth\n", "only a header"),
         ("speed,upload\n1,1\n1,1", "the column download is missing"),
         (
