@@ -72,38 +72,49 @@ def failure_text(activity: str, clients: Any, error: Exception) -> str:
 
     `activity` describes the stage, such as "round 3, aggregation". `clients` holds sorted IDs.
     """
-    # The line has the form "round 3, aggregation, clients 0–7: TEXT". If the text starts with
-    # the failed component, a comma takes the place of the colon.
-    if isinstance(error, ComponentError):  # Its text starts with the component, or with a client.
-        text = str(error)
-        separator = ", "
-    else:
-        text = describe_error(error)
-        separator = ": "
-        if error.__cause__ is not None:
-            text += f": {describe_exception(error.__cause__)}"
-
     # Without `host=True`, `is_out_of_memory` recognizes only failed allocations on a GPU.
     if is_out_of_memory(error):
-        text = f"the GPU ran out of memory; {_memory_advice(activity)}"
-        separator = ": "
-    elif is_out_of_memory(error, host=True):
+        advice = _memory_advice(activity)
+        return f"{activity}, {_name_clients(clients)}: the GPU ran out of memory; {advice}"
+
+    text = _describe_with_cause(error)
+    if is_out_of_memory(error, host=True):
         text += "; main memory ran out, so lower local.batch_size or use smaller inputs or models"
 
     if text.startswith("client "):  # The text already names the one client that failed.
         return f"{activity}, {text}"
-    who = f"clients {clients[0]}–{clients[-1]}" if len(clients) > 1 else f"client {clients[0]}"
-    return f"{activity}, {who}{separator}{text}"
+    if isinstance(error, ComponentError):
+        # The text starts with the component and its method, which continue the location, as in
+        # "round 3, clients 0–7, local.name=MyRule, train: ...".
+        return f"{activity}, {_name_clients(clients)}, {text}"
+    return f"{activity}, {_name_clients(clients)}: {text}"
+
+
+def _name_clients(clients: Any) -> str:
+    """Return a text such as "clients 0–7" or "client 3" for sorted client IDs."""
+    return f"clients {clients[0]}–{clients[-1]}" if len(clients) > 1 else f"client {clients[0]}"
+
+
+def _describe_with_cause(error: Exception) -> str:
+    """Describe an exception and, if it has one, the exception that caused it."""
+    if isinstance(error, ComponentError):  # Its message is already complete.
+        return str(error)
+    text = describe_error(error)  # This is the exception's type and message on one line.
+    if error.__cause__ is None:
+        return text
+    return f"{text}: {describe_exception(error.__cause__)}"
 
 
 def _memory_advice(activity: str) -> str:
-    """Name the setting that gives `activity`, such as "round 3", enough GPU memory."""
+    """Suggest settings for a run whose GPU ran out of memory during `activity`."""
     from fedscale.engine.devices import reserved_share  # This imports torch.
 
-    share = reserved_share("cuda")
-    if share < 1:
-        return f"this worker may use {share:.0%} of it, so set gpus_per_worker=1"
-    if activity.removeprefix("round ").isdigit():  # "round 3" alone means local training.
+    gpu_share = reserved_share("cuda")  # Ray may reserve only a fraction of a GPU for a worker.
+    if gpu_share < 1:
+        return f"this worker may use {gpu_share:.0%} of it, so set gpus_per_worker=1"
+    # The activity of local training is only the round, as in "round 3". Other stages add a name.
+    is_local_training = activity.removeprefix("round ").isdigit()
+    if is_local_training:
         return "lower local.batch_size, or set precision=bfloat16"
     return "set precision=bfloat16, or choose a smaller backbone"
 

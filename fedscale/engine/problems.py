@@ -1,9 +1,8 @@
 """Load a run's dataset and pretrained weights, partition the data, and check that it is usable.
 
-A `Problem` holds the read-only inputs that runs with the same dataset and model (backbone) share. A
-shift changes the distribution of some clients' data, for example by label noise. Transforms are the
-components for privacy, compression and attacks; an attack may poison the training data. Unseen
-clients never train and are only evaluated. Only a custom component has an `origin`.
+`load_problem` returns a `Problem`: the read-only inputs that runs with the same dataset and model
+(backbone) share. `problem_key` tells which runs these are. `partition_data` divides the training
+set among the clients, and the `check_*` functions find errors before any worker starts.
 """
 
 from __future__ import annotations
@@ -41,11 +40,14 @@ class _CachedPartition(NamedTuple):
 _partitions: dict[int, _CachedPartition] = {}
 """The last partition of each training set, by the set's `id`."""
 _grey_datasets: dict[tuple[Any, ...], bool] = {}
-"""By `problem_key`: whether all images are grayscale."""
+"""Whether all images of a dataset are grayscale, by the `problem_key` of the run that loaded it."""
 
 
 def load_problem(run: RunConfig, saved_weights: tuple[SavedWeights, ...] = ()) -> Problem:
-    """Load a run's data and backbone weights, and those of a warm start unless they are given.
+    """Load a run's data and the pretrained weights of its backbone.
+
+    A warm start also needs the saved weights of an earlier run. They are loaded too, unless the
+    caller passes them as `saved_weights`.
 
     Raises:
         ConfigError: the data or weights are unavailable, or unsuitable for the task.
@@ -55,18 +57,21 @@ def load_problem(run: RunConfig, saved_weights: tuple[SavedWeights, ...] = ()) -
 
     try:
         dataset = run.data.load()
+        # A language model has `model_files`, and other pretrained models have arrays of `weights`.
         model_files = run.backbone.fetch_model_files(run)
         weights = run.backbone.arrays()
     except (catalogue.DataUnavailableError, WeightsUnavailableError, UnknownModelError) as error:
         raise ConfigError(str(error)) from None
     try:
         # The backbone converts the samples to the form that it needs, for example by tokenizing.
+        # `note` is a message about this conversion for the user, or "".
         dataset, note = run.backbone.read(run, dataset)
         run.task.check_data(dataset)
     except WeightsUnavailableError as error:
         raise ConfigError(str(error)) from None
     except ValueError as error:
         raise ConfigError(f"data.name={run.data.name}: {error}") from None
+    # Custom and synthetic datasets have metadata, by which the note is logged once per dataset.
     if note and run.data.dataset_metadata:
         loading.report_once(run.data.name, run.data.dataset_metadata, note)
     grey = _is_grey(run, dataset)
@@ -78,8 +83,10 @@ def load_problem(run: RunConfig, saved_weights: tuple[SavedWeights, ...] = ()) -
 
 def _is_grey(run: RunConfig, dataset: catalogue.Dataset) -> bool:
     """Return whether all images are grayscale. Data with a content hash is scanned only once."""
-    # Only built-in data with a content hash can be recognized by `problem_key`.
-    if not run.data.sha256 or run.data.origin:
+    # `problem_key` identifies the samples only if they have a content hash and a built-in class
+    # loads them. `origin` is the source of a user's class, and is None for a built-in one.
+    is_identifiable = run.data.sha256 and not run.data.origin
+    if not is_identifiable:
         return dataset.train.grey and dataset.test.grey
     key = problem_key(run)
     if key not in _grey_datasets:
@@ -88,7 +95,10 @@ def _is_grey(run: RunConfig, dataset: catalogue.Dataset) -> bool:
 
 
 def public_samples(run: RunConfig, problem: Problem) -> tuple[Split, np.ndarray] | None:
-    """Return the split that holds the public data and its rows in that split, or None."""
+    """Return the split that holds the public samples and their indices in it, or None without any.
+
+    Public samples belong to no client. They are another dataset, or a part of the training set.
+    """
     if problem.public is not None:
         return problem.public, np.arange(len(problem.public))
     if not run.data.client_splits.public_size:
@@ -100,8 +110,14 @@ def public_samples(run: RunConfig, problem: Problem) -> tuple[Split, np.ndarray]
 def shifted_problem(
     run: RunConfig, problem: Problem, parts: partitioning.Partition, round: int = 1
 ) -> Problem:
-    """Return the problem with the clients' distribution shifts and the poisoning of `round`."""
+    """Return the problem with the training set as the clients see it in `round`.
+
+    `parts` is the partition of the training set among the clients.
+    """
+    # A shift changes the distribution of some clients' data, for example by label noise.
     dataset = _client_splits.shift_training_set(run.data, problem.dataset, parts, run.seed)
+    # Transforms are the components for privacy, compression and attacks. An attack that is active
+    # in this round may poison the samples.
     active = active_transforms(run, round)
     if len(parts.indices):  # The partition is empty when a saved model is loaded without its data.
         for transform in active:
@@ -112,23 +128,26 @@ def shifted_problem(
 def describe_dataset(run: RunConfig, problem: Problem) -> dict[str, Any]:
     """Return the dataset metadata that is needed to rebuild a model without the data."""
     data = problem.dataset
+    # A dataset may combine several source datasets. For each of them, `classes` has the number of
+    # classes, and `images` has an array of samples, which may also be features or tokens.
     description: dict[str, Any] = {
         "classes": list(data.classes),
         "names": list(data.class_names),
         "kinds": [[str(array.dtype), list(array.shape[1:])] for array in data.train.images],
     }
-    if data.vocabulary:
+    if data.vocabulary:  # This is the vocabulary size of tokenized text.
         description["vocabulary"] = data.vocabulary
-    if data.train.targets is not None:
+    if data.train.targets is not None:  # The task is, for example, regression.
+        # The unit has the statistics that scale the targets, such as their mean and deviation.
         description["unit"] = run.task.unit(data)
         description["targets"] = list(data.train.targets.shape[1:])
-    if data._mean_image is not None:
+    if data._mean_image is not None:  # With `data.scale=center`, models subtract this image.
         description["mean_image"] = data._mean_image.tolist()
     description["grey"] = problem.grey
-    description["black_white"] = list(data.black_white)
-    description["preprocessing"] = data.preprocessing
-    description["side"] = run.data.read_options.side
-    if data.train.scale is not None:
+    description["black_white"] = list(data.black_white)  # the raw pixel values of black and white
+    description["preprocessing"] = data.preprocessing  # how custom raw samples were encoded
+    description["side"] = run.data.read_options.side  # the size to which images were resized
+    if data.train.scale is not None:  # It has the means and deviations that standardize features.
         description["scale"] = data.train.scale.written()
     return description
 
@@ -140,25 +159,26 @@ def problem_key(run: RunConfig) -> tuple[Any, ...]:
     # The data and the weights are identified by their hash if they have one, and otherwise by name.
     weights = getattr(backbone, "sha256", "") or getattr(backbone, "weights", "")
     public = (data.client_splits.public_dataset, data.public_sha256)
-    # Only a shift of the test samples changes the loaded data, and label noise never does.
-    shift: object = 0
+    # A shift is part of the key only if it also changes the test samples, as a rotation does. Label
+    # noise changes only training samples, after they are loaded, so it is always left out.
+    test_shift: object = 0  # 0 stands for no such shift.
     if data.client_shift.changes_test_samples:
-        shift = data.client_shift._replace(label_noise=0)
+        test_shift = data.client_shift._replace(label_noise=0)
     return (
         data.sha256 or data.name,
         data.read_options,
         data.scale,
         public,
-        shift,
+        test_shift,
         data.train_size,
         data.test_size,
         data._global_validation,  # the fraction of the training set that replaces the test set
-        data.client_splits.test_client,
+        data.client_splits.test_client,  # the clients of the dataset that never train
         backbone.display_name,
         run.code("backbone"),  # This identifies a custom component's source code.
         weights,
         run.warm_start.sha256 if run.warm_start else "",
-        *backbone.reading_key(run),  # the settings with which it converts, e.g. tokenizes, the data
+        *backbone.reading_key(run),  # the settings of its conversion of the data, as by a tokenizer
     )
 
 
@@ -177,7 +197,10 @@ def precomputes_features(run: RunConfig) -> bool:
 
 
 def evaluated_clients(run: RunConfig) -> np.ndarray:
-    """Return the sorted IDs of the honest clients that get metrics in every evaluation."""
+    """Return the sorted IDs of the clients that get metrics in every evaluation.
+
+    They are a fixed random sample of the honest clients, which are those that no attack controls.
+    """
     size = run.data.eval_clients or EVALUATED_CLIENTS
     honest = np.flatnonzero(~is_faulty(run, np.arange(run.data.clients)))
     if size >= len(honest):
@@ -186,7 +209,10 @@ def evaluated_clients(run: RunConfig) -> np.ndarray:
 
 
 def unseen_clients(run: RunConfig) -> np.ndarray:
-    """Return the IDs of the unseen clients that are scored; they follow those that train."""
+    """Return the IDs of the unseen clients that are evaluated.
+
+    Unseen clients never train. Their IDs start after those of the `run.data.clients` others.
+    """
     count = run.data.client_splits.unseen_clients
     size = min(run.data.eval_clients or EVALUATED_CLIENTS, count)
     # The 1 selects another random stream than that of `evaluated_clients`.
@@ -203,15 +229,18 @@ def partition_data(run: RunConfig, dataset: Dataset) -> tuple[partitioning.Parti
     validation_fraction = run.early_stopping.fraction if run.early_stopping else 0.0
     settings = (run.data, run.code("data"), run.seed, validation_fraction)
     cached = _partitions.get(id(train))
-    if cached is None:  # Once the training set is freed, another one may get its `id`.
+    if cached is None:
+        # The entry must be removed when the training set is freed, since another may get its `id`.
         weakref.finalize(train, _partitions.pop, id(train), None)
     if cached is None or cached.settings != settings:
-        parts = _client_splits.partition_clients(run.data, train, run.seed, validation_fraction)
-        shifted = _client_splits.shift_training_set(run.data, dataset, parts, run.seed).train
-        label_counts = partitioning.count_labels(shifted.labels, parts, dataset.num_classes)
-        _partitions[id(train)] = _CachedPartition(settings, parts, label_counts)
-    _, parts, label_counts = _partitions[id(train)]
-    return parts, {"samples": parts.sizes.copy(), "labels": label_counts.copy()}
+        partition = _client_splits.partition_clients(run.data, train, run.seed, validation_fraction)
+        # A shift may change labels, so they are counted after it.
+        shifted = _client_splits.shift_training_set(run.data, dataset, partition, run.seed).train
+        label_counts = partitioning.count_labels(shifted.labels, partition, dataset.num_classes)
+        cached = _CachedPartition(settings, partition, label_counts)
+        _partitions[id(train)] = cached
+    client_stats = {"samples": cached.parts.sizes.copy(), "labels": cached.label_counts.copy()}
+    return cached.parts, client_stats
 
 
 def check_partition(run: RunConfig, dataset: Dataset) -> None:
@@ -221,18 +250,21 @@ def check_partition(run: RunConfig, dataset: Dataset) -> None:
         ConfigError: the data cannot be partitioned, or a component rejects the partition.
     """
     try:
-        parts, client_stats = partition_data(run, dataset)
-        _client_splits.check_evaluated(run.data, parts, evaluated_clients(run))
+        partition, client_stats = partition_data(run, dataset)
+        # If clients hold out test or validation samples, at least one evaluated client needs some.
+        _client_splits.check_evaluated(run.data, partition, evaluated_clients(run))
         if run.early_stopping:
-            _client_splits.check_validated(parts, evaluated_clients(run))
+            _client_splits.check_validated(partition, evaluated_clients(run))
         for transform in transforms(run):
-            transform._check_samples(run, dataset, parts)
-        for part in run.parts:
-            part.check_labels(run, client_stats["labels"])
-            part._warnings(run, dataset)  # Only its errors matter here.
+            transform._check_samples(run, dataset, partition)
+        for component in run.parts:
+            component.check_labels(run, client_stats["labels"])
+            # The warnings are discarded. The call only reveals errors that computing them raises.
+            component._warnings(run, dataset)
     except ValueError as error:
         raise ConfigError(str(error)) from None
     except Exception as error:
+        # Any other error is attributed to the user's data class, if the run has one.
         if run.data.origin is None:
             raise
         from fedscale.config.user_errors import wrap_component_error
@@ -244,24 +276,20 @@ def check_partition(run: RunConfig, dataset: Dataset) -> None:
 def check_data(run: RunConfig, problem: Problem) -> Any:
     """Check that the model and the evaluation metric accept the data before workers start.
 
-    Return what the backbone's check returned.
+    The backbone's check may return the model that it has built (the learner). This function passes
+    that result on, so that the run can reuse the model.
 
     Raises:
         ConfigError: either one fails; for custom code, the message names the file and line.
     """
-    from fedscale.config.user_errors import locate_user_error, wrap_component_error
+    from fedscale.config.user_errors import wrap_component_error
 
-    # The backbone's check may return the model that it has built (`learner`), for the run to reuse.
     on_cpu = run.model_copy(update={"precision": precision_of(run, "cpu")})
     try:
         learner = run.backbone.check_data(on_cpu, problem)
     except ValueError as error:
-        cause = error.__cause__ or error
-        detail = locate_user_error(cause)
-        if not detail and cause is not error:
-            detail = files.describe_error(cause)
-        raise ConfigError(f"{error}: {detail}" if detail else str(error)) from None
-    if run.metric is not None:
+        raise ConfigError(_message_with_cause(error)) from None
+    if run.metric is not None:  # The metric is tried on made-up predictions.
         labels, logits = _example_predictions(run, problem.dataset)
         try:
             run.metric.numbers(labels, logits)
@@ -270,16 +298,37 @@ def check_data(run: RunConfig, problem: Problem) -> Any:
     return learner
 
 
+def _message_with_cause(error: ValueError) -> str:
+    """Return an error's message, followed by its location in the user's code or by its cause."""
+    from fedscale.config.user_errors import locate_user_error
+
+    cause = error.__cause__ or error
+    # The result has the form "FILE:LINE: CAUSE", and is "" if no code of the user was involved.
+    if located := locate_user_error(cause):
+        return f"{error}: {located}"
+    if cause is not error:
+        return f"{error}: {files.describe_error(cause)}"
+    return str(error)
+
+
 def _example_predictions(run: RunConfig, dataset: Dataset) -> tuple[np.ndarray, np.ndarray]:
-    """Return test labels and made-up outputs, which predict the label of the preceding sample."""
+    """Return test labels and made-up model outputs for them.
+
+    The output for each sample predicts the label of the sample before it (`np.roll`), so that the
+    predictions are valid but in general not all correct.
+    """
     if dataset.test.targets is not None:  # The task has other targets than one class per sample.
-        targets = run.task.in_unit(run.task.targets(dataset.test, dataset), run.task.unit(dataset))
+        # Models train on scaled targets, and `in_unit` converts these back to their original scale.
+        scaled_targets = run.task.targets(dataset.test, dataset)
+        targets = run.task.in_unit(scaled_targets, run.task.unit(dataset))
         return targets, np.roll(targets, 1, axis=0).reshape(len(targets), -1)
     labels = dataset.test.labels
     size = run.data.eval_size
-    if 0 < size < len(labels):  # A sample of the test set may lack some classes.
+    # If the run evaluates on samples of the test set, the metric must cope with missing classes.
+    if 0 < size < len(labels):
         labels = run.stream("evaluation", 1).choice(labels, size, replace=False)
-    # The logits are 3 and -1, so that a metric cannot take them for probabilities.
+    # Row k has the logit 3 for class k and -1 for the others. With these values, a metric cannot
+    # take the logits for probabilities.
     logits_by_class = 4 * np.eye(dataset.num_classes, dtype=np.float32) - 1
     return labels, logits_by_class[np.roll(labels, 1)]
 
@@ -290,6 +339,7 @@ def precision_of(run: RunConfig, device: str) -> str:
     `precision=auto` means float32 except for prompt tuning and for LoRA on language models, because
     small models gain nothing from bfloat16.
     """
+    # A backbone with `texts` is a language model, and `offers` lists the features that it has.
     is_large = run.prompts or (run.backbone.texts and "lora" in run.backbone.offers)
     if run.precision == "auto" and not is_large:
         return resolve_precision("float32", device)
@@ -309,7 +359,8 @@ def resolve_precision(precision: str, device: str) -> str:
         return precision
     is_gpu = device.startswith("cuda")
     gpu_has_bfloat16 = is_gpu and torch.cuda.is_bf16_supported(including_emulation=False)
-    if precision == "tf32":  # GPUs have had TF32 for as long as native bfloat16.
+    if precision == "tf32":  # The GPUs with native bfloat16 are also those with TF32.
         return "tf32" if gpu_has_bfloat16 else "float32"
+    # `has_native_bfloat16` tests the CPU.
     has_bfloat16 = gpu_has_bfloat16 if is_gpu else has_native_bfloat16()
     return "bfloat16" if has_bfloat16 else "float32"

@@ -1,14 +1,11 @@
 """The worker, which stores a range of clients and runs their training, aggregation and testing.
 
-The orchestrator calls `setup`, `probe` and `reset` first, the methods of a round's stages for each
-`Step` (the plan of a round), and `evaluate` and `summarize` for each evaluation. The `Learner`
-computes the model's outputs and gradients. A `Block` is a dict of arrays with a row per client, and
-`Rows` also carry the client IDs. Live nodes are the gossip clients of an `Algorithm` while they
-stay on the device between the exchanges of a round.
+The engine calls a worker's methods by name, including private ones that this file does not use. A
+run starts with `setup`, `probe` and `reset`. Each round then trains and aggregates, and ends with
+`finish_step`. Each evaluation calls `evaluate` and `summarize`.
 
-The engine calls the worker's methods by name, including private ones that this file does not use.
-The stages of a round are functions in other modules that receive the worker. For example,
-`_gossip.train_all` sets its `step`, `outbox` and `sent`.
+The worker mainly holds state. The work of a round is done by functions in other modules, which
+receive the worker and use its attributes, its `trainer` and its `aggregate`.
 """
 
 from __future__ import annotations
@@ -66,40 +63,50 @@ class ClientWorker:
     """Simulates a range of clients on one CPU or GPU, in this process or inside a Ray actor.
 
     Every worker has a copy of the state that all clients share, such as the global model, and the
-    individual state of its own clients. The stages of a round call it in the required order.
-
-    Attributes:
-        state: the current parameters and algorithm state of the worker's clients.
-        outbox: during a peer-to-peer step, the version of that state that the clients send.
-        sent: the name in `outbox` of each tensor that the neighbours receive.
-        key: identifies `learner`, which the next run reuses if it has the same key.
-        algorithm: calls the hooks of the run's `Algorithm`, if it has one.
-        nodes: that algorithm's gossip nodes, if they stay alive between the exchanges of a round.
-        precision_scope: returns the context that applies the run's precision to a call.
+    individual state of its own clients. State is passed around in two forms. A `Block` maps tensor
+    names to arrays with one row per client, or with a single row that all clients share. `Rows`
+    maps each name to a pair of client IDs and their rows.
     """
 
     context: RunContext
+    """The current run's configuration, model and data, and this worker's range of clients."""
     state: ClientStore
+    """The current parameters and algorithm state of the worker's clients."""
     outbox: ClientStore
+    """The version of that state that the clients send in a gossip step. Otherwise, it is empty."""
 
     def __init__(self, threads: int = 1, device: str = "cpu") -> None:
-        """Create a worker on `device` with `threads` CPU threads; 0 keeps PyTorch's setting."""
-        if threads:
+        """Create a worker on `device` with `threads` CPU threads.
+
+        A worker that only checks or loads a saved model passes `threads=0`. It then leaves the
+        thread count and the memory settings of its process alone, and does not compile the model.
+        """
+        self._trains = bool(threads)
+        if self._trains:
             passes.use_threads(threads)
         self.threads = threads if device == "cpu" else 1
         devices.configure_process()
         self.device = device
-        self._trains = bool(threads)  # A worker that only checks or loads a model has threads=0.
+        # The worker's methods are called inside this context, which enables TF32 if a run uses it.
         self.precision_scope: Callable[[], AbstractContextManager[None]] = nullcontext
-        self.key: tuple[Any, ...] | None = None
+
+        # The learner computes the model's outputs and gradients. `key` holds the settings from
+        # which it was built. A later run with an equal key reuses it and the preprocessed test set.
         self.learner: Any = None
+        self.key: tuple[Any, ...] | None = None
         self.test_inputs: Any = None
-        self.initial: InitialState | None = None
-        self.step = NO_STEP  # the gossip step whose messages are in `outbox`
+        self.initial: InitialState | None = None  # `probe` sets this, and `reset` uses it.
+
+        # `_gossip.train_all` sets these two when it fills `outbox`. `step` is the plan of the
+        # gossip step, and `sent` maps each tensor name in a message to its name in `outbox`.
+        self.step = NO_STEP
         self.sent: dict[str, str] = {}
+
+        # If the run's method is an `Algorithm`, this object calls its hooks.
         self.algorithm: AlgorithmRunner | None = None
-        self.nodes: LiveNodes | None = None
-        # The rounds that early stopping has chosen, or 0 until it has.
+        self.nodes: LiveNodes | None = None  # `prepare_nodes` sets this.
+
+        # Early stopping reports these rounds through `_note_stopping`. Until then, they are 0.
         self._best_round = 0
         self._last_round = 0
 
@@ -122,20 +129,22 @@ class ClientWorker:
         Args:
             run: the configuration.
             problem: the data and the frozen weights.
-            clients: the clients whose private state this worker stores.
-            rows: the training samples of all M clients.
-            client_stats: the sample counts (M,) and label counts (M, K).
+            clients: the clients whose individual state this worker stores.
+            rows: the indices of the training samples of each of the run's M clients.
+            client_stats: the sample counts (M,) and label counts (M, classes).
 
         Returns:
             The device, threads, precision, warnings, data description, and the host's capacity.
         """
         if clients.start == 0 and run.prompts and run.prompts.count > 0:
-            # The first worker computes the prompt metrics.
+            # The first worker computes the metrics of the prompts. They need SciPy, which is slow
+            # to import, so the import starts in the background now.
             Thread(target=metrics.preload_scipy).start()
+        # `error_context` adds the stage and the clients to the message of any error.
         with error_context("before round 1", clients):
             precision = precision_of(run, self.device)
             self.precision_scope = devices.allow_tf32 if precision == "tf32" else nullcontext
-            if self._trains:  # A loaded model leaves the settings of its process alone.
+            if self._trains:
                 devices.configure_memory(self.device)
             self._forget_run()
             self._build_learner(run, problem, precision)
@@ -151,7 +160,8 @@ class ClientWorker:
             )
         if self._trains:
             max_samples = int(partition.sizes.max(initial=0))
-            self.context.warnings.update(configure_compiler(self.learner, run, max_samples))
+            compiler_warnings = configure_compiler(self.learner, run, max_samples)
+            self.context.warnings.update(compiler_warnings)
         if run.precision == "tf32" and precision != "tf32":
             self.context.warnings.add("precision=tf32: this device has no TF32, so float32 is used")
         return {
@@ -197,22 +207,26 @@ class ClientWorker:
         context = self.context
         with error_context("before round 1", context.clients):
             context.dense = dense
+            # This initializes a few clients to find the tensors that start out equal for all.
             self.initial = InitialState.probe(context)
-            # `_start` has the saved weights of a warm start.
-            if context._start:
-                context.warnings.update(context._start.warnings())
-            shared = self.initial.shared  # the initial tensors that are the same for all clients
+            saved_weights = context._start  # A run has these only if it is a warm start.
+            if saved_weights:
+                context.warnings.update(saved_weights.warnings())
+            # `shared` has the initial tensors of client 0, which are the default for all clients.
+            shared = self.initial.shared
+            # The names of the tensors that clients send depend on the plan of the round (`Step`).
+            # A plan with uniform server averaging stands in for the real ones.
             population = context.run.data.clients
-            # A round of plain server averaging shows which tensors the clients send.
-            first_step = Step(round=1, weights=np.full(population, 1 / population))
-            sent = context.sent_entries(first_step, shared)
+            example_step = Step(round=1, weights=np.full(population, 1 / population))
+            sent_names = context.sent_entries(example_step, shared)
+            # `model_entries` keeps the parameters and buffers, and drops the algorithm state.
             context.initial_model = model_entries(shared)
-            # The privacy, compression and attack components must be able to act on these tensors.
+            # The privacy, compression and attack components must be able to act on what is sent.
             for transform in transforms(context.run):
-                transform._check_message(context.run, sent)
+                transform._check_message(context.run, sent_names)
             if context.run.algorithm is not None:
                 self.algorithm = AlgorithmRunner(context, context.initial_model)
-            return PayloadSizes.of(context.run, shared, sent, self.learner)
+            return PayloadSizes.of(context.run, shared, sent_names, self.learner)
 
     def reset(self, shared: Block | None) -> None:
         """Discard all client state and give every client the checkpoint's tensors in `shared`.
@@ -223,21 +237,34 @@ class ClientWorker:
         with error_context("before round 1", context.clients):
             self.discard_nodes()
             self.outbox = ClientStore(range(0))
-            # To spill is to move the clients' private state to temporary files.
+            # To spill is to move the clients' individual state to temporary files.
             may_spill = spills(context.run, context.dense)
             self.state = ClientStore(context.clients, shared, may_spill)
             if self.test_inputs is None:
-                data = context.problem.dataset
-                self.test_labels = torch.as_tensor(context.run.task.targets(data.test, data).copy())
-                self.test_inputs = context.inputs(data.test, np.arange(len(data.test)))
-            _ = context.cached_data  # Preprocess now, so that it does not count as training time.
-            if shared is None:  # The run starts from the beginning.
-                initial = self.initial or InitialState.probe(context)
-                initial.fill(context, self.state)
-                if self.algorithm is not None:
-                    self.state.share(self.algorithm.initial_state(self.state.shared))
+                self._preprocess_test_set()
+            # Reading this cached property preprocesses the training samples now, so that this does
+            # not count as training time.
+            _ = context.cached_data
+            if shared is None:
+                self._initialize_clients()
             if self.algorithm is not None:
+                # The state records which parameters the algorithm's `initialize` hook has frozen.
                 self.algorithm.restore(self.state.shared)
+
+    def _preprocess_test_set(self) -> None:
+        context = self.context
+        data = context.problem.dataset
+        self.test_labels = torch.as_tensor(context.run.task.targets(data.test, data).copy())
+        self.test_inputs = context.inputs(data.test, np.arange(len(data.test)))
+
+    def _initialize_clients(self) -> None:
+        """Fill the empty `state` with the parameters and state from which a run starts."""
+        initial = self.initial or InitialState.probe(self.context)
+        initial.fill(self.context, self.state)
+        if self.algorithm is not None:
+            # `initial_state` calls the algorithm's `initialize` hook, and `share` gives the
+            # resulting tensors to all clients.
+            self.state.share(self.algorithm.initial_state(self.state.shared))
 
     def read(self, ids: np.ndarray) -> Rows:
         """Return the state stored individually for clients `ids`, with one array row per client."""
@@ -272,11 +299,14 @@ class ClientWorker:
         """
         context = self.context
         results = []
+        # `chunks` splits the worker's clients into groups whose state fits in memory.
         for ids in context.chunks(context.ids, self.state.row_bytes):
             with error_context("collect_client_stats", ids):
+                # `blocks.tensors` copies a block to the device, and `blocks.arrays` converts back.
                 payload = blocks.tensors(self.state.read(ids), self.device, len(ids))
-                # `view` builds the `Clients` object that hooks receive.
+                # `view` bundles the group's tensors and data into the object that hooks receive.
                 clients = context.view(ids, payload, uses_data=True)
+                # With `adds="any"`, the hook may return tensors under any new names.
                 stats = call_hook(context.run.regime, "collect_client_stats", clients, adds="any")
                 results.append(blocks.arrays(stats))
         return results
@@ -287,33 +317,47 @@ class ClientWorker:
             self.context._enter_round(round)
 
     def trainer(self, step: Step, inbox: Inbox | None = None) -> LocalTrainer:
-        """Return the trainer of a round; `inbox` has the messages of an algorithm's server."""
+        """Return the object that trains this worker's clients in `step`.
+
+        If the run has an `Algorithm`, `inbox` holds the messages that its server has broadcast.
+        """
         runner = self.algorithm
         if runner is None:
             return LocalTrainer(self.context, step)
 
-        def update(
+        def call_client_update(
             step: Step, report: StageReport, ids: np.ndarray, block: Block
         ) -> list[tuple[slice, LocalResult]]:
+            """Call the hook `client_update` for the clients `ids`, whose state is `block`."""
             return ClientUpdates(runner, inbox, step, report, ids, block).results()
 
-        # The trainer calls `update` for each group of clients, in place of the built-in training.
-        return LocalTrainer(self.context, step, update, self.state.private_row_bytes)
+        # The trainer calls this function for each group of clients, in place of built-in training.
+        return LocalTrainer(self.context, step, call_client_update, self.state.private_row_bytes)
 
     def aggregate(self, step: Step, exchange: Exchange, report: StageReport) -> Block:
-        """Return the new parameters and state of the receivers in `exchange`."""
-        # With an `Algorithm`, its `aggregate` hook takes part through this wrapper.
+        """Aggregate the models in `exchange`, and return the receivers' new parameters and state.
+
+        `report` collects the values that the aggregation adds to the round's results.
+        """
+        # With an `Algorithm`, `aggregate_updates` takes the place of the run's aggregation rule. It
+        # calls the algorithm's own `aggregate` hook if there is one, and otherwise that rule.
         wrapper = partial(aggregate_updates, self.algorithm, report) if self.algorithm else None
         return aggregate(self.context, step, exchange, report, wrapper)
 
+    # The methods from here to `discard_nodes` serve an `Algorithm` that uses gossip, in which the
+    # clients are called nodes. A round may have many exchanges of messages. "Live" nodes stay on
+    # the device for all of them, instead of passing through `state` in each one. Such a round calls
+    # `load_nodes`, then `train_nodes` and `mix_nodes` for each exchange, and finally `save_nodes`.
+
     def prepare_nodes(self) -> bool:
-        """Return whether this worker's gossip nodes can stay alive between exchanges."""
+        """Create the live nodes if the model allows it, and return whether it does."""
         assert self.algorithm is not None
         self.nodes = LiveNodes.if_possible(self.algorithm, self.state)
         return self.nodes is not None
 
     @property
     def _live(self) -> LiveNodes:
+        """The live nodes, which `prepare_nodes` must have created."""
         assert self.nodes is not None
         return self.nodes
 
@@ -327,19 +371,19 @@ class ClientWorker:
         return LiveTraining(self._live, step).run()
 
     def send_messages(self, ids: np.ndarray) -> Parcel:
-        """Return the messages of the live nodes `ids`, for another worker."""
+        """Return the messages of the live nodes `ids` as a parcel for another worker."""
         return self._live.send(ids)
 
     def mix_nodes(self, step: Step, *parcels: Parcel) -> StageReport:
-        """Aggregate the messages of this worker's live nodes and those from other workers."""
-        report = StageReport()
+        """Aggregate the messages of this worker's live nodes and those in others' `parcels`."""
+        report = StageReport()  # Its context `merging` measures the time of the aggregation.
         activity = f"round {step.round}, aggregation"
         with error_context(activity, self.context.clients), report.merging():
             LiveMixing(self._live, step, self._live.messages(parcels), report).run()
         return report
 
     def save_nodes(self) -> None:
-        """Write the live nodes to the client store, after a round's last exchange."""
+        """Write the live nodes to `state`, after a round's last exchange."""
         with error_context("storing the nodes", self.context.clients):
             self._live.save()
 
@@ -352,42 +396,44 @@ class ClientWorker:
     def finish_step(self, drop_moments: bool, shared: Block, *returned: list[Rows]) -> None:
         """End a round by storing the new global model `shared` on this worker.
 
-        `returned` holds the new state of clients that other workers trained for load balancing.
+        For load balancing, other workers may have trained some of this worker's clients. `returned`
+        holds the new state of those clients, as lists with one `Rows` per trained group.
 
         With `drop_moments`, also discard the clients' optimizer state.
         """
         self.step = NO_STEP
         self.outbox = ClientStore(range(0))
-        for chunks in returned:
-            for rows in chunks:
+        for groups in returned:
+            for rows in groups:
                 self.state.write(rows)
         self.state.share(shared)
         if drop_moments:
-            self.state.remove(f"{MOMENTS}.")
+            self.state.remove(f"{MOMENTS}.")  # The names of the optimizer state have this prefix.
 
     def _end_exchanges(self) -> None:
         """Discard the models that clients keep between the exchanges of a round."""
-        self.state.remove(WEIGHTS)
+        self.state.remove(WEIGHTS)  # This is the name under which an `Algorithm` stores them.
 
     def snapshot(self) -> Rows:
         """Return the latest parameters and state of this worker's clients, with their IDs."""
-        # Between training and aggregation, the trained models are in the outbox if clients send
-        # after training (the order "adapt").
-        has_outbox = bool(self.outbox.shared)  # Outside a gossip step, the outbox is empty.
-        is_in_outbox = has_outbox and self.step.order == "adapt"
+        # In a gossip step with the order "adapt", clients train and then send the trained models.
+        # Until the aggregation, these models are in the outbox and not yet in `state`.
+        is_in_gossip_step = bool(self.outbox.shared)  # Only an empty store has no shared tensors.
+        is_in_outbox = is_in_gossip_step and self.step.order == "adapt"
         store = self.outbox if is_in_outbox else self.state
         return as_rows(store.read(self.context.ids), self.context.ids)
 
     def _join(self, snapshots: Sequence[Rows]) -> Block:
         """Combine one snapshot from each worker into a block with a row for every client."""
-        return assemble({}, np.arange(self.context.run.data.clients), snapshots)
+        all_ids = np.arange(self.context.run.data.clients)
+        return assemble(shared={}, ids=all_ids, sources=snapshots)
 
     def watch(
         self, measure: Callable[..., dict[str, Any]], step: Step, *snapshots: Rows
     ) -> dict[str, Any]:
         """Compute diagnostics from all clients' parameters before and after a round.
 
-        The result is `measure(step, before, after)`.
+        The result is `measure(step, before, after)`, which gets only the trainable parameters.
 
         `snapshots` holds every worker's state before the step, followed by those after it.
         """
@@ -402,19 +448,21 @@ class ClientWorker:
         The components' `finalize` hooks do the work. `snapshots` holds each worker's client state.
         """
         ids = np.arange(self.context.run.data.clients)
-        final_model = Payload()
+        final_model = Payload()  # A payload is a dict of tensors.
         with error_context(f"round {self.step.round}, server", ids):
             payload = blocks.tensors(self._join(snapshots), self.device)
             clients = self.context.view(ids, payload)
-            for part in self.context.run.parts:
-                if overrides_hook(part, "finalize"):
-                    with seed_hook(part, "finalize", clients):
-                        final_model |= get_hook(part, "finalize")(clients)
+            for component in self.context.run.parts:
+                if overrides_hook(component, "finalize"):
+                    with seed_hook(component, "finalize", clients):
+                        final_model |= get_hook(component, "finalize")(clients)
             return blocks.arrays(final_model)
 
     def evaluator(self, round: int) -> Evaluator:
         """Return an `Evaluator` that tests the current models of this worker's clients."""
         reader = ModelReader(self.context, self.state)
+        # Other than the final round, a round may be evaluated on a sample of the test set. With
+        # early stopping, the best round gets the whole set, and the last round counts as final.
         return Evaluator(
             reader,
             self.test_inputs,
@@ -425,9 +473,19 @@ class ClientWorker:
             stops=round == self._last_round,
         )
 
+    def _hook_session(self) -> AbstractContextManager[None]:
+        """Return a context that restores the random generators after an `Algorithm`'s hooks."""
+        if self.algorithm:
+            return self.algorithm.hooks.session()
+        return nullcontext()
+
     def _validate(self, round: int, ids: np.ndarray) -> np.ndarray:
-        """Return the validation values of this worker's clients `ids`, and their weights."""
-        session = self.algorithm.hooks.session() if self.algorithm else nullcontext()
+        """Evaluate this worker's clients `ids` on their validation samples, for early stopping.
+
+        The result has the shape (2, clients): each client's value of the monitored metric, and its
+        weight in the mean.
+        """
+        session = self._hook_session()
         with error_context(f"round {round}, validation", self.context.clients), session:
             return Validator(self.context, self.state, round, self.algorithm).monitored(ids)
 
@@ -439,17 +497,20 @@ class ClientWorker:
     def evaluate(self, round: int, ids: np.ndarray) -> tuple[dict[str, Any], Summary]:
         """Evaluate the models of this worker's clients `ids` on the test data.
 
-        Return the per-client metrics, and a `Summary` from which `summarize` computes the metrics
-        over all clients.
+        Return a dict and a `Summary`. The dict has the per-client metrics of each group of clients
+        under "chunks". From the summary, `summarize` computes the metrics over all clients.
         """
         started = time.perf_counter()
         context = self.context
-        session = self.algorithm.hooks.session() if self.algorithm else nullcontext()
+        session = self._hook_session()
         with error_context(f"round {round}, evaluation", context.clients), session:
             chunks, summary = self.evaluator(round).clients(ids)
-        # After running out of memory, a pass has fewer clients (`max_clients`) or fewer samples.
+        # When the GPU runs out of memory, the engine retries with fewer clients at a time, which
+        # sets `max_clients`, or with fewer samples at a time, which `was_reduced` reports.
         if self.device != "cpu" and (context.max_clients or _memory.was_reduced()):
             context.warnings.add("the GPU ran out of memory, so the run used smaller passes")
+        # `remarks` warns about custom components that keep state in their own variables, which
+        # workers do not share and checkpoints do not save.
         warnings = sorted(context.warnings) + context.side_effects.remarks(context.run.parts)
         seconds = time.perf_counter() - started
         return {"chunks": chunks, "warnings": warnings, "seconds": seconds}, summary

@@ -1,12 +1,12 @@
 """Read what an `Algorithm` class declares: its settings, hooks, exchanges and protocol.
 
-Classes from earlier releases may use `select`, `metrics`, `exchanges` and `protocol` for members of
-their own, which keep their meaning.
+The first part of this file lets a class declare a setting without a type annotation. The functions
+of the second part inspect a subclass of `Algorithm`, which they call `kind`.
 
-In the functions here, `kind` is a subclass of `Algorithm`. Its hooks are the methods that fedscale
-calls, and its exchanges are the repetitions of these calls within a round. To tell a declaration
-from an unrelated member of the same name, the functions inspect the bytecode of the class's
-methods: a class that reads `self.protocol`, for example, uses that name for its own purposes.
+Fedscale gives a meaning to the names `select`, `metrics`, `exchanges` and `protocol`. A class that
+was written for an earlier release may use these names for purposes of its own, and must keep
+working. The functions therefore read the bytecode of the class's methods. For example, if a method
+reads `self.protocol`, then `protocol` is the class's own member and not a declaration.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ else:
     ModelMetaclass = type(BaseModel)
 
 LATER_HOOKS = {"select": ("server", "candidates"), "metrics": ("client", "model", "loader")}
-"""The hooks that were added in later releases, with their arguments. An older class may use their
-names for a helper or a setting."""
+"""The hooks (methods that fedscale calls) that were added in later releases, with their arguments.
+An older class may use their names for a helper or a setting."""
 PROTOCOLS = {"server": "fedavg", "gossip": "dpsgd", "push_sum": "sgp", "fedbuff": "fedbuff"}
 """For each `protocol` that a class may declare, the built-in method that gives its defaults."""
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -59,10 +59,12 @@ class _ClassBody(dict[str, Any]):
 
     def __setitem__(self, name: str, value: Any) -> None:
         super().__setitem__(name, value)
-        is_setting = type(value) in (bool, int, float, str) and not name.startswith("_")
-        if not is_setting or name in self.constants:
+        is_scalar = type(value) in (bool, int, float, str)
+        is_setting = is_scalar and not name.startswith("_") and name not in self.constants
+        if not is_setting:
             return
-        # A new default for an inherited setting keeps that setting's type and bounds.
+        # A new default for an inherited setting keeps that setting's type and bounds, which
+        # pydantic's `rebuild_annotation` returns. A new setting gets the type of its value.
         annotation = self.fields[name].rebuild_annotation() if name in self.fields else type(value)
         annotations = self.setdefault("__annotations__", {})
         annotations.setdefault(name, annotation)
@@ -71,41 +73,50 @@ class _ClassBody(dict[str, Any]):
 class AlgorithmClass(ModelMetaclass):
     """The metaclass of `Algorithm`, under which a setting needs no annotation."""
 
-    _hashed_as = ModelMetaclass  # Run IDs do not depend on this metaclass.
+    # A run's ID includes a hash of its custom classes. That hash uses pydantic's metaclass in place
+    # of this one, so that run IDs do not depend on this code.
+    _hashed_as = ModelMetaclass
 
     @classmethod
     def __prepare__(cls, *args: Any, **kwargs: Any) -> dict[str, Any]:
-        bases = args[1]  # Python passes the new class's name and its bases.
+        # Python passes a new class's name and bases, and then runs the class body in the result.
+        bases = args[1]
         return _ClassBody(bases)
 
 
 class LaterHook:
-    """A default hook that is hidden from pydantic, so that a setting may have the same name.
+    """A descriptor that wraps `Algorithm`'s default of a later hook, and hides it from pydantic.
 
-    pydantic looks up each new setting on the base classes, and would warn that one named `metrics`
-    shadows `Algorithm.metrics`. That lookup is the same as in `fs.Algorithm.metrics(self, ...)`,
-    which must keep working, so `__get__` tells the two apart by the calling package.
+    If a subclass has a setting named `metrics`, pydantic looks for `Algorithm.metrics` and warns
+    that the setting shadows it. The method cannot be hidden from all code, because a subclass may
+    call `fs.Algorithm.metrics(self, ...)`. It therefore appears to be missing only to pydantic.
     """
 
     def __init__(self, function: Any) -> None:
         self.__func__ = function
 
     def __get__(self, instance: Any, kind: type) -> Any:
-        if package_of(sys._getframe(1)) == "pydantic":
+        calling_package = package_of(sys._getframe(1))
+        if calling_package == "pydantic":
             raise AttributeError(self.__func__.__name__)
-        return self.__func__.__get__(instance, kind)
+        return self.__func__.__get__(instance, kind)  # This binds it like an ordinary method.
 
 
 def own_classes(kind: type) -> list[type]:
-    """Return an algorithm's class and its bases, without `Algorithm` and the bases of that."""
-    # `Algorithm` cannot be imported here, but it is the class that declares `slot`.
-    algorithm = next(cls for cls in kind.__mro__ if "slot" in vars(cls))
-    return [cls for cls in kind.__mro__ if cls not in algorithm.__mro__]
+    """Return an algorithm's class and its bases, except for `Algorithm` and what that inherits."""
+    # `Algorithm` cannot be imported here, because its module imports this one. It is recognized as
+    # the first class in the method resolution order that defines the attribute `slot`.
+    algorithm_base = next(cls for cls in kind.__mro__ if "slot" in vars(cls))
+    return [cls for cls in kind.__mro__ if cls not in algorithm_base.__mro__]
 
 
 @_cached
 def names(kind: type) -> frozenset[str]:
-    """Return the attribute and global names that an algorithm's methods refer to."""
+    """Return the attribute and global names that an algorithm's methods refer to.
+
+    For example, a method that contains `torch.zeros(client.exchange)` contributes "torch", "zeros"
+    and "exchange". The names of arguments and local variables, such as `client`, are not included.
+    """
     return frozenset(name for cls in own_classes(kind) for name in names_used(cls))
 
 
@@ -113,13 +124,14 @@ def names(kind: type) -> frozenset[str]:
 def attributes_read(kind: type) -> frozenset[str]:
     """Return expressions such as "server.client" that occur in an algorithm's methods."""
     expressions = set()
+    # `code_objects` finds the compiled code of a class's methods.
     codes = (code for cls in own_classes(kind) for code in code_objects(cls))
     for code in codes:
         # In bytecode, `a.b` is an instruction that loads `a`, followed by one that looks up `b`.
         for load, lookup in pairwise(dis.get_instructions(code)):
             loads_value = load.opname.startswith("LOAD_") and load.argval
             if loads_value and lookup.opname in ("LOAD_ATTR", "LOAD_METHOD"):
-                owner = _operands(load)[-1]
+                owner = _operands(load)[-1]  # The lookup applies to the name that was loaded last.
                 expressions.add(f"{owner}.{lookup.argval}")
     return frozenset(expressions)
 
@@ -134,7 +146,7 @@ def _operands(instruction: dis.Instruction) -> tuple[Any, ...]:
 def has_hook(kind: type, name: str) -> bool:
     """Return whether a class defines one of the `LATER_HOOKS`, and not a helper of that name."""
     definitions = (vars(cls)[name] for cls in own_classes(kind) if name in vars(cls))
-    method = next(definitions, None)
+    method = next(definitions, None)  # The first definition overrides the others.
     if not inspect.isfunction(method):
         return False
     arguments = tuple(inspect.signature(method).parameters)[1:]  # without `self`
@@ -143,13 +155,17 @@ def has_hook(kind: type, name: str) -> bool:
         return True
     if len(arguments) != len(expected):
         return False
-    # A hook may name its arguments differently, but only a helper is called by the class itself.
+    # The method has the right number of arguments under other names, so it could be either. It is
+    # taken for a helper if the class calls it itself, because a hook is called by fedscale.
     is_helper = f"self.{name}" in attributes_read(kind)
     return not is_helper
 
 
 def ignores_message(kind: type, name: str) -> bool:
-    """Return whether a client's hook certainly never changes the tensors of its message."""
+    """Return whether the client's hook `name` certainly never changes its `message` argument.
+
+    An overridden hook qualifies only if its code never mentions that argument.
+    """
     hook = getattr(kind, name)
     is_overridden = any(name in vars(cls) for cls in own_classes(kind))
     if not is_overridden:
@@ -170,16 +186,36 @@ def ignores_message(kind: type, name: str) -> bool:
     return used_names.isdisjoint({message_name, "locals", "vars", "eval", "breakpoint"})
 
 
+def protocol(kind: type) -> str:
+    """Return the protocol that a class declares, such as "gossip", or "" if it declares none."""
+    declared = getattr(kind, "protocol", "")
+    # With an annotation, `protocol: str = "gossip"` is a pydantic field and no class attribute. Its
+    # default counts as a declaration only if it is a known protocol. The default may be unhashable,
+    # so it is looked up in a list.
+    field = getattr(kind, "model_fields", {}).get("protocol")
+    if field is not None and field.default in list(PROTOCOLS):
+        declared = field.default
+    is_own_member = "self.protocol" in attributes_read(kind) or not isinstance(declared, str)
+    return "" if is_own_member else declared
+
+
 def reads_own_exchanges(kind: type) -> bool:
-    """Return whether a class uses `self.exchanges` itself, so that the engine must ignore it."""
-    # A class that reads `client.exchange`, the number of the current exchange, or that declares a
-    # protocol relies on the engine to repeat its hooks. Any other class runs a loop of its own.
+    """Return whether a class uses `self.exchanges` itself, so that the engine must ignore it.
+
+    Normally, `exchanges = 3` asks the engine to repeat the hooks three times in each round. An
+    older class may instead read `self.exchanges` for a loop of its own.
+    """
+    # A class relies on the engine's repetitions if it reads `client.exchange`, which is the number
+    # of the current repetition, or if it declares a protocol.
     expects_repeated_hooks = "exchange" in names(kind) or bool(protocol(kind))
     return "self.exchanges" in attributes_read(kind) and not expects_repeated_hooks
 
 
 def exchanges(algorithm: Any) -> Any:
-    """Return the number of exchanges per round that an algorithm declares; 1 if it is None."""
+    """Return how often the engine repeats the hooks of `algorithm` in each round.
+
+    A run without an algorithm passes None, and has one exchange per round.
+    """
     if algorithm is None or reads_own_exchanges(type(algorithm)):
         return 1
     return getattr(algorithm, "exchanges", 1)
@@ -193,29 +229,31 @@ def warnings(kind: type, run: Any) -> list[str]:
             f"{kind.__name__} reads self.exchanges but not client.exchange, so a round has one "
             "exchange; declare its protocol to repeat the hooks, or rename the setting"
         )
-    # A user's `preset` of default settings applies only together with a declared protocol.
-    namespaces = (vars(cls) for cls in own_classes(kind) if not is_builtin_class(cls))
-    preset = next((namespace["preset"] for namespace in namespaces if "preset" in namespace), None)
-    if isinstance(preset, dict) and not protocol(kind):
-        settings = run.flat()  # by dotted key, such as "graph.name"
-        run_differs = any(
-            key in settings and str(settings[key]) != str(value) for key, value in preset.items()
+    if _has_unapplied_preset(kind, run):
+        texts.append(
+            f'{kind.__name__}.preset is not applied; also declare protocol = "server" or "gossip"'
         )
-        if run_differs:
-            texts.append(
-                f"{kind.__name__}.preset is not applied; also declare "
-                'protocol = "server" or "gossip"'
-            )
     return texts
 
 
-def protocol(kind: type) -> str:
-    """Return the protocol that a class declares, or ""."""
-    declared = getattr(kind, "protocol", "")
-    # With an annotation, `protocol: str = "gossip"` is a pydantic field and no class attribute.
-    field = getattr(kind, "model_fields", {}).get("protocol")
-    if field is not None and field.default in [*PROTOCOLS]:
-        declared = field.default
-    if "self.protocol" in attributes_read(kind) or not isinstance(declared, str):
-        return ""  # The class uses the name for a member of its own.
-    return declared
+def _has_unapplied_preset(kind: type, run: Any) -> bool:
+    """Return whether the run differs from a user's `preset` that has no effect.
+
+    A preset is a dict of default settings, such as {"graph.name": "ring"}. That of a user's class
+    is applied only if the class also declares a protocol.
+    """
+    preset = _user_preset(kind)
+    if not isinstance(preset, dict) or protocol(kind):
+        return False
+    settings = run.flat()  # This dict has the same dotted keys as a preset.
+    return any(
+        key in settings and str(settings[key]) != str(value) for key, value in preset.items()
+    )
+
+
+def _user_preset(kind: type) -> Any:
+    """Return the `preset` that a user's class defines or inherits from another one, or None."""
+    for cls in own_classes(kind):
+        if not is_builtin_class(cls) and "preset" in vars(cls):
+            return vars(cls)["preset"]
+    return None

@@ -1,14 +1,9 @@
 """Call the hooks of an `Algorithm` reproducibly, and check what they return and keep.
 
-A hook is a method of the algorithm, such as `client_update`. Its first argument is a `Party`: the
-`Client` or the `Server`. `HookCaller` seeds the global generators, makes the call, and records its
-optimizer steps in the party's `_activity`. It also converts results to the engine's forms: messages
-and state are packed (checked and measured) and then encoded as a row of bytes, and a model becomes
-a `Block`, a dict of arrays with a leading client axis.
-
-A condition is a training setting that all compared methods should follow, such as weight decay or
-the learning rate schedule (`SCHEDULE`). A call's `effort` records which ones the hook has applied
-or violated, so that the run can warn about those that the algorithm ignores.
+A hook is a method of the algorithm, such as `client_update`. Its first argument is a party, which
+is the `Client` or the `Server`. `HookCaller.call` seeds the global random generators, calls a hook,
+and records the training that the hook does. The methods after it check the hook's result and the
+party's state, and convert them to the arrays that the engine stores.
 """
 
 from __future__ import annotations
@@ -53,15 +48,23 @@ class HookCaller:
     """Calls a run's `Algorithm`. Every error names the hook and a line of its file."""
 
     def __init__(self, setting: Setting, engine: Any) -> None:
-        """Use the context managers of `engine` to seed the hooks and to locate their errors."""
+        """Prepare to call the algorithm of `setting.run`.
+
+        `engine` is the module `fedscale.engine.hooks`. Its functions seed and restore the global
+        generators, and add a hook's name to the errors that the hook raises.
+        """
         self.run: Any = setting.run
         self.algorithm: Any = self.run.algorithm
-        self.models = setting.models  # copies the run's model, and checks state dicts against it
-        self.conditions = setting.conditions  # observes the conditions that are `active` in the run
-        self.engine = engine  # the module `fedscale.engine.hooks`
-        self._watcher: checks.AttributeWatcher | None = None  # None outside a session
-        self._party: Party | None = None  # the party whose hook is running
-        self._had_state = False  # whether the stepping optimizer had state before its step
+        self.engine = engine
+        # `models` copies the run's model, and checks state dicts against it.
+        self.models = setting.models
+        # A condition is a training setting that all compared methods should follow, such as weight
+        # decay. `conditions` observes which of them the hooks apply, so that the run can warn about
+        # those that the algorithm ignores. `conditions.active` lists those that the run turns on.
+        self.conditions = setting.conditions
+        self._watcher: checks.AttributeWatcher | None = None  # It exists only during a `session`.
+        self._party: Party | None = None  # This is the party whose hook is running, if any.
+        self._had_state = False  # `_note_state` sets this before each optimizer step.
 
     def error(self, hook: str, text: str) -> ConfigError:
         """Return the error for a mistake in a hook; `text` has the cause and the remedy."""
@@ -76,37 +79,43 @@ class HookCaller:
         except values.UnsupportedValueError as error:
             raise self.error(hook, str(error)) from None
         except Exception as error:
-            # The first test covers main and GPU memory, and the second only GPU memory.
-            if is_out_of_memory(error, host=True) and not is_out_of_memory(error):
+            lacks_any_memory = is_out_of_memory(error, host=True)
+            lacks_gpu_memory = is_out_of_memory(error)
+            if lacks_any_memory and not lacks_gpu_memory:
                 raise self.error(hook, f"main memory ran out; {self._memory_advice()}") from error
             raise
 
     def _memory_advice(self) -> str:
-        """Name the algorithm's sizes that exceed their defaults, the largest excess first."""
+        """Advise lowering the algorithm's integer settings that exceed their defaults.
+
+        The setting with the largest ratio to its default is named first.
+        """
         fields = type(self.algorithm).model_fields
-        excess = {}
+        ratios = {}
         for name, value in vars(self.algorithm).items():
             default = fields[name].default if name in fields else None
             if type(value) is int and type(default) is int and value > default:
-                excess[f"algorithm.{name}={value}"] = value / max(1, default)
-        settings = " or ".join(sorted(excess, key=excess.__getitem__, reverse=True))
+                ratios[f"algorithm.{name}={value}"] = value / max(1, default)
+        settings = " or ".join(sorted(ratios, key=lambda setting: ratios[setting], reverse=True))
         return f"lower {settings}" if settings else "use smaller tensors, or a smaller model"
 
     @contextmanager
     def session(self) -> Iterator[None]:
-        """Restore the global generators after all calls in the `with` block, not after each one."""
-        # A session also observes optimizer steps, backward passes and the use of conditions. Its
-        # watcher detects changes to the algorithm's attributes, which all clients share.
+        """Observe the hooks that are called in the `with` block, and then restore the generators.
+
+        Every hook runs in a session. Many calls can share one, so that it is set up only once.
+        """
         if self._watcher is not None:  # An enclosing session does all this already.
             yield
             return
+        # The watcher detects changes to the algorithm's attributes, which all clients share.
         self._watcher = checks.AttributeWatcher(self.algorithm)
         try:
             with (
                 self.engine._preserve_generators(self.models.device),
                 register_optimizer_step_pre_hook(self._note_state),
                 register_optimizer_step_post_hook(self._count_step),
-                backward.measuring(),
+                backward.measuring(),  # This counts the samples and weights of backward passes.
                 self.conditions.watching(),
             ):
                 yield
@@ -123,46 +132,61 @@ class HookCaller:
         self._had_state = any(optimizer.state.values())
 
     def _count_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        """After any optimizer's step, record its effort and the conditions that it has applied."""
+        """After any optimizer's step, record its size and the conditions that it has applied."""
         party = self._party
-        if party is None:
+        if party is None:  # The step was taken outside a hook.
             return
+        # `activity` is the record of this hook call. The engine reads it afterwards for the
+        # results, the simulated time and the warnings.
         activity = party._activity
         groups = optimizer.param_groups
         activity.steps += 1
         stepped = (p for group in groups for p in group["params"] if p.grad is not None)
         activity.meter.count_weights(sum(parameter.numel() for parameter in stepped))
-        if optimizer in activity.optimizers.values():  # It was created from the run's settings.
+
+        # `activity.optimizers` holds those that fedscale has built from the run's settings.
+        uses_run_settings = optimizer in activity.optimizers.values()
+        if uses_run_settings:
             activity.record_step(self.conditions.active, optimizer)
             return
 
-        # The hook has created this optimizer itself.
+        # The hook has built this optimizer itself, so it is compared with the run's settings.
         self.conditions.record_own_step(optimizer)
-        # State that this step has created shows that the optimizer has started without momentum.
-        activity.has_new_moments |= not self._had_state and any(optimizer.state.values())
-        # Detect an optimizer that was created with this round's learning rate, but has loaded an
-        # earlier one: `load_state_dict` replaces the rate of each group, but not the default.
-        created_with = optimizer.defaults.get("lr")
-        rate = groups[0].get("lr")
-        if activity.steps == 1 and SCHEDULE in self.conditions.active and rate != created_with:
-            scheduled_rate = party._rates([""])[""]  # The empty name stands for an ordinary weight.
-            was_created_on_schedule = created_with == scheduled_rate
-            if was_created_on_schedule and rate is not None and party._is_earlier_rate(rate):
+        started_without_momentum = not self._had_state and any(optimizer.state.values())
+        activity.has_new_moments |= started_without_momentum
+
+        # A hook can undo the learning rate schedule by accident. It builds an optimizer with this
+        # round's rate, and then calls `load_state_dict`, which restores an earlier round's rate in
+        # the parameter groups. `optimizer.defaults` still has the rate with which it was built.
+        built_rate = optimizer.defaults.get("lr")
+        used_rate = groups[0].get("lr")
+        is_first_step = activity.steps == 1
+        if is_first_step and SCHEDULE in self.conditions.active and used_rate != built_rate:
+            # `_rates` maps parameter names to this round's rates; "" stands for an ordinary weight.
+            scheduled_rate = party._rates([""])[""]
+            was_on_schedule = built_rate == scheduled_rate
+            if was_on_schedule and used_rate is not None and party._is_earlier_rate(used_rate):
                 activity.effort.violated.add(SCHEDULE)
 
     def call(self, hook: str, party: Party, client: int, *arguments: Any) -> Any:
-        """Call a hook with global generators that depend on the seed, round, `client` and hook."""
-        if self._watcher is None:
+        """Return the result of `algorithm.<hook>(party, *arguments)`, with seeded generators.
+
+        The seed depends on the run's seed, the hook, the round and the client ID `client`. A call
+        that concerns no particular client, such as the server's `initialize`, passes the ID 0.
+        """
+        if self._watcher is None:  # No session is open, so this call gets one of its own.
             with self.session():
                 return self.call(hook, party, client, *arguments)
+        # `seed_round` is normally the round number. It also differs between the exchanges of
+        # messages within a round, so that a client that trains twice makes new random draws.
         (seed,) = self.seeds(hook, party._step.seed_round, [client])
         result = self.call_among_many(hook, party, seed, *arguments)
         self.check_shared_values(hook)
-        fetch_numbers([party._activity])
+        fetch_numbers([party._activity])  # This reads the losses and logged values from the GPU.
         return result
 
     def seeds(self, hook: str, round: int, clients: Iterable[int]) -> list[int]:
-        """Return the global generators' seed for each client's call; see `Step.seed_round`."""
+        """Return the global generators' seed for each client's call of `hook` in `round`."""
         seed = self.run.seed
         name = f"<{hook}>"
         return [
@@ -170,17 +194,18 @@ class HookCaller:
         ]
 
     def call_among_many(self, hook: str, party: Party, seed: int, *arguments: Any) -> Any:
-        """Like `call` in a session, but without the steps that many calls can share.
+        """Call a hook inside a session with the given seed, and check the type of its result.
 
-        These are `seeds`, `check_shared_values`, and `fetch_numbers`, which waits for a GPU.
+        The caller is responsible for `seeds`, `check_shared_values` and `fetch_numbers`. It can
+        thus do each of these once for many calls, whereas `call` does them every time.
         """
         self.engine._seed_generators(seed, party.device)
         self._party = party
-        # Direct the session's observations to this party's record.
+        # The conditions and backward passes that the session observes go into this call's record.
         self.conditions.effort = party._activity.effort
         backward.use_meter(party._activity.meter)
-        threads = torch.get_num_threads()
-        if threads != self.run.cpus:
+        previous_threads = torch.get_num_threads()
+        if previous_threads != self.run.cpus:
             torch.set_num_threads(self.run.cpus)
         try:
             with torch.enable_grad():
@@ -193,10 +218,10 @@ class HookCaller:
         finally:
             self._party = None
             backward.use_meter(None)
-            if threads != self.run.cpus:
-                torch.set_num_threads(threads)
-        kind, advice = RETURNS[hook]
-        if not isinstance(result, kind):
+            if previous_threads != self.run.cpus:
+                torch.set_num_threads(previous_threads)
+        expected_type, advice = RETURNS[hook]
+        if not isinstance(result, expected_type):
             found = "nothing" if result is None else f"a {type(result).__name__}"
             raise self.error(hook, f"the hook returned {found}; {advice}")
         return result
@@ -211,7 +236,11 @@ class HookCaller:
             raise self.error(hook, str(error)) from None
 
     def choice(self, server: Server, id: int, candidates: list[int]) -> np.ndarray:
-        """Return the sorted and checked result of `select`; `id` is the `client` of `call`."""
+        """Call `select`, check that it chose distinct candidates, and return their sorted IDs.
+
+        In gossip, every client has its own `Server` object, and `id` is that client's ID. For a
+        central server, `id` is 0.
+        """
         found = self.call("select", server, id, list(candidates))
         # The IDs may be tensors or NumPy scalars.
         chosen = [client.item() if hasattr(client, "item") else client for client in found]
@@ -222,20 +251,25 @@ class HookCaller:
             raise self.error("select", f"{invalid[0]!r:.40} is not a candidate; {advice}")
         if len(set(chosen)) < len(chosen):
             raise self.error("select", f"a client is chosen twice; {advice}")
-        if not chosen and self.run.regime.server:
+        has_central_server = self.run.regime.server
+        if not chosen and has_central_server:
             raise self.error("select", "the hook chose nobody; return at least one candidate")
         return np.array(sorted(chosen), np.int64)
 
     def pack(self, hook: str, value: Any, name: str, is_state: bool = False) -> values.Packed:
-        """Check a hook's value and measure its size as a message; errors call it `name`."""
+        """Check that a hook's value can be sent or stored, and collect its tensors.
+
+        The result also has the value's `size` in bytes as a message, which excludes frozen weights.
+        Errors call the value `name`. With `is_state`, tensors keep their `requires_grad`.
+        """
         try:
             return values.pack(value, name, self.models.frozen, is_state)
-        except Exception:
+        except Exception:  # `_checking` is entered only on failure, which keeps success cheap.
             with self._checking(hook):
                 raise
 
     def encode_packed(self, hook: str, packed: values.Packed) -> np.ndarray:
-        """Return a hook's packed value as a row of bytes."""
+        """Serialize the result of `pack` as a row of bytes, which is an array of shape (1, n)."""
         with self._checking(hook):
             return values.encode_packed([packed])[0]
 
@@ -252,12 +286,13 @@ class HookCaller:
         """Return the encoded result of `broadcast`, and its size."""
         # The client's ID both seeds the call and is the hook's argument `client_id`.
         message = self.call("broadcast", server, client, client)
-        # In a later exchange of the round, the clients still have their models.
+        # A round may have several exchanges of messages. Only the first one must deliver a model,
+        # because the clients keep their models for the later ones.
         if "model" not in message and server.exchange == 1:
-            self._check_readers()
+            self._require_custom_readers()
         return self.encode("broadcast", message, "message")
 
-    def _check_readers(self) -> None:
+    def _require_custom_readers(self) -> None:
         """Raise a ConfigError if a default hook would read a message that has no "model"."""
         readers = ["client_update"]
         if self.algorithm._evaluates_separately:  # Each client is scored with its own model.
@@ -271,9 +306,11 @@ class HookCaller:
                 )
 
     def weights(self, hook: str, items: Any, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return the checked "model" of the message or update `items`.
+        """Return the state dict `items["model"]` after checking its keys and shapes.
 
-        `like` has the current shapes of tensors that change in size, such as a set of prompts.
+        `items` is the message or update that `hook` has returned. The shapes must be those of the
+        run's model. A tensor that changes in size, such as a set of prompts, must instead have the
+        shape of the tensor with its key in `like`.
         """
         name = 'message["model"]' if hook == "broadcast" else 'update["model"]'
         try:
@@ -294,10 +331,13 @@ class HookCaller:
         if "state" not in vars(party):  # The hook never read this cached property.
             return {}
         packed = self.packed_state(hook, party)
+        # `values.EMPTY` is the row of bytes that stands for no state.
         row = self.encode_packed(hook, packed) if party.state else values.EMPTY
-        # This is the encoded state from before the hook, which may be padded with zeros.
-        stored = party._stored.reshape(-1)
-        return {} if np.array_equal(row[0], stored[: row.size]) else {name: row}
+        # `_stored` is the encoded state from before the hook, which may be padded with zeros. The
+        # padding can be ignored, because every row begins with its own length.
+        bytes_before = party._stored.reshape(-1)
+        is_unchanged = np.array_equal(row[0], bytes_before[: row.size])
+        return {} if is_unchanged else {name: row}
 
     def server_state_dict(self, hook: str, server: Server) -> dict[str, Tensor]:
         """Return the checked state dict of `server.model`."""
@@ -309,8 +349,13 @@ class HookCaller:
             return self.models.state_of(server.model, "server.model")
 
     def server_model(self, hook: str, server: Server) -> Block:
-        """Return a copy of the tensors of `server.model` under the engine's names."""
-        # `rows` renames the tensors, adds the client axis and pads them as in the initial model.
+        """Return a copy of `server.model` in the form in which the engine stores models.
+
+        That form is a `Block`: a dict of NumPy arrays whose leading axis indexes the clients. Here
+        the axis has length 1.
+        """
+        # `models.rows` translates the state dict keys to the engine's names, adds the leading axis,
+        # and pads the tensors to the shapes of the initial model. `to_host` moves them to the CPU.
         rows = self.models.rows(self.server_state_dict(hook, server), self.models.initial)
         return {name: row.numpy() for name, row in to_host(rows).items()}
 
@@ -320,7 +365,8 @@ class HookCaller:
         Raises:
             FloatingPointError: the model is no longer finite.
         """
-        was_model_read = "model" in vars(server)  # It is a cached property.
+        # `server.model` is a cached property, and a hook that never read it cannot have changed it.
+        was_model_read = "model" in vars(server)
         model = self.server_model(hook, server) if was_model_read else {}
         changed = {
             name: value for name, value in model.items() if not np.array_equal(value, before[name])
@@ -341,7 +387,8 @@ def _suggest_member(error: Exception) -> None:
         return
     party = "client" if isinstance(error.obj, Client) else "server"
     members = {name: f"{party}.{name}" for name in dir(error.obj) if not name.startswith("_")}
-    # In gossip, the server is a node, which reaches its client's members through `server.client`.
+    # Without a central server, each client has its own `Server` object, which offers the members of
+    # that client as `server.client`.
     if party == "server" and not error.obj.config.regime.server:
         client_members = (name for name in dir(Client) if not name.startswith("_"))
         members = {name: f"server.client.{name}" for name in (*client_members, "id")} | members

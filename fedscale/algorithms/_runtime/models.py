@@ -1,14 +1,11 @@
 """Convert between the engine's arrays and the ordinary modules that an `Algorithm` works with.
 
 The engine stores models as a `Block`: a dict of arrays, called entries, with one row per client.
-The entries' names can differ from the keys of a module's state dict, and `ModuleFactory` translates
-between the two. The `Learner` is the engine's implementation of the run's model. Frozen weights are
-shared by all copies of the module and have no entries.
+The names of the entries can differ from the keys of a module's state dict.
 
 `Models.state_dict` and `Models.copy` lead from a block to a state dict and a module. In the other
 direction, `checked` and `state_of` validate what a hook returns, and `write`, `rows` and `complete`
-copy it into a block. Their argument `name` is what an error message calls the value, such as
-"server.model".
+copy it into a block.
 """
 
 from __future__ import annotations
@@ -38,13 +35,22 @@ def _first_row(rows: Any) -> Tensor:
     """Return row 0 as a tensor, which shares the memory of `rows` unless that is read-only."""
     if isinstance(rows, Tensor):
         return rows[0]
-    return torch.from_numpy(rows[0, ...]) if rows.flags.writeable else torch.tensor(rows[0])
+    if not rows.flags.writeable:
+        return torch.tensor(rows[0])
+    # With the `...`, the row of a one-dimensional array is a view and not a NumPy scalar.
+    return torch.from_numpy(rows[0, ...])
 
 
 def set_mode(model: nn.Module, training: bool) -> None:
-    """Call `model.train()` or `model.eval()`, in less time if no layer defines its own version."""
+    """Have the effect of `model.train()` or `model.eval()`, but in less time if possible.
+
+    PyTorch's methods only set each layer's `training` flag, through the slow `Module.__setattr__`.
+    If no layer customizes these methods, the flags are written directly.
+    """
+    # This loop checks and collects all layers: it appends the children of each one to the list over
+    # which it iterates.
     layers = [model]
-    for layer in layers:  # The list grows by each layer's children.
+    for layer in layers:
         kind = type(layer)
         attributes = vars(layer)
         has_default_methods = (
@@ -54,7 +60,7 @@ def set_mode(model: nn.Module, training: bool) -> None:
             and "train" not in attributes
             and "eval" not in attributes
         )
-        may_have_cycle = len(layers) > 10_000
+        may_have_cycle = len(layers) > 10_000  # A cycle of modules would extend the list forever.
         if not has_default_methods or may_have_cycle:  # Fall back on PyTorch's methods.
             if training:
                 model.train()
@@ -70,40 +76,52 @@ class Models:
     """Creates copies of a run's model, and reads the state dicts that hooks return.
 
     Attributes:
-        names: the engine's names of the model's parameters and buffers, in a fixed order.
-        frozen: the weights that all copies share, by state dict key.
+        initial: the run's initial model, as a block.
+        names: the entry names of the model's parameters and buffers, in a fixed order.
+        frozen: the frozen weights by state dict key. All copies share them, so they have no
+            entries.
     """
 
     def __init__(self, learner: Learner, initial: Block) -> None:
-        """Build the template from which every copy starts, with the run's `initial` weights."""
+        """Build the template module from which every copy starts, with the `initial` weights.
+
+        `learner` is the engine's implementation of the run's model.
+        """
         self.device: torch.device = learner.device
         self.initial = initial
+        # The factory builds modules, and translates between entries and state dicts. Its `keys`
+        # maps each entry name to its state dict key.
         self.factory: ModuleFactory = learner.modules(self._tensors(copy.deepcopy(initial)))
-        self.names = list(self.factory.keys)  # `keys` maps entry names to state dict keys.
-        with preserve_rng_state(self.device):
+        self.names = list(self.factory.keys)
+        with preserve_rng_state(self.device):  # Building a module draws random initial weights.
             self._template = self.factory.template()
+        # The load is not strict, because a block lacks the frozen weights.
         self._template.load_state_dict(self.state_dict(initial), strict=False)
-        # `initial` is a block, whereas `_initial` is a state dict, with the frozen weights too.
+        # `_initial` is the same model as `initial`, but as a state dict with the frozen weights.
         self._initial = self._template.state_dict()
-        # If the template cannot be deep-copied, `_new_module` builds every module from scratch.
-        self._copy_template = ModuleCopier(self._template) if self.factory.copyable else None
+        # The copier is a faster `deepcopy` of the template. Some modules cannot be copied.
+        self._copier = ModuleCopier(self._template) if self.factory.copyable else None
         self.frozen = {key: self._initial[key] for key in self.factory.frozen}
         layers = self._template.modules()
         self._is_recurrent = any(isinstance(layer, nn.RNNBase) for layer in layers)
 
     @property
     def copies_directly(self) -> bool:
-        """Whether the module is copied, loaded and put into evaluation mode in the default ways."""
-        copier = self._copy_template
-        if not copier or not copier.has_usual_modes:
+        """Whether no layer customizes how it is copied, loaded or put into evaluation mode.
+
+        Only then may one module be reused for several clients by overwriting its tensors.
+        """
+        copier = self._copier
+        if copier is None or not copier.has_usual_modes:  # The modes are `train` and `eval`.
             return False
-        # `copier.tensors` has the state dict keys that the copier can set directly.
-        return copier.tensors.keys() >= set(self.factory.keys.values())
+        # `copier.tensors` has the tensors that can be replaced without `load_state_dict`.
+        state_dict_keys = set(self.factory.keys.values())
+        return copier.tensors.keys() >= state_dict_keys
 
     def _tensors(self, block: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return the parameters and buffers in the first row of `block`, on the device."""
         rows = {name: _first_row(block[name]) for name in block if is_model_entry(name)}
-        # A copy to a GPU need not wait for it.
+        # A copy from the CPU can be asynchronous, because the GPU executes its work in order.
         return {name: row.to(self.device, non_blocking=row.is_cpu) for name, row in rows.items()}
 
     def state_dict(self, block: Mapping[str, Any]) -> dict[str, Tensor]:
@@ -114,7 +132,8 @@ class Models:
         self, state: Mapping[str, Tensor], keys: Iterable[str] | None = None
     ) -> dict[str, Tensor]:
         """Add all frozen weights, or those in `keys`, to a state dict, in the module's order."""
-        merged = {key: self.frozen[key] for key in (self.frozen if keys is None else keys)}
+        frozen_keys = self.frozen if keys is None else keys
+        merged = {key: self.frozen[key] for key in frozen_keys}
         merged |= state
         ordered = {key: merged[key] for key in self._initial if key in merged}
         return ordered | merged  # Keys that the module lacks come last.
@@ -124,10 +143,11 @@ class Models:
     ) -> nn.Module:
         """Return a new module with the initial weights, overwritten by those in `state`.
 
-        The parameters named in `fixed` are frozen.
+        The parameters named in `fixed` get `requires_grad=False`. Unlike the weights in `frozen`,
+        they still belong to this copy alone.
         """
         model = self._new_module(state, training)
-        if self._is_recurrent:
+        if self._is_recurrent:  # cuDNN needs the weights of an RNN in one contiguous buffer.
             flatten_recurrent_weights(model)
         for name in fixed:
             model.get_parameter(name).requires_grad = False
@@ -137,8 +157,8 @@ class Models:
         """Copy the template, or build a module if it cannot be copied, and load `state`."""
         if self.frozen:  # The frozen weights are shared, so they are never loaded.
             state = {key: value for key, value in state.items() if key not in self.frozen}
-        if self._copy_template:
-            return self._copy_template(state, training)
+        if self._copier is not None:
+            return self._copier(state, training)
         with preserve_rng_state(self.device):
             model = self.factory.template()
         model.load_state_dict(self.state_dict(self.initial) | dict(state), strict=False)
@@ -147,10 +167,14 @@ class Models:
     def checked(self, state: Any, name: str, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return a possibly partial state dict after comparing it with the model's.
 
-        `like` has the current shapes of tensors that change in size, such as a set of prompts.
+        Args:
+            state: the value that a hook has returned as a state dict.
+            name: what error messages call that value, such as 'update["model"]'.
+            like: the current versions of tensors that change in size, such as a set of prompts.
+                For these keys, it gives the expected shape in place of the initial model.
 
         Raises:
-            UnsupportedValueError: names the unknown or misshapen entry of `name`.
+            UnsupportedValueError: a key is unknown, or a value has the wrong type or shape.
         """
         if not isinstance(state, Mapping):
             raise UnsupportedValueError(
@@ -175,23 +199,30 @@ class Models:
                     f'{tuple(expected.shape)}; send tensors of other shapes beside "model"'
                 )
             tensor = value if isinstance(value, Tensor) else torch.as_tensor(value)
-            result[key] = tensor if tensor.layout == torch.strided else tensor.to_dense()
+            is_dense = tensor.layout == torch.strided
+            result[key] = tensor if is_dense else tensor.to_dense()
         return result
 
     def state_of(self, model: nn.Module, name: str) -> dict[str, Tensor]:
-        """Return the state dict of a module that must have the architecture of the run's model."""
+        """Return the state dict of a module that must have the architecture of the run's model.
+
+        Error messages call the module `name`, such as "server.model".
+        """
         state = model.state_dict()
         if type(model) is not type(self._template) or state.keys() != self._initial.keys():
             raise UnsupportedValueError(f"{name} is not the run's model; use its architecture")
-        return self.checked(state, name, {})
+        return self.checked(state, name, like={})
 
     def complete(self, model: nn.Module, name: str) -> Block:
-        """Return a copy of the result of `state_of`, as arrays under the engine's names."""
-        rows = self.rows(self.state_of(model, name), self.initial)
+        """Check a module with `state_of`, and copy it to a block of one-row NumPy arrays."""
+        rows = self.rows(self.state_of(model, name), like=self.initial)
         return {entry: row.numpy() for entry, row in to_host(rows).items()}
 
     def rows(self, state: Mapping[str, Tensor], like: Mapping[str, Any]) -> dict[str, Tensor]:
-        """Copy a checked state dict to one-row tensors on the device, padded as those in `like`."""
+        """Copy a checked state dict to a new block of one-row tensors on the device.
+
+        The rows have the same shapes as those of the block `like`.
+        """
         block: dict[str, Tensor] = {}
         self.write(state, like, block, place=0, count=1)
         return block
@@ -206,16 +237,20 @@ class Models:
     ) -> dict[str, Tensor]:
         """Copy a checked state dict to the row `place` of `block`, and return the written rows.
 
-        Missing tensors of `block` are created with `count` rows, which are shaped as in `like`.
+        An entry that `block` lacks is created with `count` rows, which have the same shape as the
+        rows of that entry in the block `like`.
         """
-        rows = {}
-        for name, value in self.factory.to_entries(state).items():
-            if name not in block:
-                block[name] = torch.empty((count, *like[name].shape[1:]), device=self.device)
-            row = block[name][place]
-            rows[name] = row
-            if value.shape != row.shape:  # A smaller tensor is padded with zeros.
+        written = {}
+        for entry, value in self.factory.to_entries(state).items():
+            if entry not in block:
+                block[entry] = torch.empty((count, *like[entry].shape[1:]), device=self.device)
+            row = block[entry][place]
+            written[entry] = row
+            if value.shape == row.shape:
+                row.copy_(value)
+            else:
+                # A smaller tensor is padded with zeros. For example, 3 prompts of width d go to
+                # row[:3, :d].
                 corner = tuple(slice(length) for length in value.shape)
-                row = row.zero_()[corner]
-            row.copy_(value)
-        return rows
+                row.zero_()[corner].copy_(value)
+        return written
