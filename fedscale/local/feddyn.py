@@ -1,9 +1,4 @@
-"""FedDyn: federated learning with dynamic regularization (Acar et al. 2021, arXiv:2111.04263).
-
-g_u is stored under the name prefix `kept.slope`, and h under `kept.h`: `under` adds a prefix, and
-`inside` selects by it. Such state is never sent. `clients.trained` has the trainable parameters,
-and `clients.fit` trains them and calls `correct` on the gradients at every step.
-"""
+"""FedDyn: federated learning with dynamic regularization (Acar et al. 2021, arXiv:2111.04263)."""
 
 from __future__ import annotations
 
@@ -34,7 +29,11 @@ class FedDyn(Local):
 
     def initial(self, clients: Clients) -> Payload:
         """Initialize FedDyn's per-client gradient estimates and server correction to zero."""
+        # A `Payload` is a dict of tensors with one row per client, and its arithmetic applies to
+        # each tensor. `clients.trained` is the payload of the trainable parameters.
         zero = 0 * clients.trained
+        # `under` adds a prefix to every name. Tensors whose names start with "kept." are stored
+        # between rounds but never sent. Here, "kept.slope" holds g_u and "kept.h" holds h.
         return zero.under("kept.slope") | zero.under("kept.h")
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
@@ -48,10 +47,12 @@ class FedDyn(Local):
             return grads - g_u + self.alpha * (params - w)
 
         w = clients.trained
-        g_u = clients.payload.inside("kept.slope")
-        trained = clients.fit(w, correct=regularize, w=w, g_u=g_u).params
-        g_u = g_u - self.alpha * (trained - w)
-        return trained | g_u.under("kept.slope")
+        g_u = clients.payload.inside("kept.slope")  # `inside` selects by a prefix and removes it.
+        # `fit` trains from w. At every step, it replaces the gradients by the result of `correct`,
+        # to which it passes the further keyword arguments `w` and `g_u`.
+        theta_u = clients.fit(w, correct=regularize, w=w, g_u=g_u).params
+        g_u = g_u - self.alpha * (theta_u - w)
+        return theta_u | g_u.under("kept.slope")
 
     def receive(self, neighbourhood: Near, merged: Payload) -> Payload:
         """Apply FedDyn's server step to the averaged model `merged`.
@@ -59,13 +60,18 @@ class FedDyn(Local):
         The server accumulates the clients' drift in a correction h and subtracts h / `alpha` from
         the average. Return the new global model and the new h.
         """
+        # `neighbourhood` describes the aggregation, and its `step` is the plan of this round.
         if not neighbourhood.step.train:
-            return Payload()
+            return Payload()  # Without training, there is no correction to apply.
+        mean = merged.trained
+        # Personalized heads are not aggregated, so `mean` may lack some parameters. `only` selects
+        # the same names from the global model before this round and from h.
+        names = list(mean)
+        mean_update = mean - neighbourhood.before.only(*names)
+        h = neighbourhood.payload.inside("kept.h").only(*names)
+        # The sum in h's update runs over the S sampled clients, which the step calls its cohort.
+        # Therefore, (1/M) Σ (θ_u − w) = (S/M) (mean θ_u − w).
         sampled_fraction = len(neighbourhood.step.cohort.ids) / neighbourhood.run.data.clients
-        # `only(*mean)` below selects the same parameters from the previous model and from h.
-        mean = merged.trained  # Personalized heads are not aggregated.
-        mean_update = mean - neighbourhood.before.only(*mean)
-        h = neighbourhood.payload.inside("kept.h").only(*mean)
         h = h - self.alpha * sampled_fraction * mean_update
         w = mean - h * (1 / self.alpha)
         return w | h.under("kept.h")

@@ -3,9 +3,9 @@
 Dai et al. 2024, Enhancing One-Shot Federated Learning Through Data and Ensemble Co-Boosting,
 arXiv:2402.15070.
 
-`dense.distil` runs the distillation, and calls `boost_ensemble` in each server epoch. `cnn` is the
-architecture, `payload` has the client models' parameters with a leading client axis, and `weights`
-has each model's weight in the ensemble. `CLASSES.total` is the summed cross-entropy.
+The server distils an ensemble of the client models into one model on synthetic images. The loop of
+that distillation is `dense.distil`. In each server epoch, it calls `boost_ensemble` from this file,
+which updates each client model's weight in the ensemble and perturbs the images.
 """
 
 from __future__ import annotations
@@ -23,12 +23,14 @@ from fedscale.models.full.cnn import Cnn
 from fedscale.tasks.classification import CLASSES
 
 TEMPERATURE = 4.0
+"""The softmax temperature of the distillation and of the perturbation."""
 PERTURBATION = 8 / 255
 """Size of the adversarial perturbation, for inputs in the range −1 … 1."""
 
 WEIGHT_RATE = 0.01
+"""The step size of the ensemble weights in the first server epoch."""
 DECAY = 0.99
-"""The ensemble weights' step size starts at `WEIGHT_RATE`, and decays by this factor per epoch."""
+"""The factor by which that step size decays per epoch."""
 
 
 def perturb_images(
@@ -36,10 +38,17 @@ def perturb_images(
 ) -> Tensor:
     """Make synthetic images more diverse with one signed-gradient (FGSM) step of size 8/255.
 
-    The step moves the client ensemble's softened class probabilities along `directions`, which
-    holds one random vector per image.
+    The step moves the client ensemble's softened class probabilities along `directions`.
+
+    Args:
+        cnn: the architecture of the client models.
+        payload: the client models' parameters by name, each with a leading client axis.
+        images: a batch of synthetic images.
+        weights: (clients,) the weight of each client model in the ensemble.
+        directions: (images, classes) a random vector for each image.
     """
     x = images.detach().requires_grad_()
+    # `dense.ensemble` returns the weighted sum of the client models' logits, (images, classes).
     probabilities = (dense.ensemble(cnn, payload, x, weights) / TEMPERATURE).softmax(1)
     (gradient,) = torch.autograd.grad((probabilities * directions).sum(), x)
     return images + PERTURBATION * gradient.sign()
@@ -57,7 +66,8 @@ def update_ensemble_weights(logits: Tensor, labels: Tensor, weights: Tensor, epo
         epoch: the server epoch, from 0. The step size is 0.01 · 0.99^epoch.
     """
     w = weights.detach().requires_grad_()
-    loss = CLASSES.total(torch.einsum("c,cbk->bk", w, logits), labels) / len(labels)
+    ensemble_logits = torch.einsum("c,cbk->bk", w, logits)
+    loss = CLASSES.total(ensemble_logits, labels) / len(labels)  # `total` sums the cross-entropy.
     (gradient,) = torch.autograd.grad(loss, w)
     return (weights - WEIGHT_RATE * DECAY**epoch * gradient.sign()).clamp(0, 1)
 
@@ -76,21 +86,32 @@ def boost_ensemble(  # noqa: PLR0917 - The signature is released.
 
     Return the new weights and the (images, teacher logits) batches for distillation. The weights
     initially sum to 1 but are not renormalized, so they also scale the teacher's logits.
+
+    Args:
+        cnn: the architecture of the client models.
+        payload: the client models' parameters by name, each with a leading client axis.
+        weights: (clients,) the current weight of each client model.
+        images: all synthetic images so far.
+        labels: the classes for which the images were generated.
+        batches: the indices in `images` of each mini-batch.
+        seed: the run's seed.
+        epoch: the server epoch, from 0.
     """
-    for rows in batches:
+    for indices in batches:
         with torch.no_grad():
-            logits = cnn.logits(payload, images[rows])
-        weights = update_ensemble_weights(logits, labels[rows], weights, epoch)
-    image_batches = [images[rows] for rows in batches]
+            logits = cnn.logits(payload, images[indices])  # (clients, images, classes)
+        weights = update_ensemble_weights(logits, labels[indices], weights, epoch)
+    image_batches = [images[indices] for indices in batches]
     return weights, _distillation_batches(cnn, payload, weights, image_batches, seed, epoch)
 
 
 def _distillation_batches(
-    cnn: Cnn, payload: Params, weights: Tensor, batches: list[Tensor], seed: int, epoch: int
+    cnn: Cnn, payload: Params, weights: Tensor, image_batches: list[Tensor], seed: int, epoch: int
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield batches of perturbed synthetic images with the teacher ensemble's logits for them."""
+    # An epoch has several independent random streams, and `DIRECTIONS` is the ID of this one.
     rng = seeds.stream(seed, "generator", epoch, dense.DIRECTIONS)
-    for images in batches:
+    for images in image_batches:
         directions = torch.tensor(rng.uniform(-1, 1, (len(images), cnn.num_classes))).to(images)
         perturbed = perturb_images(cnn, payload, images, weights, directions)
         with torch.no_grad():
@@ -98,4 +119,6 @@ def _distillation_batches(
         yield perturbed, teacher  # Yielding inside no_grad would disable the caller's gradients.
 
 
+# This is the entry point of Co-Boosting, which returns the distilled model's parameters. When it is
+# given `boost`, `dense.distil` also trains its generator to favour hard samples.
 distil = partial(dense.distil, boost=boost_ensemble, temperature=TEMPERATURE)

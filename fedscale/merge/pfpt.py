@@ -1,34 +1,21 @@
 """PFPT's probabilistic aggregation of prompt sets, on a server or in gossip (D-FROST, fig. 5).
 
-Weng et al. 2024, "Probabilistic Federated Prompt-Tuning with Non-IID and Imbalanced Data". Every
-prompt of a neighbourhood is a candidate φ_i that may explain prompts of several clients. Clients
-assign their prompts w_l to candidates, one to one within a client, at the largest total of
+Weng et al. 2024, "Probabilistic Federated Prompt-Tuning with Non-IID and Imbalanced Data".
 
-    score[l, i] = log N(w_l; φ_i, diag s(φ_i)²) + log Bern(c_i; b(φ_i)),
+A client's prompts form an unordered set, so PFPT matches prompts instead of averaging them. Every
+received prompt starts as a candidate φ_i for the result. Each client assigns each of its prompts
+w_l to a different candidate, so as to maximize the total of
 
-with s and b the sigmoids of two small networks. c_i is the number of prompts of the same client
-that its assignment so far gives to candidate i: 0 or 1, since assignments are one to one, so the
-Bernoulli term is log b(φ_i) where c_i = 1 and log(1 − b(φ_i)) where c_i = 0.
+    score[l, i] = log N(w_l; φ_i, diag s(φ_i)²) + log Bern(c_i; b(φ_i)).
 
-As in the authors' code, each iteration visits the clients in turn. For each, one Adam step on
-its assigned scores updates φ, s and b, and its prompts are reassigned by the scores before that
-step. The authors draw the first assignment at random; here it is the best one for c = 0. Their
-code also multiplies the Bernoulli term by the client's number of prompts.
+s(φ_i) is the candidate's vector of standard deviations, and b(φ_i) is the probability that a client
+uses the candidate. Each is the sigmoid of a small network's output. c_i is 1 if the client's
+current assignment uses candidate i, and 0 otherwise. The Bernoulli term is therefore log b(φ_i) for
+a used candidate and log(1 − b(φ_i)) for an unused one.
 
-If clients select their prompts from a pool, the server aggregates only the prompts that some client
-trained in this round, in every client's version, and discards the others. The result is the next
-round's pool. Unlike the authors' code, the server also discards the least trained prompts if the
-pool could otherwise exceed `merge.limit`.
-
-`PFPT.merge` calls `merge_neighbourhoods`, which calls the function `merge` for each receiver. That
-function alternates between `scores`, an Adam step and `assign`. In the code, `scale` and `use` are
-the networks of s and b.
-
-The `neighbourhood` argument describes C receiving clients (`ids`) and the clients that send to them
-(`senders`). `before` has the receivers' tensors from before training, `received` has the senders'
-tensors, and `weights` (C, senders) has the mixing weights. Each set of tensors is a `Payload`: a
-dictionary of tensors with one row per client. Prompt sets are padded with zeros, and the entry
-`PROMPT_COUNTS` has their true sizes.
+The function `merge` alternates between assigning the prompts and training the candidates and the
+networks. The candidates that are in use at the end are the aggregated prompts. The component `PFPT`
+calls `merge_neighbourhoods`, which calls that function for each receiving client.
 """
 
 from __future__ import annotations
@@ -51,10 +38,21 @@ LEARNING_RATE = 1e-3
 HIDDEN = 128
 """The hidden units of each network."""
 _FROZEN_PROMPT_LR = 1e-4
-"""The prompt learning rate of the small presets without selection, which barely trains them."""
+"""At or below this learning rate, the prompts barely train. The small presets use it if they have
+no prompt pool."""
 
 Layers = Sequence["torch.Tensor"]
-"""Weight (128, d) and bias (128,), weight (out, 128) and bias (out,) of one network."""
+"""The parameters of a two-layer network for prompts of width d: the first layer's weight (128, d)
+and bias (128,), and the second layer's weight (outputs, 128) and bias (outputs,)."""
+
+
+def _num_selected(run: RunSettings) -> int:
+    """Return how many prompts each image selects from a prompt pool, or 0 if there is no pool.
+
+    Without a pool, every image uses all of a client's prompts.
+    """
+    num_selected: int = run.prompts.selects[0]
+    return num_selected
 
 
 class PFPT(Merge):
@@ -87,10 +85,10 @@ class PFPT(Merge):
         PFPT needs plain prompts or a server's prompt pool, no optimizer state between rounds, and a
         `limit` of at least the initial number of prompts.
         """
-        require_prompts(self, run, server=True)
-        # `selects[0]` is the number of prompts that are selected from a pool, or 0 without a pool.
-        pooled = bool(run.prompts.selects[0])
-        if run.prompts.key != "all" and not pooled:
+        require_prompts(self, run, server=True)  # PFPT supports a server as well as gossip.
+        pooled = bool(_num_selected(run))
+        has_plain_prompts = run.prompts.key == "all"
+        if not (has_plain_prompts or pooled):
             raise ValueError(
                 f"{run.prompts.as_setting}: PFPT aggregation (merge.name=pfpt) does not support "
                 "this type of prompt; set prompts.name=all"
@@ -107,6 +105,7 @@ class PFPT(Merge):
                 "optimizer.weight_decay=0"
             )
         require_stateless_training(self, run)
+        # `held` is the number of prompts that a client stores. With a pool, it is the pool's size.
         if self.limit < run.prompts.held:
             raise ValueError(
                 f"merge.limit={self.limit}: the maximum number of prompts must be at least "
@@ -116,11 +115,11 @@ class PFPT(Merge):
 
     def _warnings(self, run: RunSettings, dataset: Any) -> list[str]:
         """Warn if prompts that are not selected from a pool have a negligible learning rate."""
-        if not run.trains or run.prompts.selects[0]:
+        if not run.trains or _num_selected(run):
             return []
-        rate = run.local.rate("prompts", 1)  # in round 1
-        # Warn only if the rate is also at most 1/20 of the head's, `local.lr`. At the paper scale,
-        # the head shares this rate and a round has hundreds of steps.
+        rate = run.local.rate("prompts", 1)  # This is the prompts' learning rate in round 1.
+        # A small rate is a problem only if the head's rate, `local.lr`, is 20 times as large or
+        # more. At the paper scale, both have the same small rate and a round has hundreds of steps.
         if rate > _FROZEN_PROMPT_LR or 20 * rate > run.local.lr:
             return []
         return [
@@ -131,65 +130,100 @@ class PFPT(Merge):
 
     def initial(self, clients: Clients) -> Payload:
         """Return each client's initial number of prompts, which is stored as client state."""
+        # A `Payload` is a dict of tensors with one row per client. Its entry "prompts" is padded
+        # with zeros to a common size, so the entry `PROMPT_COUNTS` has the true number of prompts.
         return Payload({PROMPT_COUNTS: torch.full((len(clients.ids),), clients.run.prompts.held)})
 
     def merge(self, neighbourhood: Near) -> Payload:
         """Aggregate the received prompts by PFPT; return each client's new prompts and how many."""
-        server = neighbourhood.run.regime.server
-        support = neighbourhood.weights != 0
-        # Each receiver's own row among the senders.
-        own_rows = torch.searchsorted(
-            neighbourhood.senders, torch.tensor(neighbourhood.ids)
-        ).tolist()
-        if server and not neighbourhood.step.train:  # The prompts are already aggregated.
+        # `neighbourhood` describes a group of receiving clients (`ids`) and the clients that send
+        # to them (`senders`). `before` has the receivers' tensors from before training, and
+        # `received` has the senders' tensors.
+        has_server = neighbourhood.run.regime.server
+        if has_server and not neighbourhood.step.train:  # The prompts are already aggregated.
             return Payload(
                 {name: neighbourhood.before[name] for name in ("prompts", PROMPT_COUNTS)}
             )
-        has_common_result = server and bool((support == support[0]).all())
-        prompts = neighbourhood.received["prompts"]
-        counts = neighbourhood.received[PROMPT_COUNTS]
-        if has_common_result:
-            # All receivers have the same senders, so the first sender aggregates for all of them.
-            own_rows = support[0].nonzero()[0].tolist()
-            support = support[:1]
-            if num_selected := neighbourhood.run.prompts.selects[0]:
-                # Of a pool, only the prompts that were trained in this round are aggregated.
-                pool_size = int(neighbourhood.before[PROMPT_COUNTS][0])
-                pool = neighbourhood.before["prompts"][0, :pool_size]
-                trained = _trained_rows(pool, prompts[support[0]], num_selected, self.limit)
-                prompts = prompts[:, trained]
-                counts = torch.full_like(counts, len(trained))
-        prompts, counts = merge_neighbourhoods(
-            support,
-            prompts,
-            counts,
-            loops=self.loops,
-            limit=self.limit,
-            seed=neighbourhood.run.seed,
-            round=neighbourhood.step.round,
-            clients=own_rows,
-            senders=neighbourhood.senders.tolist(),
-        )
-        aggregated = Payload({"prompts": prompts, PROMPT_COUNTS: counts})
-        if has_common_result:  # Repeat its only row for every receiver.
-            return aggregated.at([0] * len(neighbourhood.ids))
-        return aggregated
+        # The mixing weights have the shape (receivers, senders), and only their support matters.
+        support = neighbourhood.weights != 0
+        if has_server and bool((support == support[0]).all()):
+            return _merge_once_for_all(self, neighbourhood, support)
+        return _merge_for_each(self, neighbourhood, support)
+
+
+def _merge_for_each(rule: PFPT, neighbourhood: Near, support: torch.Tensor) -> Payload:
+    """Aggregate separately for each receiver, whose senders are marked in its row of `support`."""
+    # Every receiver is also a sender. This finds its position in the sorted IDs of the senders.
+    own_rows = torch.searchsorted(neighbourhood.senders, torch.tensor(neighbourhood.ids)).tolist()
+    prompts = neighbourhood.received["prompts"]
+    counts = neighbourhood.received[PROMPT_COUNTS]
+    return _merged_payload(rule, neighbourhood, support, prompts, counts, own_rows)
+
+
+def _merge_once_for_all(rule: PFPT, neighbourhood: Near, support: torch.Tensor) -> Payload:
+    """Aggregate once, as a server does, for receivers that all have the same row in `support`."""
+    prompts = neighbourhood.received["prompts"]
+    counts = neighbourhood.received[PROMPT_COUNTS]
+    is_sender = support[0]
+    # The first sender takes the place of the server as the only receiver.
+    own_rows = is_sender.nonzero()[0].tolist()
+    if num_selected := _num_selected(neighbourhood.run):
+        # All clients started this round from the same pool. The server aggregates every client's
+        # version of the prompts that were trained, and discards the other prompts. The result is
+        # the next round's pool.
+        pool_size = int(neighbourhood.before[PROMPT_COUNTS][0])
+        pool = neighbourhood.before["prompts"][0, :pool_size]
+        trained = _trained_rows(pool, prompts[is_sender], num_selected, rule.limit)
+        prompts = prompts[:, trained]
+        counts = torch.full_like(counts, len(trained))
+    merged = _merged_payload(rule, neighbourhood, support[:1], prompts, counts, own_rows)
+    return merged.at([0] * len(neighbourhood.ids))  # This repeats row 0 for every receiver.
+
+
+def _merged_payload(
+    rule: PFPT,
+    neighbourhood: Near,
+    support: torch.Tensor,
+    prompts: torch.Tensor,
+    counts: torch.Tensor,
+    own_rows: list[int],
+) -> Payload:
+    """Call `merge_neighbourhoods` with the run's settings, and return its result as a payload."""
+    merged_prompts, merged_counts = merge_neighbourhoods(
+        support,
+        prompts,
+        counts,
+        loops=rule.loops,
+        limit=rule.limit,
+        seed=neighbourhood.run.seed,
+        round=neighbourhood.step.round,
+        clients=own_rows,
+        senders=neighbourhood.senders.tolist(),
+    )
+    return Payload({"prompts": merged_prompts, PROMPT_COUNTS: merged_counts})
 
 
 def _trained_rows(
     pool: torch.Tensor, received: torch.Tensor, selected: int, limit: int
 ) -> torch.Tensor:
-    """Return the sorted indices of the prompts in `pool` (n, d) that the server aggregates.
+    """Return the sorted indices of the prompts in a pool that the server aggregates.
 
-    These are the prompts that any client in `received` changed, since a prompt that no batch
-    selected has no gradient. If their versions from all clients number more than `limit`, only the
-    prompts that moved farthest in total remain, but at least the `selected` prompts of one batch.
-    If fewer than these changed, as when no client has data, the whole pool counts as trained.
+    A prompt that no batch has selected gets no gradient. The trained prompts are therefore those
+    that any client has changed.
+
+    Args:
+        pool: (n, d) the prompts from before training.
+        received: (clients, at least n, d) each client's padded version of the pool after training.
+        selected: the number of prompts that an image selects. At least this many must remain.
+        limit: the largest size of the next pool.
     """
     # The distance that each prompt has moved, summed over the clients.
     distances = (received[:, : len(pool)].double() - pool).norm(dim=2).sum(0)
     num_changed = int(distances.count_nonzero())
+    # If too few prompts have changed, as when no client has data, the whole pool counts as trained.
     num_trained = num_changed if num_changed >= selected else len(pool)
+    # Each client's version of a prompt may become a prompt of its own in the next pool. Unlike the
+    # authors' code, this drops the prompts that moved least if that pool could exceed `limit`.
     num_within_limit = limit // len(received)
     num_kept = max(min(num_trained, num_within_limit), selected)
     farthest_first = distances.argsort(descending=True, stable=True)
@@ -225,8 +259,8 @@ def merge_neighbourhoods(
         limit: the largest number of prompts that a client may hold after the merge.
         seed: the run's seed, at least 0.
         round: communication round, at least 0.
-        clients: each receiver's own row of `prompts`.
-        senders: the client ID of each row of `prompts`, if the rows are not all M clients.
+        clients: for each aggregating client, the index of its own row in `prompts`.
+        senders: the client ID of each row of `prompts`. By default, row i belongs to client i.
 
     Returns:
         Each client's aggregated prompts, zero-padded to the same length, and their number (C,).
@@ -297,14 +331,19 @@ def merge(
     """
     client_sets = [prompts.detach().cpu().double() for prompts in sets]
     candidates = torch.cat(client_sets).requires_grad_()
+    # `scale` is the network of the standard deviations s, and `use` that of the probability b.
     scale, use = initial_networks(candidates.shape[1], seed=seed, round=round, client=client)
     optimizer = torch.optim.Adam([candidates, *scale, *use], lr=LEARNING_RATE, fused=True)
     try:
-        # `matches[k]` has the index of the candidate that is assigned to each prompt of set k.
+        # `matches[k]` has the index of the candidate that is assigned to each prompt of set k. The
+        # authors draw the first assignment at random. Here, it is the best one when all c_i are 0.
         with torch.no_grad():
             matches = [
                 assign(scores(prompts, candidates, None, scale, use)) for prompts in client_sets
             ]
+        # As in the authors' code, each iteration visits the clients in turn. A client takes one
+        # Adam step on the scores of its assignment, and is then reassigned by the scores from
+        # before that step.
         for _ in range(loops):
             for k, prompts in enumerate(client_sets):
                 with torch.no_grad():
@@ -320,7 +359,8 @@ def merge(
             f"client {client} received prompts with values up to {magnitude:g} in round {round}, "
             "which overflow PFPT's matching scores; lower local.prompt_lr"
         ) from error
-    return candidates.detach()[torch.cat(matches).unique()].to(sets[0])
+    used_indices = torch.cat(matches).unique()
+    return candidates.detach()[used_indices].to(sets[0])
 
 
 def _assigned_loss(
@@ -330,6 +370,8 @@ def _assigned_loss(
 
     Only these candidates have a gradient, so the backward pass can skip all others.
     """
+    # For a prompt w at its candidate φ, the negative score is ‖(w − φ) / s‖² / 2 + Σ log s − log b.
+    # The authors' code also multiplies the term log b by the client's number of prompts.
     log_s = F.logsigmoid(_apply(assigned, scale))
     distance = ((prompts - assigned) * torch.exp(-log_s)).square().sum() / 2
     return distance + log_s.sum() - F.logsigmoid(_apply(assigned, use)).sum()
@@ -348,7 +390,8 @@ def assign(scores: torch.Tensor) -> torch.Tensor:
 
     if not scores.isfinite().all():
         raise FloatingPointError
-    return torch.from_numpy(linear_sum_assignment(scores.numpy(), maximize=True)[1])
+    _, candidate_indices = linear_sum_assignment(scores.numpy(), maximize=True)
+    return torch.from_numpy(candidate_indices)
 
 
 def scores(
@@ -388,15 +431,20 @@ def log_densities(
 
     `log_s` holds the log standard deviations. The result has shape (prompts, candidates).
     """
-    # Expanding (w − φ)² into w² − 2wφ + φ² gives all pairs by two matrix products. Centring reduces
-    # the cancellation between these terms.
+    # With the precision p = 1 / s² and sums over the d dimensions, the log-density is
+    #     −Σ p (w − φ)² / 2 − Σ log s − (d / 2) log 2π
+    #     = Σ w φ p − Σ w² p / 2 − (Σ φ² p / 2 + Σ log s + (d / 2) log 2π).
+    # The first two sums are matrix products over all pairs, and the bracket is a constant for each
+    # candidate. Subtracting a common centre leaves w − φ unchanged, but reduces the cancellation
+    # between these terms.
     centre = candidates.detach().mean(0)
-    w = prompts - centre
-    phi = candidates - centre
+    w = prompts - centre  # (prompts, d)
+    phi = candidates - centre  # (candidates, d)
+    d = phi.shape[1]
     precision = torch.exp(-2 * log_s)
-    linear = phi * precision
-    constant = (phi * linear).sum(1) / 2 + log_s.sum(1) + phi.shape[1] / 2 * math.log(2 * math.pi)
-    return w @ linear.T - w.square() @ precision.T / 2 - constant
+    phi_p = phi * precision
+    constant = (phi * phi_p).sum(1) / 2 + log_s.sum(1) + d / 2 * math.log(2 * math.pi)
+    return w @ phi_p.T - w.square() @ precision.T / 2 - constant
 
 
 def initial_networks(width: int, *, seed: int, round: int, client: int) -> tuple[Layers, Layers]:
@@ -409,19 +457,19 @@ def initial_networks(width: int, *, seed: int, round: int, client: int) -> tuple
     """
     rng = seeds.stream(seed, "pfpt", round, client)
 
-    def uniform(inputs: int, *shape: int) -> torch.Tensor:
-        bound = inputs**-0.5
+    def uniform(shape: tuple[int, ...], bound: float) -> torch.Tensor:
         return torch.from_numpy(rng.uniform(-bound, bound, shape)).requires_grad_()
 
-    def network(out: int) -> Layers:
-        return (
-            uniform(width, HIDDEN, width),
-            uniform(width, HIDDEN),
-            uniform(HIDDEN, out, HIDDEN),
-            uniform(HIDDEN, out),
-        )
+    def layer(inputs: int, outputs: int) -> tuple[torch.Tensor, torch.Tensor]:
+        bound = inputs**-0.5
+        weight = uniform((outputs, inputs), bound)
+        bias = uniform((outputs,), bound)
+        return weight, bias
 
-    return network(width), network(1)
+    def network(outputs: int) -> Layers:
+        return (*layer(width, HIDDEN), *layer(HIDDEN, outputs))
+
+    return network(outputs=width), network(outputs=1)
 
 
 def _apply(x: torch.Tensor, layers: Layers) -> torch.Tensor:

@@ -1,12 +1,11 @@
 """Under privacy, keep custom training code from using the data of other clients.
 
-Clipping bounds a client's influence through its own update only. A custom hook is therefore called
-for one client at a time, and can read only that client's samples and statistics.
+Clipping bounds a client's influence through its own update only. The engine therefore calls a
+custom hook, such as a user's `train` method, for one client at a time.
 
-A hook is a method of a component (`Part`), and only custom components have an `origin`. The hook's
-argument `Clients` describes a group of clients: `data.stored` holds their inputs and labels,
-`data.rows` each client's indices in those, and `client_stats` arrays with a row for every client of
-the run. A `_Hidden` placeholder raises an error, with the advice `remedy`, when it is read.
+A hook receives a `Clients` object with the models and data of a group of clients. `own_data` and
+`without_data` return copies of that object in which `_Hidden` placeholders replace the forbidden
+data. Reading a placeholder raises an error that gives its name and a remedy.
 """
 
 from __future__ import annotations
@@ -31,27 +30,53 @@ _OWN_DATA = (
 _NO_DATA = "initialize the model without them"
 
 
+class _OwnRow(_Hidden):
+    """An array with a row for every client of the run, of which only one client's can be read."""
+
+    def __init__(self, key: str, values: np.ndarray, client: int) -> None:
+        name = f'clients.client_stats["{key}"] of other clients'
+        super().__init__(name, values.shape, remedy=_OWN_DATA)
+        self._values = values
+        self._client = client
+
+    def __getitem__(self, index: Any) -> Any:
+        # The first axis selects the clients, as in `stats[ids]` and `stats[ids, label]`.
+        client_ids = index[0] if isinstance(index, tuple) else index
+        if isinstance(client_ids, slice):  # For example, 3:4 selects the IDs in range(3, 4).
+            client_ids = range(len(self))[client_ids]
+        if np.all(np.asarray(client_ids) == self._client):
+            return self._values[index]
+        return self._read()  # This raises the placeholder's error.
+
+
 def needs_isolation(part: Part, method: str, clients: Clients) -> bool:
-    """Return whether calling a hook runs custom code on the clients' data in a private run."""
+    """Return whether a component's method runs custom code on client data in a private run."""
     if clients.run.privacy is None:
         return False
-    if method == "train":  # Training also calls the optimizer's hooks.
+    if method == "train":
+        # Training also calls the optimizer, so either component may be the custom one. `origin`
+        # says where a user's class was loaded from, and is None for a built-in class.
         return bool(part.origin or clients.run.optimizer.origin)
     return method in ("initial", "feature_statistics") and has_custom_hook(part, method)
 
 
 def own_data(clients: Clients) -> Clients:
     """Return a view of a single client that has no other client's samples or statistics."""
+    # `stored` may hold the inputs and labels of many clients. `data.rows` lists the indices in it
+    # for each client of the group, which here has only one.
     stored = clients.data.stored
-    rows = clients.data.rows[0]  # The group has only this client.
-    index = torch.from_numpy(rows)
-    # `OnDemand` inputs are loaded only when they are indexed, so only their rows are narrowed.
-    if isinstance(inputs := stored.inputs, OnDemand):
-        inputs = replace(inputs, rows=inputs.rows[rows])
+    own_indices = clients.data.rows[0]
+    index_tensor = torch.from_numpy(own_indices)
+    inputs = stored.inputs
+    if isinstance(inputs, OnDemand):
+        # These inputs are not a tensor, but load the dataset's samples `inputs.rows` on access.
+        inputs = replace(inputs, rows=inputs.rows[own_indices])
     else:
-        inputs = inputs[index.to(inputs.device)]
-    labels = stored.labels[index.to(stored.labels.device)]
-    data = CohortData(inputs, labels, [np.arange(len(rows))])  # The client has all of these rows.
+        inputs = inputs[index_tensor.to(inputs.device)]
+    labels = stored.labels[index_tensor.to(stored.labels.device)]
+    # In the selected inputs and labels, the client has the indices 0, 1, 2 and so on.
+    data = CohortData(inputs, labels, rows=[np.arange(len(own_indices))])
+    # `client_stats` holds the sample and label counts of all clients of the run.
     client_stats = {
         key: _OwnRow(key, values, clients.ids[0]) for key, values in clients.client_stats.items()
     }
@@ -64,12 +89,13 @@ def without_data(clients: Clients) -> Clients:
     No privacy noise is added to that model, so it must not depend on any client's data.
     """
     client_stats = {
-        key: _Hidden(f'clients.client_stats["{key}"]', values.shape, _NO_DATA)
+        key: _Hidden(f'clients.client_stats["{key}"]', values.shape, remedy=_NO_DATA)
         for key, values in clients.client_stats.items()
     }
-    samples = _Hidden("clients.data", remedy=_NO_DATA)
+    hidden = _Hidden("clients.data", remedy=_NO_DATA)
+    data = replace(clients.data.stored, inputs=hidden, labels=hidden, rows=hidden)
+    # `clients.rows` holds each client's sample indices in the whole training set.
     rows = _Hidden("clients.rows", remedy=_NO_DATA)
-    data = replace(clients.data.stored, inputs=samples, labels=samples, rows=samples)
     return _restricted(clients, data=data, client_stats=client_stats, rows=rows)
 
 
@@ -78,26 +104,11 @@ def _restricted(clients: Clients, **members: Any) -> Clients:
 
     `members` are further attributes to replace.
     """
-    for name in ("partition", "max_samples"):
+    for name in ("partition", "max_samples"):  # `max_samples` is the size of the largest client.
         members[name] = _Hidden(f"clients.{name}", remedy=_OWN_DATA)
     dataset = replace(clients.dataset, train=_Hidden("clients.dataset.train", remedy=_OWN_DATA))
-    # Built-in code still reaches the whole training set through `_original`. `_unrestricted` is
-    # `clients` itself or, if that is already a restricted copy, its original.
-    return replace(clients, **members, dataset=dataset, _original=clients._unrestricted)
-
-
-class _OwnRow(_Hidden):
-    """A statistic of all clients, of which only one client's row can be read."""
-
-    def __init__(self, key: str, values: np.ndarray, client: int) -> None:
-        super().__init__(f'clients.client_stats["{key}"] of other clients', values.shape, _OWN_DATA)
-        self._values = values
-        self._client = client
-
-    def __getitem__(self, index: Any) -> Any:
-        client_ids = index[0] if isinstance(index, tuple) else index
-        if isinstance(client_ids, slice):
-            client_ids = range(len(self))[client_ids]
-        if np.all(np.asarray(client_ids) == self._client):
-            return self._values[index]
-        return self._read()  # This raises the placeholder's error.
+    # Built-in code, such as data augmentation, still needs the whole training set, so the copy
+    # keeps the object in which nothing is hidden. That is `clients` itself, unless `clients` is
+    # already a restricted copy.
+    unrestricted = clients._unrestricted
+    return replace(clients, **members, dataset=dataset, _original=unrestricted)

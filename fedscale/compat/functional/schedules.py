@@ -16,9 +16,23 @@ from fedscale.graphs import mixing, topology
 class ScheduledRound:
     """The plan for one round, such as its clients and mixing weights, as old programs expect it.
 
-    `active` marks the participating clients, and `weights` is the mixing matrix. `measure` says
-    whether the round ends with an evaluation, and `statistics` whether clients send those of their
-    features.
+    Attributes:
+        round: the round's number, from 1.
+        phase: the kind of round: "gossip", "server", or "restat" for an extra final round in which
+            the clients only send feature statistics.
+        active: (clients,) a boolean mask of the participating clients.
+        train: whether these clients train.
+        weights: (clients, clients) the mixing matrix. Row i has the weights with which client i
+            averages the clients' models.
+        measure: whether the round ends with an evaluation.
+        order: always "adapt" here, which means that clients train first and then aggregate.
+        restart: always True here, which means that local training starts anew in each round, for
+            example with a new anchor for its proximal term.
+        statistics: whether clients send statistics of their features, from which a classifier head
+            is fitted in closed form.
+        serve: whether the server trains a final model after this round.
+        messages: the number of messages; -1 means one per nonzero weight off the diagonal.
+        cycle: always 0 here, which means that the rounds are not grouped into cycles.
     """
 
     round: int
@@ -27,12 +41,11 @@ class ScheduledRound:
     train: bool
     weights: np.ndarray
     measure: bool
-    # The functions below leave `order`, `restart` and `cycle` at their defaults.
     order: str = "adapt"
     restart: bool = True
     statistics: bool = False
-    serve: bool = False  # whether the server trains a final model after this round
-    messages: int = -1  # the number of messages; -1 means one per off-diagonal nonzero weight
+    serve: bool = False
+    messages: int = -1
     cycle: int = 0
 
 
@@ -54,6 +67,7 @@ def gossip_steps(
     start_round: int = 1,
 ) -> Iterator[ScheduledRound]:
     """Plan each gossip round: sample clients and compute Metropolis weights for their links."""
+    # `graph` names a topology, such as "ring", and `degree` and `probability` are its options.
     topologies.check(graph, clients, degree=degree, probability=probability)
     if not 0 <= link_drop <= 1:
         raise ValueError(
@@ -65,26 +79,29 @@ def gossip_steps(
             f"graph.participation={participation}: the fraction of clients sampled per round must "
             "be above 0 and at most 1"
         )
-    participants = max(
-        1, int(participation * clients + 0.5)
-    )  # Unlike `round`, this rounds halves up.
+    # Adding 0.5 rounds halves up, whereas Python's `round` would round them to an even number.
+    num_participants = max(1, int(participation * clients + 0.5))
 
     def step(round: int) -> ScheduledRound:
-        rng = seeds.stream(seed, "graph", round if resample else 0)
-        links = topologies.draw(
-            graph, clients, rng=rng, degree=degree, probability=probability, connect=connect
+        # Without `resample`, every round uses the same random stream, and so draws the same graph.
+        # `connect` says what to do if that graph is disconnected.
+        graph_rng = seeds.stream(seed, "graph", round if resample else 0)
+        drawn_graph = topologies.draw(
+            graph, clients, rng=graph_rng, degree=degree, probability=probability, connect=connect
         )
-        links = topology.drop_links(links, link_drop, seeds.stream(seed, "link_drop", round))
-        sampled = seeds.stream(seed, "participation", round).choice(
-            clients, participants, replace=False
-        )
+        failure_rng = seeds.stream(seed, "link_drop", round)
+        working_graph = topology.drop_links(drawn_graph, link_drop, failure_rng)
+        participation_rng = seeds.stream(seed, "participation", round)
+        sampled = participation_rng.choice(clients, num_participants, replace=False)
         active = np.isin(np.arange(clients), sampled)
+        # Only the links between two active clients remain.
+        active_graph = topology.induced(working_graph, active)
         return ScheduledRound(
             round=round,
             phase="gossip",
             active=active,
             train=train_rounds is None or round <= train_rounds,
-            weights=mixing.metropolis(topology.induced(links, active)),
+            weights=mixing.metropolis(active_graph),
             measure=round % eval_every == 0 or round == rounds,
             statistics=statistics and round == 1,
         )
@@ -106,8 +123,12 @@ def server_steps(
 ) -> Iterator[ScheduledRound]:
     """Return the schedule of rounds for server-based training in which all clients participate.
 
-    `restat` appends one round without training, in which clients can send feature statistics of the
-    final model.
+    `samples` has each client's number of training samples. `average` weights the client models by
+    these ("samples") or equally ("uniform"), or leaves each client its own model ("none").
+
+    With `statistics`, clients send feature statistics in round `rounds`. `restat` appends a round
+    without training, in which they send them again for the final model. With `serve`, the server
+    trains a final model after the very last round.
     """
     clients = len(samples)
     total = rounds + 1 if restat else rounds
@@ -122,7 +143,8 @@ def server_steps(
             "samples: all sample counts are zero, so the clients cannot be weighted; at least one "
             "client must have training samples"
         )
-    # Row i of the mixing matrix has the weights from which client i gets its next model.
+    # All clients receive the server's average, so all rows of the mixing matrix are equal. Without
+    # averaging, the identity matrix leaves each client its own model.
     weights = np.eye(clients) if average == "none" else np.tile(sizes / sizes.sum(), (clients, 1))
     return (
         ScheduledRound(
