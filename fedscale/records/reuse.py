@@ -1,10 +1,10 @@
 """Reuse stored runs: relabel them, copy them from other sweeps, or extend shorter ones.
 
-Callers must hold the lock of the destination sweep.
+A sweep's results are Parquet tables, of which the table "runs" has one row per run. A run in
+progress has files of its own, and finished runs are combined into packs, which are files that hold
+many runs each.
 
-A sweep's results are Parquet tables, of which `runs` has one row per run. A run in progress has its
-own files under `LIVE`. Finished runs are in packs, files that hold many runs each; `packs.members`
-maps each pack's name to its run IDs.
+Callers must hold the lock of the destination sweep.
 """
 
 from __future__ import annotations
@@ -23,24 +23,30 @@ from fedscale.records.tables import concatenate_tables, read_file, select_runs, 
 def rename(root: Place, sweep: str, names: Mapping[str, tuple[str, str]]) -> None:
     """Change the names under which stored runs appear in tables and figures.
 
-    `names` maps each run ID to its new (scenario name, baseline label), which are stored in the
-    columns `case` and `label`.
+    `names` maps each run ID to its new (case, label). The case is the name of the run's scenario,
+    which is part of its JSON configuration. The label is the name of a baseline run.
     """
-    system, folder = folder_of(root, sweep)
+    system, folder = folder_of(root, sweep)  # `system` is the file system, such as a local one.
     listing = list_results(system, folder)
-    for file in [*listing.packs["runs"].values(), *listing.run_files["runs"]]:
-        rows = read_file(system, "runs", file)
-        renamed = names.keys() & set(rows["run_id"].to_pylist())
-        if not renamed:
+    # The table "runs" is spread over the packs and the files of single runs.
+    pack_files = listing.packs["runs"].values()
+    single_run_files = listing.run_files["runs"]
+    for file in [*pack_files, *single_run_files]:
+        stored = read_file(system, "runs", file)
+        stored_ids = set(stored["run_id"].to_pylist())
+        renamed_ids = names.keys() & stored_ids
+        if not renamed_ids:
             continue
         updated_rows = []
-        for row in select_runs(rows, renamed).to_pylist():
+        for row in select_runs(stored, renamed_ids).to_pylist():
             case, label = names[row["run_id"]]
-            tree = {**json.loads(row["config"]), "case": case}
-            text = json.dumps(tree, sort_keys=True, separators=(",", ":"))
-            updated_rows.append(update_run_row(row, label=label, config=text))
-        unchanged = select_runs(rows, set(rows["run_id"].to_pylist()) - renamed)
+            config = {**json.loads(row["config"]), "case": case}
+            config_json = json.dumps(config, sort_keys=True, separators=(",", ":"))
+            # `update_run_row` returns the changed row as a table with one row.
+            updated_rows.append(update_run_row(row, label=label, config=config_json))
+        unchanged = select_runs(stored, stored_ids - renamed_ids)
         combined = concatenate_tables([unchanged, *updated_rows])
+        # The sweep also keeps a list of all its columns, for external Parquet readers.
         write_columns(system, folder, "runs", combined.schema)
         write(system, file.path, combined)
 
@@ -64,20 +70,22 @@ def copy(
         labels: Run ID → label in the destination sweep, for baseline runs.
     """
     system, folder = folder_of(root, sweep)
-    existing = packs.members(list_results(system, folder))
-    missing = configs.keys() - set().union(*existing.values())
-    number = packs.last_number(existing)
+    run_ids_by_pack = packs.members(list_results(system, folder))
+    missing_ids = configs.keys() - set().union(*run_ids_by_pack.values())
+    pack_number = packs.last_number(run_ids_by_pack)
     copied_from = dict[str, str]()
     for source in sources:
-        for runs in matching_runs(root, source, configs, missing, {"completed"}):
-            for run_id, rows in runs.items():
-                # `adopt` gives the run's row its sweep name, configuration and label in the copy.
-                rows["runs"] = [adopt(rows, sweep, configs[run_id], labels.get(run_id, ""))]
-            number += 1
-            # The pack is new, so there are no earlier runs to keep in it.
-            packs.write_pack(system, folder, f"pack-{number:05d}.parquet", set(), runs)
-            copied_from |= dict.fromkeys(runs, source)
-            missing -= runs.keys()
+        # Each batch of matching runs becomes a new pack. A batch maps run IDs to their results,
+        # which map the name of each table to a list of Arrow tables with the run's rows.
+        for batch in matching_runs(root, source, configs, missing_ids, statuses={"completed"}):
+            for run_id, results in batch.items():
+                # `adopt` returns the run's row with this sweep's name, configuration and label.
+                results["runs"] = [adopt(results, sweep, configs[run_id], labels.get(run_id, ""))]
+            pack_number += 1
+            kept_ids: set[str] = set()  # The pack is new, so it has no earlier runs to keep.
+            packs.write_pack(system, folder, f"pack-{pack_number:05d}.parquet", kept_ids, batch)
+            copied_from |= dict.fromkeys(batch, source)
+            missing_ids -= batch.keys()
     return copied_from
 
 
@@ -97,15 +105,17 @@ def branch(
     system, folder = folder_of(root, sweep)
     listing = list_results(system, folder)
     branched = set[str]()
-    for name, run_ids in packs.members(listing).items():
+    for pack_name, run_ids in packs.members(listing).items():
         branches = {new_id: old_id for new_id, old_id in starts.items() if old_id in run_ids}
-        rows = packs.read_pack(listing, name) if branches else {}
+        tables = packs.read_pack(listing, pack_name) if branches else {}
         for new_id, old_id in branches.items():
-            (row,) = select_runs(rows["runs"], [old_id]).to_pylist()
+            # The new run is stored as a run in progress, in a folder of its own under `LIVE`.
+            run_folder = f"{folder}/{LIVE}/{new_id}"
+            (row,) = select_runs(tables["runs"], [old_id]).to_pylist()
             updated = update_run_row(row, run_id=new_id, config=configs[new_id], status="running")
-            write(system, f"{folder}/{LIVE}/{new_id}/{file_name('runs')}", updated)
-            other_tables = {table: packed for table, packed in rows.items() if table != "runs"}
-            # Copy the old run's rows of these tables under the new ID.
-            packs.unpack_run(system, f"{folder}/{LIVE}/{new_id}", old_id, other_tables, new_id)
+            write(system, f"{run_folder}/{file_name('runs')}", updated)
+            # From the other tables, `unpack_run` copies the old run's rows under the new ID.
+            other_tables = {name: table for name, table in tables.items() if name != "runs"}
+            packs.unpack_run(system, run_folder, old_id, other_tables, new_id)
             branched.add(new_id)
     return branched

@@ -1,8 +1,7 @@
 """`fedscale watch`: live status of the sweeps in a results folder.
 
-`rounds` and `runs` are the tables from `fedscale.load`, with one row per round and per run. Their
-dotted columns, such as `local.lr`, hold the run's settings. A sweep that is running holds a lock on
-its folder. Its objective is a column that ranks its runs in place of the task's score.
+For each sweep, `sweep_status` reads the stored results and returns a headline with the run counts,
+tables of the running and the best runs, and a line for each recent failure.
 """
 
 from __future__ import annotations
@@ -30,8 +29,8 @@ from fedscale.tasks import measures
 BARS = "▁▂▃▄▅▆▇█"
 MAX_ROWS = 8
 """Maximum number of rows in each status table."""
-_NEVER = "9"
-"""A time that follows every date, because ISO dates are compared as text."""
+_AFTER_ALL_DATES = "9"
+"""Start times are compared as ISO text, such as "2025-01-31", and this text sorts last."""
 
 
 def watch(results: files.Place, names: Sequence[str], every: float, once: bool) -> None:
@@ -49,7 +48,7 @@ def watch(results: files.Place, names: Sequence[str], every: float, once: bool) 
     with Live(
         render_status(results, names), console=console, auto_refresh=False, screen=True
     ) as live:
-        while console.is_terminal:  # until it is closed
+        while console.is_terminal:  # This becomes false when the terminal is closed.
             time.sleep(every)
             live.update(render_status(results, names), refresh=True)
 
@@ -63,31 +62,76 @@ def render_status(results: files.Place, names: Sequence[str]) -> RenderableType:
 
 def sweep_status(place: files.Place, name: str) -> list[RenderableType]:
     """Return a sweep's run counts and its running, best and failed runs, ready to print."""
+    # `runs` has one row per run, and `rounds` one per run and round. Columns with dotted names,
+    # such as `local.lr`, hold the run's settings. `replaced=True` also includes the runs that a
+    # rerun has superseded.
     runs = load(place, "runs")
-    # `replaced=True` also includes runs that a rerun has superseded.
     rounds = load(place, replaced=True)
     running = load(place, "runs", {"status": "running"}, replaced=True)
     plan = _plan(place)
-    is_active = name == RUNS or lock.is_locked(place)  # Standalone runs take no lock.
-    planned = f" of {plan['runs']}" if plan else ""
-    counts = format_statuses(runs)
-    if not is_active:
-        counts = counts.replace("running", "unfinished")
-    remaining = ""
-    if len(running):
-        remaining = (
-            _time_remaining(plan, runs, rounds) if is_active else "; the sweep is not running"
-        )
-    parts: list[RenderableType] = [Text(f"{name}: {len(runs)}{planned} runs: {counts}{remaining}")]
+    # A sweep locks its folder while it runs. The folder `RUNS` collects the runs that belong to no
+    # sweep. They take no lock, so that folder always counts as active.
+    is_active = name == RUNS or lock.is_locked(place)
+    headline = _headline(plan, runs, rounds, is_active=is_active, has_unfinished=len(running) > 0)
+    parts: list[RenderableType] = [Text(f"{name}: {headline}")]
 
+    # A round's score is the task's primary metric, such as accuracy, or NaN without an evaluation.
     evaluated = rounds.assign(score=scores.round_scores(rounds)).dropna(subset="score")
     runs_by_title = {"running" if is_active else "unfinished": running}
     runs_by_title |= _best_runs(place, runs, rounds, evaluated)
     parts += _run_tables(runs_by_title, runs, rounds, evaluated)
 
-    for _, run in runs[runs["status"].isin(["failed", "diverged"])].tail(MAX_ROWS).iterrows():
+    failures = runs[runs["status"].isin(["failed", "diverged"])]
+    for _, run in failures.tail(MAX_ROWS).iterrows():
         parts.append(Text(f"{run['run_id']}: {run['status']}: {run['reason']}"))
     return parts
+
+
+def _plan(place: files.Place) -> dict[str, Any]:
+    """Read the amount of work that a sweep saved at its start; return {} if there is no record.
+
+    The dict has the keys `runs` (total runs), `rounds` (rounds left to train), `since` (start time)
+    and `begun` (the number of rounds that each resumed run had already completed, by run ID).
+    """
+    content = files.read_bytes(place, "_plan.json")
+    try:
+        return dict(json.loads(content)) if content else {}
+    except ValueError:
+        return {}
+
+
+def _headline(
+    plan: dict[str, Any],
+    runs: pd.DataFrame,
+    rounds: pd.DataFrame,
+    is_active: bool,
+    has_unfinished: bool,
+) -> str:
+    """Return a text such as "8 of 12 runs: 2 running, 6 completed; about 5 min left"."""
+    of_planned = f" of {plan['runs']}" if plan else ""
+    counts = f"{len(runs)}{of_planned} runs: {format_statuses(runs)}"
+    if is_active:
+        return counts + (_time_remaining(plan, runs, rounds) if has_unfinished else "")
+    # The runs of an interrupted sweep keep the status "running".
+    note = "; the sweep is not running" if has_unfinished else ""
+    return counts.replace("running", "unfinished") + note
+
+
+def _time_remaining(plan: dict[str, Any], runs: pd.DataFrame, rounds: pd.DataFrame) -> str:
+    """Estimate a sweep's remaining time from its speed so far, as in "; about 5 min left"."""
+    # Only the rounds that were trained since the sweep last started show its speed. These are the
+    # rounds of the new and the resumed runs, less those that the resumed runs already had.
+    earlier_rounds_by_run = plan.get("begun", {})
+    since = plan.get("since", _AFTER_ALL_DATES)  # Without a plan, no run counts as new.
+    new_run_ids = runs.loc[runs["start"] >= since, "run_id"]
+    current_run_ids = {*new_run_ids, *earlier_rounds_by_run}
+    rounds_stored = int(rounds["run_id"].isin(current_run_ids).sum())
+    rounds_trained = rounds_stored - sum(earlier_rounds_by_run.values())
+    if rounds_trained <= 0:
+        return ""
+    elapsed = (pd.Timestamp.now("UTC") - pd.Timestamp(plan["since"])).total_seconds()
+    seconds_left = max(0, plan["rounds"] - rounds_trained) * elapsed / rounds_trained
+    return f"; about {seconds_left / 60:.0f} min left"
 
 
 def _run_tables(
@@ -100,7 +144,8 @@ def _run_tables(
 
     `runs` and `rounds` cover the whole sweep, and `evaluated` holds the rounds that have a `score`.
     """
-    keys = varying_keys(runs)[:3]  # More settings would not fit a terminal.
+    # The tables show the first three swept settings, because more would not fit a terminal.
+    keys = varying_keys(runs)[:3]
     score_heading = " or ".join(map(scores.title, scores.primary_metrics(runs)))
     curves = evaluated.groupby("run_id")["score"].agg(list)
     last_rounds = rounds.groupby("run_id")["round"].max()
@@ -110,16 +155,21 @@ def _run_tables(
             continue
         more = f" ({len(chosen) - MAX_ROWS} more)" if len(chosen) > MAX_ROWS else ""
         headings = ["run", *keys, "round", score_heading, "curve"]
+        # The caption notes if the runs use only a subset of their dataset.
         table = Table(*headings, title=title + more, caption=Text(_subsets.caption(chosen)))
         for _, run in chosen.head(MAX_ROWS).iterrows():
             curve = curves.get(run["run_id"], [])  # The run's score at each evaluation
+            last_round = last_rounds.get(run["run_id"], 0)
+            total_rounds = run["steps"]
+            # `measures.score` finds the run's metric in its settings. The metric decides on the
+            # format, such as 81.2 for an accuracy and 0.812 for R².
+            latest = scores.format_score(measures.score(dict(run)), curve[-1]) if curve else "–"
             add_row(
                 table,
                 run["run_id"],
                 *(format_cell(run[key]) for key in keys),
-                # `steps` is the run's total number of rounds.
-                f"{last_rounds.get(run['run_id'], 0)}/{run['steps']}",
-                scores.format_score(measures.score(dict(run)), curve[-1]) if curve else "–",
+                f"{last_round}/{total_rounds}",
+                latest,
                 sparkline(curve),
             )
         tables.append(table)
@@ -133,23 +183,26 @@ def _best_runs(
 
     `evaluated` holds the rows of `rounds` that have a `score`.
     """
+    # A sweep may have stored an objective in its folder: a result column, such as a loss, that
+    # ranks its runs in place of the score. Without one, `objective` is None.
     with _objective.use(folder=place):
         objective = _objective.current(rounds)
-    # `ranking` has each run's result, signed so that higher is better. `until_best` drops the
-    # rounds after the best one of a run with early stopping.
+    # `merits` has each run's final result, signed so that higher is better. With early stopping,
+    # the final result is that of the best round, so `until_best` drops the rounds after it.
     if objective and objective.column in rounds:
         finals = _finals.until_best(rounds).groupby("run_id")[objective.column].last()
-        ranking = objective.sign * finals
+        merits = objective.sign * finals
         suffix = f" by {objective.column}"
     else:
-        ranking = _finals.until_best(evaluated).groupby("run_id")["score"].last()
+        merits = _finals.until_best(evaluated).groupby("run_id")["score"].last()
         suffix = ""
-    done = runs.assign(score=runs["run_id"].map(ranking))[runs["status"] == "completed"]
-    metrics = scores.primary_metrics(runs)  # One per task, such as accuracy or perplexity
+    # From here on, the column `score` holds the merit, by which the runs are only sorted.
+    completed = runs.assign(score=runs["run_id"].map(merits))[runs["status"] == "completed"]
+    metrics = scores.primary_metrics(runs)  # Each task has one, such as accuracy or perplexity.
     best = {}
     for metric in metrics:
         title = "best" if len(metrics) == 1 else f"best {metric.title}"
-        of_task = done[scores.metric_names(done) == metric.name]
+        of_task = completed[scores.metric_names(completed) == metric.name]
         best[title + suffix] = of_task.nlargest(MAX_ROWS, "score")
     return best
 
@@ -159,30 +212,3 @@ def sparkline(values: Sequence[float], width: int = 20) -> str:
     if len(values) > width:
         values = [values[int(i)] for i in np.linspace(0, len(values) - 1, width)]
     return "".join(BARS[int(np.clip(value * len(BARS), 0, len(BARS) - 1))] for value in values)
-
-
-def _plan(place: files.Place) -> dict[str, Any]:
-    """Read the amount of work that a sweep saved at its start, for estimating the remaining time.
-
-    The dict has the keys `runs` (total runs), `rounds` (rounds left to train), `since` (start time)
-    and `begun` (rounds that each resumed run had already completed).
-    """
-    content = files.read_bytes(place, "_plan.json")
-    try:
-        return dict(json.loads(content)) if content else {}
-    except ValueError:
-        return {}
-
-
-def _time_remaining(plan: dict[str, Any], runs: pd.DataFrame, rounds: pd.DataFrame) -> str:
-    """Estimate a sweep's remaining time from its speed so far, as in "; about 5 min left"."""
-    resumed = plan.get("begun", {})
-    since = plan.get("since", _NEVER)
-    # Only the rounds that were trained since the sweep last started show its speed.
-    current_run_ids = {*runs.loc[runs["start"] >= since, "run_id"], *resumed}
-    rounds_trained = int(rounds["run_id"].isin(current_run_ids).sum()) - sum(resumed.values())
-    if rounds_trained <= 0:
-        return ""
-    elapsed = (pd.Timestamp.now("UTC") - pd.Timestamp(plan["since"])).total_seconds()
-    seconds_left = max(0, plan["rounds"] - rounds_trained) * elapsed / rounds_trained
-    return f"; about {seconds_left / 60:.0f} min left"

@@ -1,11 +1,10 @@
 """The public `Sweep` class, for notebooks, scripts and the command line.
 
 A `Sweep` only defines an experiment. `run` (in Python) and `main` (on the command line) collect the
-options of one invocation in a `Request`. `Plan.make` then uses `check`, `points` and `config` to
-build the runs, and `running.run` trains them. `table` and `figure` read their results.
-
-A `Point` is a method with one combination of settings, and `preset` turns it into a configuration.
-A request's `scale` names the defaults: "offline", "paper", "pretrained" or a benchmark's name.
+options of one invocation in a `Request`. `Plan.make` builds the runs from the sweep and that
+request. For this, it calls `check` to validate the options, `points` to list each method with each
+combination of settings, and `config` to turn such a point into a run configuration. `running.run`
+then trains the plan's runs, and `table` and `figure` read their results.
 """
 
 from __future__ import annotations
@@ -144,9 +143,10 @@ class Sweep:
         report: Report | None = None,
         **more: Any,
     ) -> None:
-        # `methods` holds only names, and `_algorithms` maps those of custom methods to their
-        # sources.
+        # `self.methods` holds only names. For a custom algorithm, `_algorithms` maps the name to
+        # what the user passed: a class, an instance, or a text such as "FILE.py:Class".
         self.methods, self._algorithms = _named_methods(methods)
+        # An axis holds the values of one swept setting, or the range in which to search for it.
         self.axes = {key: Axis.of(values) for key, values in (grid or {}).items()}
         self._paper_axes = {key: Axis.of(values) for key, values in (paper_grid or {}).items()}
         if unknown := sorted(self._paper_axes.keys() - self.axes.keys()):
@@ -169,8 +169,9 @@ class Sweep:
         if benchmark:
             name_parts.insert(0, find_benchmark(benchmark).name)
         self.name = name or _default_name(self.methods, name_parts, is_tuned=bool(tune))
+        # `_named_for` may append a benchmark's name to the sweep's name. It must not do so if the
+        # user has named a sweep that takes over its benchmark from `start_from`.
         self._keeps_name = bool(name and start_from)
-        """Whether `_named_for` must not append the name of a benchmark that an option chooses."""
 
         self.tune = tune
         self.tune_seeds = tune_seeds
@@ -214,18 +215,21 @@ class Sweep:
 
         `flags` holds the options of this invocation, which take priority over the sweep's own.
         """
+        # A scale names the defaults of the runs: "offline", "paper", "pretrained" or a benchmark.
+        # `choose` returns the given benchmark, else the one that the scale names, else None.
         scale = flags["scale"]
-        objective = flags.get("objective") or self.objective
-        # `choose` returns the given benchmark, else the one that `scale` names, else None.
         benchmark = _benchmarks.choose(scale, flags.get("benchmark") or self.benchmark)
         winners = None
         if folder := flags.get("start_from") or self.start_from:
-            # Winners are the best configurations of a tuned sweep, whose scale this one adopts.
+            # Winners are the best configurations of a tuned sweep. This sweep adopts their scale,
+            # and `winners.scale` raises an error if the user has requested a different one.
             winners = Winners.load(folder)
             scale = winners.scale(requested=benchmark.name if benchmark else scale)
             benchmark = _benchmarks.choose(scale, benchmark)
 
-        # Without a choice by the user, the tuned sweep's objective precedes the benchmark's.
+        # If the user has chosen neither an objective nor a metric, the objective is that of the
+        # tuned sweep or, failing that, of the benchmark.
+        objective = flags.get("objective") or self.objective
         if winners and not (objective or self.metric):
             objective = winners.objective
         if benchmark and not (objective or self.metric):
@@ -246,7 +250,11 @@ class Sweep:
         }
 
     def _named_for(self, request: Request) -> Sweep:
-        """Return this sweep, or a copy named NAME-BENCHMARK if an option chose the benchmark."""
+        """Return this sweep, or a copy named NAME-BENCHMARK if an option chose the benchmark.
+
+        The name is that of the results folder, so each benchmark gets a folder of its own.
+        """
+        # If a request has a benchmark, `request.scale` is that benchmark's name.
         own_benchmark = find_benchmark(self.benchmark).name if self.benchmark else ""
         has_other_benchmark = request.benchmark is not None and request.scale != own_benchmark
         if self._keeps_name or not has_other_benchmark:
@@ -290,6 +298,8 @@ class Sweep:
                 "seeds=(): the sweep has no random seeds; give at least one seed, such as seeds=[0]"
             )
         self._check_tuning(request)
+        # A request states the kind of sweep in `search`, which is "grid" or "optuna". Its `ranges`
+        # are the axes that the command line has added for tuning.
         allows_ranges = request.search != "grid" or bool(request.tune)
         for key, axis in {**self.axes, **request.ranges}.items():
             axis.check(key, search=allows_ranges)
@@ -356,35 +366,42 @@ class Sweep:
 
     def _check_size(self, request: Request) -> None:
         """Raise ConfigError if the sweep has too many seeds, trials or runs."""
-        seeds = len(request.seeds)
-        if seeds > MAX_SEEDS:
+        num_seeds = len(request.seeds)
+        if num_seeds > MAX_SEEDS:
             raise ConfigError(f"seeds: too many seeds; use at most {MAX_SEEDS:,} seeds")
         if request.search == "grid":
-            points = len(self.methods) * max(1, len(self.cases_at(request.scale)))
-            # An axis without values is a range to tune, which adds no grid points.
-            points *= math.prod(len(axis.values) or 1 for axis in self.axes.values())
-            limit = MAX_RUNS
+            num_configs = self._count_grid_points(request.scale)
+            max_runs = MAX_RUNS
         else:
-            points = request.num_samples  # the number of search trials
-            if points > MAX_RUNS:
+            num_configs = request.num_samples  # Each trial of the search is one configuration.
+            if num_configs > MAX_RUNS:
                 raise ConfigError(
-                    f"search={points}: the search has too many trials; use at most {MAX_RUNS:,}"
+                    f"search={num_configs}: the search has too many trials; use at most "
+                    f"{MAX_RUNS:,}"
                 )
-            limit = MAX_SEARCH_RUNS
-        points += len(self.references)
-        trial_runs = points * request.tune * self.tune_seeds
-        if trial_runs > MAX_SEARCH_RUNS:
+            max_runs = MAX_SEARCH_RUNS
+        num_configs += len(self.references)
+        tuning_runs = num_configs * request.tune * self.tune_seeds
+        if tuning_runs > MAX_SEARCH_RUNS:
             raise ConfigError(
-                f"tune={request.tune}: tuning would need {trial_runs:,} validation runs, above the "
-                f"limit of {MAX_SEARCH_RUNS:,}; use fewer trials or grid values"
+                f"tune={request.tune}: tuning would need {tuning_runs:,} validation runs, above "
+                f"the limit of {MAX_SEARCH_RUNS:,}; use fewer trials or grid values"
             )
-        if points * seeds > limit:
+        num_runs = num_configs * num_seeds
+        if num_runs > max_runs:
             raise ConfigError(
-                f"this sweep has {points * seeds:,} runs ({points:,} configurations × {seeds:,} "
-                f"seeds), above the limit of {limit:,}; use fewer values or seeds, or try only "
+                f"this sweep has {num_runs:,} runs ({num_configs:,} configurations × {num_seeds:,} "
+                f"seeds), above the limit of {max_runs:,}; use fewer values or seeds, or try only "
                 "some configurations with --search optuna --num-samples 100 (in Python: "
                 "search=100)"
             )
+
+    def _count_grid_points(self, scale: str) -> int:
+        """Return the number of combinations of a method, a case and a value of each axis."""
+        num_cases = max(1, len(self.cases_at(scale)))
+        # An axis without values is a range to tune, which adds no grid points.
+        num_combinations = math.prod(len(axis.values) or 1 for axis in self.axes.values())
+        return len(self.methods) * num_cases * num_combinations
 
     def config(self, request: Request, point: Point, spare: list[str] | None = None) -> RunConfig:
         """Return the run configuration for `point`, a method with one combination of settings.
@@ -396,9 +413,12 @@ class Sweep:
                 is None, such settings raise ConfigError.
         """
         changes = self.changes(request, point)
-        if request.tune:  # Only trials hold out data; winners train on all of it.
+        # In a tuned sweep, only the tuning trials hold out validation data. The runs that are
+        # scored on the test set train on all the data.
+        if request.tune:
             changes["data.validation"] = 0.0
         method = self._algorithms.get(point.method, point.method)
+        # `preset` applies the changes to the method's default configuration at this scale.
         return preset(method, request.scale, changes, spare, benchmark=request.benchmark)
 
     def changes(self, request: Request, point: Point) -> dict[str, Any]:
@@ -414,22 +434,30 @@ class Sweep:
         if request.winners is None:
             return changes
 
-        # A method may have one winner per grid point, and `changes` selects among them. A plan also
-        # asks for a base configuration, whose point has no grid values. For the keys in `swept`,
-        # the winner at any value will then do.
-        is_base_point = not (point.overrides or point.label)
-        swept = []
-        if request.search == "grid" and is_base_point:
-            swept = list(self.axes)
-            for case in self.cases_at(request.scale).values():
-                swept += ["case", *case]
+        # The tuned sweep may have a winner for each of its own grid points, and the values in
+        # `changes` select one of them. `inherited` returns the overrides that turn the method's
+        # default configuration into that winner.
+        open_keys = self._open_grid_keys(request, point)
         method = self._algorithms.get(point.method, point.method)
-        build = partial(preset, method, request.scale, benchmark=request.benchmark)
-        # `inherited` has the overrides that turn the method's defaults, `build()`, into its winner.
+        build_default = partial(preset, method, request.scale, benchmark=request.benchmark)
         inherited = request.winners.inherited(
-            method, label=point.label, changes=changes, swept=swept, build=build
+            method, label=point.label, changes=changes, swept=open_keys, build=build_default
         )
         return inherited | changes
+
+    def _open_grid_keys(self, request: Request, point: Point) -> list[str]:
+        """Return the grid keys for which a winner with any value suits `point`.
+
+        An ordinary point has a value for every grid key, so none is open. However, a plan also asks
+        for a method's base configuration, by a point that has no values and no baseline label.
+        """
+        is_base_point = not (point.overrides or point.label)
+        if request.search != "grid" or not is_base_point:
+            return []
+        keys = list(self.axes)
+        for case_overrides in self.cases_at(request.scale).values():
+            keys += ["case", *case_overrides]
+        return keys
 
     def cases_at(self, scale: str) -> Mapping[str, Mapping[str, Any]]:
         """Return the sweep's scenarios (cases), each a name with a group of setting overrides.
@@ -440,13 +468,16 @@ class Sweep:
 
     def points(self, scale: str) -> list[Point]:
         """Return every combination of method, case and grid values at the given `scale`."""
-        combined: list[dict[str, Any]] = [{}]
+        # Start with one combination per case, and extend each one by every value of each axis.
+        combinations: list[dict[str, Any]] = [{}]
         if cases := self.cases_at(scale):
-            combined = [{"case": name, **overrides} for name, overrides in cases.items()]
+            combinations = [{"case": name, **overrides} for name, overrides in cases.items()]
         for key, axis in self._at_scale(scale).axes.items():
-            if axis.values:  # A range without values is tuned.
-                combined = [{**point, key: value} for point in combined for value in axis.values]
-        return [Point(method, point) for method in self.methods for point in combined]
+            if axis.values:  # An axis without values is a range to tune.
+                combinations = [
+                    {**settings, key: value} for settings in combinations for value in axis.values
+                ]
+        return [Point(method, settings) for method in self.methods for settings in combinations]
 
     def reference_points(self) -> list[Point]:
         """Return the method, overrides and label of each baseline that the sweep compares with."""
@@ -492,7 +523,7 @@ class Sweep:
             ConfigError: The input is invalid; no run has started.
         """
         if prune is True:
-            prune = PRUNING_RULES[0]
+            prune = PRUNING_RULES[0]  # The first rule is the default.
         request = Request(
             **self._benchmark_fields({"scale": scale}),
             search="optuna" if self.search else "grid",
@@ -506,7 +537,7 @@ class Sweep:
             shared_path=shared_path,
             prune=prune or "",
             track=tuple(track),
-            until=half_width(self.until),
+            until=half_width(self.until),  # the target half-width of the confidence intervals
             labels=self.labels,
             colors=self.colors,
             typed=False,
@@ -524,11 +555,14 @@ class Sweep:
             self._plan = Plan.make(self._named_for(request), request)
             status = running.run(self._plan)
         except ConfigError as error:
-            if not request.download:  # An error about a failed download gets a hint.
+            # If the error is about a failed download, `_with_advice` appends the advice to download
+            # in advance. It leaves other messages unchanged.
+            if not request.download:
                 error.args = (downloads._with_advice(str(error), "run(download=True)"),)
             raise
+        # After an interruption, the rest of a script must not continue with partial results.
         if status == running.STOPPED and not running.in_notebook():
-            raise KeyboardInterrupt  # the rest of the script must not use partial results
+            raise KeyboardInterrupt
 
     def table(
         self, *, last: int = 1, target: float | None = None, objective: str = ""
@@ -546,6 +580,8 @@ class Sweep:
 
         rounds = self.rounds
         runs = self.runs
+        # `comparison_table` takes its options from these two contexts. `ranking` is the sweep's own
+        # objective, such as "loss:min".
         with summary_options(last, target), _objective.use(objective, default=self._plan.ranking):
             table = comparison_table(self._plan.folder, rounds, runs)
         # The columns of baseline labels and of run counts by status are dropped if they are empty.
@@ -572,15 +608,18 @@ class Sweep:
         if y and key == "trials":
             raise ConfigError(f"y={y!r}: the tuning curve shows only the score; omit key or y")
         assert self._plan is not None
-        # `as_grid` keeps a tuned sweep's winners, and hides that their tuned settings differ.
+        # In a tuned sweep, `as_grid` keeps the runs with the best hyperparameters. It also resets
+        # the columns of the tuned settings, so that they do not appear to be swept.
         runs = tuning.as_grid(self._plan.folder, runs)
         rounds = tuning.as_grid(self._plan.folder, rounds)
-        keys = varying_keys(runs)
+        varying = varying_keys(runs)  # These are the settings that differ between the runs.
         if not key and not y:
-            # An axis such as `merge` varies all the keys that start with it.
-            swept = [name for axis in self.axes for name in keys if name.startswith(axis)]
-            key = axis_of(runs, swept or keys)
+            # An axis over whole components, such as `merge`, varies keys such as `merge.name`.
+            swept = [name for axis in self.axes for name in varying if name.startswith(axis)]
+            # `axis_of` chooses the default x-axis, and returns "" if nothing varies.
+            key = axis_of(runs, swept or varying)
         key = key or "round"
+        # The plotting functions take the labels, the colours and the objective from these contexts.
         with (
             legends.use_legend(self._plan.folder, runs),
             _objective.use(default=self._plan.ranking),
@@ -588,11 +627,14 @@ class Sweep:
             if key == "trials" and self.tune:
                 return tuning.budget_curve(read_selections(self._plan.folder))
             if key == "round":
-                return rounds_curve(rounds, keys, runs=runs, y=y)
+                return rounds_curve(rounds, varying, runs=runs, y=y)
             return sweep_curve(rounds, key, runs=runs, y=y)
 
     def _rounds_with(self, column: str) -> pd.DataFrame:
-        """Return `rounds` with a numeric column, which may be a mean over the `clients` table."""
+        """Return the table `rounds`, and make sure that it has the numeric result `column`.
+
+        If only the table `clients` has that column, its mean over each round's clients is added.
+        """
         rounds = self.rounds
         skipped = {*self.runs.columns, "round", "client"}  # These are settings and indices.
 
@@ -639,6 +681,7 @@ class Sweep:
 
     def main(self) -> None:
         """Run the sweep with the options in `sys.argv`, then exit with its status."""
+        # The command lists these keys in its `--help`, and passes its options to `from_flags`.
         swept = list(self.axes) or ["methods and cases"]
         command = sweep_options(
             name=self.name,
@@ -689,6 +732,7 @@ class Sweep:
         if flags.get("tune") is None:
             flags["tune"] = self.tune
 
+        # With tuning, an argument such as local.lr=0.001..1 is a range to search and not a value.
         ranges = _parse_ranges(settings) if flags["tune"] else {}
         fixed = {key: value for key, value in settings.items() if key not in ranges}
         return Request(overrides=fixed, ranges=ranges, **flags)
@@ -717,23 +761,28 @@ def _parse_ranges(settings: Mapping[str, str]) -> dict[str, Axis]:
     ranges = {}
     for key, value in settings.items():
         axis = parse_axis(key, value) if ".." in value else None
-        if axis and axis.searched:  # The axis is a range.
+        # A value may contain ".." without being a range, so `searched` confirms that it is one.
+        if axis and axis.searched:
             ranges[key] = axis
     return ranges
 
 
 def _named_methods(methods: Any) -> tuple[tuple[str, ...], dict[str, Any]]:
     """Return the names of one or several methods, and the custom algorithms among them by name."""
-    if isinstance(methods, str | type | Part):
+    if isinstance(methods, str | type | Part):  # This is a single name, class or instance.
         methods = [methods]
     names: list[Any] = []
     algorithms: dict[Any, Any] = {}
     for method in methods:
         # For a custom algorithm, `custom_method` returns its class name and the settings that
         # select it. For the name of a built-in method, it returns None.
-        name, overrides = custom_method(method) or (method, {})
-        is_custom = bool(overrides)
-        if is_custom and algorithms.setdefault(name, method) != method:
+        custom = custom_method(method)
+        if custom is None:
+            names.append(method)
+            continue
+        name, _ = custom
+        first_with_name = algorithms.setdefault(name, method)
+        if first_with_name != method:
             raise ConfigError(
                 f"method={name}: two algorithms have this class name, so they would share a row; "
                 "rename one class, or compare settings with algorithm.KEY=V1,V2"

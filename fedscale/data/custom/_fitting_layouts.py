@@ -1,10 +1,13 @@
 """Find the values of `data.layout` that fit a folder's files, to offer them in messages.
 
-A pattern gives the parts of a path their roles: {client}, {label} or {split}. Paths of the same
-form are first reduced to a skeleton, in which a "slot" stands for each name. For example,
-north/train/cat/1.png and south/test/dog/2.png have the skeleton SLOT/{split}/SLOT/*. Each way to
-give roles to the varying slots is then tried, such as {client}/{split}/{label}/*, and is offered if
-it divides the files consistently. These three steps are `_shapes`, `_candidates` and `_fits`.
+A layout is a pattern that gives the parts of a path their roles: {client}, {label} or {split}. The
+search has three steps, shown here for north/train/cat/1.png and south/test/dog/2.png:
+
+1. `_group_paths` groups the paths by their skeleton, in which a slot stands for each name whose
+   role is unknown. Both paths have the skeleton SLOT/{split}/SLOT/*.
+2. `_candidates` gives roles to the slots in every possible way, such as {client}/{split}/{label}/*
+   and {label}/{split}/{client}/*.
+3. `_fits` accepts the patterns that divide the files consistently.
 """
 
 from __future__ import annotations
@@ -30,58 +33,89 @@ from fedscale.data.custom._split_names import names_both_splits, split_words
 from fedscale.data.custom.listing import File
 
 Kind = Literal["images", "texts", "tables", "unlabelled"]
-"""What the files are. Images need a {label}, texts may have one, and the others have none. The name
-of a table or of a text without a label may be a client."""
+"""What the files are, which decides what their paths must state.
+
+The path of an image must state its label, and that of a text may. Tables and unlabelled files take
+no label from their paths.
+"""
 
 _MAX_OFFERS = 4
-_MAX_SHAPES = 4
+"""The most patterns that are offered."""
+_MAX_GROUPS = 4
+"""The most groups of paths from which candidate patterns are derived."""
 _MAX_SLOTS = 4
-"""Roles are tried on the first `_MAX_SLOTS` varying slots of the first `_MAX_SHAPES` skeletons."""
+"""The most slots of a group on which roles are tried."""
 _SLOT = "\0"
 """Marks a slot in a skeleton. No path can contain this character."""
 _SEPARATORS = "_-. "
 
 
+@dataclass(frozen=True)
+class _Slot:
+    """What one slot holds in all paths of a group.
+
+    For the names a_data and b_data, `values` is {"a", "b"} and their common `suffix` is "_data".
+    """
+
+    values: set[str]
+    suffix: str
+
+    def pattern(self, role: str) -> str:
+        """Return this slot's part of a pattern. `role` is {client}, {label}, or "" for neither."""
+        # `literal` turns a fixed text into a pattern: it replaces special characters by *.
+        suffix = literal(self.suffix)
+        if role:
+            return role + suffix
+        if len(self.values) > 1:
+            return "*" + suffix
+        (only_value,) = self.values
+        return literal(only_value) + suffix
+
+
 @dataclass
-class _Shape:
-    """The paths that differ only in some slots, such as SLOT/SLOT_{split}.csv.
+class _PathGroup:
+    """The paths that have the same skeleton.
 
     Attributes:
-        skeleton: their common form, with `_SLOT` for each slot.
-        rows: the text of each path's slots.
+        skeleton: their common form with `_SLOT` for each slot, such as SLOT/SLOT_{split}.csv.
+        rows: for each path, the texts in its slots, such as ["north", "a"] for north/a_test.csv.
     """
 
     skeleton: str
     rows: list[list[str]] = field(default_factory=list)
 
-    def slots(self) -> list[tuple[set[str], str]]:
-        """Return (values, common ending) per slot: a_data and b_data give ({a, b}, "_data")."""
+    def slots(self) -> list[_Slot]:
+        """Return the skeleton's slots from left to right."""
         slots = []
         for column in zip(*self.rows, strict=True):
-            values = set(column)
-            suffix = _common_suffix(values)
-            slots.append(({value.removesuffix(suffix) for value in values}, suffix))
+            texts = set(column)
+            suffix = _common_suffix(texts)
+            slots.append(_Slot({text.removesuffix(suffix) for text in texts}, suffix))
         return slots
 
     def pattern(self, roles: Sequence[str]) -> str:
-        """Return the pattern in which each slot has its role, such as {client}; "" is no role."""
+        """Return the pattern in which each slot has its role in `roles`."""
         pattern = self.skeleton
-        for (values, suffix), role in zip(self.slots(), roles, strict=True):
-            without_role = literal(min(values)) if len(values) == 1 else "*"
-            pattern = pattern.replace(_SLOT, (role or without_role) + literal(suffix), 1)
-        return re.sub(r"(/\*)+$", "/*", pattern)  # A final * also matches folders.
+        for slot, role in zip(self.slots(), roles, strict=True):
+            pattern = pattern.replace(_SLOT, slot.pattern(role), 1)  # Fill the leftmost open slot.
+        # A final * also matches folders, so an ending such as /*/* is shortened to /*.
+        return re.sub(r"(/\*)+$", "/*", pattern)
 
 
-def _common_suffix(values: set[str]) -> str:
-    """Return the ending, from a separator on, that several different values share, or ""."""
-    if len(values) < 2:
+def _common_suffix(texts: set[str]) -> str:
+    """Return the longest ending that several texts share and that starts with a separator, or "".
+
+    For example, north_data and south_data both end in "th_data", so the result is "_data".
+    """
+    if len(texts) < 2:
         return ""
-    # The first character is left out, so that the suffix is never a whole value.
-    backwards = [value[1:][::-1] for value in values]
-    # The common start of the reversed values, reversed again, is their common ending.
-    ending = "".join(reversed(_common_start(backwards)))
-    found = re.search(rf"[{re.escape(_SEPARATORS)}].*", ending)
-    return found[0] if found else ""
+    # The first character is left out, so that the suffix is never a whole text.
+    tails = [text[1:] for text in texts]
+    # The common start of the reversed texts, reversed again, is their common ending.
+    reversed_ending = _common_start([tail[::-1] for tail in tails])
+    ending = "".join(reversed(reversed_ending))
+    from_separator = re.search(rf"[{re.escape(_SEPARATORS)}].*", ending)
+    return from_separator[0] if from_separator else ""
 
 
 def _common_start(sequences: Sequence[Sequence[str]]) -> list[str]:
@@ -100,78 +134,113 @@ def fitting_layouts(files: Sequence[File], kind: Kind, in_names: bool = False) -
     Args:
         files: the files of one format.
         kind: what the files are.
-        in_names: whether the names of images and labelled texts may state their split.
+        in_names: whether the file names of images and labelled texts may state their split, as in
+            cat/test_1.png.
     """
     offers: list[str] = []
-    # Images take their classes from their paths, and texts may.
-    labellings = {"images": [True], "texts": [True, False]}.get(kind, [False])
-    for labelled in labellings:
-        # Without classes, each table or text may be a client, which its file name identifies.
+    for labelled in _label_options(kind):
+        # Without labels, each table or text may be a client, which its file name identifies.
         client_in_name = kind in ("tables", "texts") and not labelled
-        examples = files if client_in_name else _examples(files, in_names)
-        shapes = _shapes(examples, client_in_name, in_names)
-        for pattern in _candidates(shapes, labelled):
+        examples = files if client_in_name else _examples(files, split_in_name=in_names)
+        groups = _group_paths(examples, client_in_name, split_in_name=in_names)
+        for pattern in _candidates(groups, labelled):
             if pattern not in offers and _fits(pattern, examples, labelled):
                 offers.append(pattern)
     return offers[:_MAX_OFFERS]
 
 
-def _examples(files: Sequence[File], in_names: bool) -> list[File]:
+def _label_options(kind: Kind) -> list[bool]:
+    """Return whether to try patterns with a {label} (True), without one (False), or both."""
+    if kind == "images":
+        return [True]
+    if kind == "texts":
+        return [True, False]
+    return [False]
+
+
+def _examples(files: Sequence[File], split_in_name: bool) -> list[File]:
     """Return one file per folder, and per split if the files' names may state it."""
     examples: dict[object, File] = {}
     for file in files:
         folder, _, name = file.name.rpartition("/")
         # Numbered files, such as test_1.png and test_2.png, need only one example.
-        key = (folder, re.sub(r"\d", "", name)) if in_names else folder
+        key = (folder, re.sub(r"\d", "", name)) if split_in_name else folder
         examples.setdefault(key, file)
     return list(examples.values())
 
 
-def _shapes(files: Sequence[File], client_in_name: bool, in_names: bool) -> list[_Shape]:
-    """Group paths by their skeleton. Those with the most slots, then the most paths, come first.
+def _group_paths(
+    files: Sequence[File], client_in_name: bool, split_in_name: bool
+) -> list[_PathGroup]:
+    """Group paths by their skeleton. Groups with the most slots, then the most paths, come first.
 
     The flags decide what becomes of the file name. For the path north/a_test.csv:
 
     - With `client_in_name`, the name may identify a client, so it has slots: SLOT/SLOT_{split}.csv.
-    - With only `in_names`, the name may state the split, but nothing else: SLOT/*_{split}.
+    - With only `split_in_name`, the name may state the split, but nothing else: SLOT/*_{split}.
     - With neither, the name is ignored: SLOT/*.
     """
-    paths = []  # Each is a list of folder names and the file's stem, which is "" if it is ignored.
-    endings = []  # The file extensions that the skeletons keep.
+    uses_file_name = client_in_name or split_in_name
+    paths = []  # The example becomes ["north", "a_test"], or ["north", ""] if its name is ignored.
+    extensions = []
     for file in files:
         *folders, name = file.name.split("/")
-        stem = name[: name.lower().rindex(delimited.file_extension(name))]
-        paths.append([*folders, stem if client_in_name or in_names else ""])
-        endings.append(name[len(stem) :] if client_in_name else "")
+        stem, extension = _stem_and_extension(name)
+        paths.append([*folders, stem if uses_file_name else ""])
+        extensions.append(extension)
 
-    shapes: dict[str, _Shape] = {}
-    for path, split_depth, ending in zip(paths, _split_depths(paths), endings, strict=True):
-        parts = []
-        row = []
-        for depth, name in enumerate(path):
-            part, values = _slots(name, has_split=depth == split_depth)
-            is_file_name = depth == len(path) - 1
-            if is_file_name and not client_in_name:  # It can only state the split.
-                part = part.replace(_SLOT, "*")
-                values = []
-            parts.append(part)
-            row += values
-        skeleton = "/".join(parts) + literal(ending)
-        shapes.setdefault(skeleton, _Shape(skeleton)).rows.append(row)
-    return sorted(shapes.values(), key=lambda shape: (-len(shape.rows[0]), -len(shape.rows)))
+    groups: dict[str, _PathGroup] = {}
+    for path, split_depth, extension in zip(paths, _split_depths(paths), extensions, strict=True):
+        skeleton, slot_texts = _path_skeleton(path, split_depth, client_in_name)
+        if client_in_name:
+            skeleton += literal(extension)
+        groups.setdefault(skeleton, _PathGroup(skeleton)).rows.append(slot_texts)
+
+    def slots_and_paths(group: _PathGroup) -> tuple[int, int]:
+        return len(group.rows[0]), len(group.rows)
+
+    return sorted(groups.values(), key=slots_and_paths, reverse=True)
+
+
+def _stem_and_extension(name: str) -> tuple[str, str]:
+    """Divide a file name before the extension of its format: a.CSV.gz gives ("a", ".CSV.gz")."""
+    # `file_extension` returns ".csv" here, because it lowers the case and ignores compression.
+    start = name.lower().rindex(delimited.file_extension(name))
+    return name[:start], name[start:]
 
 
 def _split_depths(paths: Sequence[Sequence[str]]) -> list[int]:
     """Return for each path the index of the name that states its split, or -1 if none does."""
-    # Below the folders that all paths share, find the depths at which names look like splits.
-    enclosing = len(_common_start([path[:-1] for path in paths]))
-    splits_at = [
-        [depth for depth in range(enclosing, len(path)) if split_words(path[depth])]
+    # The folders that all paths share cannot tell the splits apart, so they are skipped.
+    num_shared_folders = len(_common_start([path[:-1] for path in paths]))
+    # `split_words` finds the words in a name that denote a split, such as "train" or "test".
+    possible_depths = [
+        [depth for depth in range(num_shared_folders, len(path)) if split_words(path[depth])]
         for path in paths
     ]
-    # Of several such names in a path, the split is at the depth that most paths have.
-    paths_per_depth = Counter(itertools.chain.from_iterable(splits_at))
-    return [max(depths, key=paths_per_depth.__getitem__, default=-1) for depths in splits_at]
+    # If a path has such words at several depths, the depth at which most paths have one is chosen.
+    paths_per_depth = Counter(itertools.chain.from_iterable(possible_depths))
+    return [
+        max(depths, key=lambda depth: paths_per_depth[depth], default=-1)
+        for depths in possible_depths
+    ]
+
+
+def _path_skeleton(
+    path: Sequence[str], split_depth: int, client_in_name: bool
+) -> tuple[str, list[str]]:
+    """Return a path's skeleton and slot texts. Its name at `split_depth` states the split."""
+    name_skeletons = []
+    slot_texts = []
+    for depth, name in enumerate(path):
+        skeleton, texts = _slots(name, has_split=depth == split_depth)
+        is_folder = depth < len(path) - 1
+        if is_folder or client_in_name:
+            name_skeletons.append(skeleton)
+            slot_texts += texts
+        else:  # This file name can only state the split, so the rest of it may be anything.
+            name_skeletons.append(skeleton.replace(_SLOT, "*"))
+    return "/".join(name_skeletons), slot_texts
 
 
 def _slots(name: str, has_split: bool) -> tuple[str, list[str]]:
@@ -182,42 +251,54 @@ def _slots(name: str, has_split: bool) -> tuple[str, list[str]]:
     """
     if not has_split:
         return _SLOT, [name]
-    # In the example, `word.before` is "north_" and `word.after` is "set_2".
+    # In the example, the word is "test", `word.before` is "north_" and `word.after` is "set_2".
     word = split_words(name)[-1]
-    before = word.before.rstrip(_SEPARATORS)
-    # "set" and "data", as in trainset and test_data, are no part of a client's name.
-    after = re.sub(r"(?i)^(set|data|[_. -](set|data)(?![a-z0-9]))", "", word.after)
-    after = after.lstrip(_SEPARATORS)
+    left_text = word.before.rstrip(_SEPARATORS)  # "north"
+    # A following "set" or "data" is no part of a client's name. It is either attached to the word,
+    # as in trainset, or is a whole word after a separator, as in test_data but not test_database.
+    without_filler = re.sub(r"(?i)^(set|data|[_. -](set|data)(?![a-z0-9]))", "", word.after)
+    right_text = without_filler.lstrip(_SEPARATORS)  # "2"
     # What was stripped from the slots stays around the split as literal text: "_{split}set_".
-    middle = word.before.removeprefix(before) + SPLIT + word.after.removesuffix(after)
-    skeleton = (_SLOT if before else "") + middle + (_SLOT if after else "")
-    return skeleton, [text for text in (before, after) if text]
+    middle = word.before.removeprefix(left_text) + SPLIT + word.after.removesuffix(right_text)
+    skeleton = (_SLOT if left_text else "") + middle + (_SLOT if right_text else "")
+    return skeleton, [text for text in (left_text, right_text) if text]
 
 
-def _candidates(shapes: Sequence[_Shape], labelled: bool) -> Iterator[str]:
-    """Yield a pattern for each way to give roles to the varying slots of one `main` shape.
+def _candidates(groups: Sequence[_PathGroup], labelled: bool) -> Iterator[str]:
+    """Yield a pattern for each way to give roles to the slots of one of the first groups."""
+    for lead in groups[:_MAX_GROUPS]:
+        # A slot that has the same text in all paths can name neither the client nor the label.
+        varying = [index for index, slot in enumerate(lead.slots()) if len(slot.values) > 1]
+        for roles in _role_choices(varying[:_MAX_SLOTS], labelled):
+            yield _pattern_for_all(groups, lead, roles)
 
-    The pattern also covers the other shapes, whose slots take the role of the main shape's slot
-    with the same values.
+
+def _pattern_for_all(groups: Sequence[_PathGroup], lead: _PathGroup, roles: dict[int, str]) -> str:
+    """Return a pattern that covers all groups, given the `roles` of the slots of the group `lead`.
+
+    A slot of another group takes the role of the lead's slot with which it shares a value. For
+    example, if the lead is {split}/{client}/{label}/* with the labels cat and dog, then the group
+    of test/cat/1.png gets {split}/{label}/*.
     """
-    for main in shapes[:_MAX_SHAPES]:
-        slots = main.slots()
-        varying = [index for index, (values, _) in enumerate(slots) if len(values) > 1]
-        for choice in _role_choices(varying[:_MAX_SLOTS], labelled):
-            main_roles = [choice.get(index, "") for index in range(len(slots))]
-            patterns = [main.pattern(main_roles)]
-            known = [(slots[index][0], role) for index, role in choice.items()]
-            for shape in shapes:
-                if shape is not main:
-                    roles = [_role_of(values, known) for values, _ in shape.slots()]
-                    patterns.append(shape.pattern(roles))
-            yield join_patterns(patterns)
+    lead_slots = lead.slots()
+
+    def matching_role(slot: _Slot) -> str:
+        for index, role in roles.items():
+            if slot.values & lead_slots[index].values:
+                return role
+        return ""
+
+    patterns = [lead.pattern([roles.get(index, "") for index in range(len(lead_slots))])]
+    for group in groups:
+        if group is not lead:
+            patterns.append(group.pattern([matching_role(slot) for slot in group.slots()]))
+    return join_patterns(patterns)  # They become alternatives, which are separated by |.
 
 
 def _role_choices(varying: Sequence[int], labelled: bool) -> list[dict[int, str]]:
     """Return the ways to give roles to the `varying` slots, each as {slot index: role}."""
     choices: list[dict[int, str]]
-    if labelled:
+    if labelled:  # One slot names the label, and another one may name the client.
         pairs = itertools.permutations(varying, 2)
         choices = [{client: CLIENT, label: LABEL} for client, label in pairs]
         choices += [{label: LABEL} for label in varying]
@@ -227,25 +308,21 @@ def _role_choices(varying: Sequence[int], labelled: bool) -> list[dict[int, str]
     return choices
 
 
-def _role_of(values: set[str], known: Sequence[tuple[set[str], str]]) -> str:
-    """Return the role of the first `known` slot that shares a value with `values`, or ""."""
-    return next((role for others, role in known if values & others), "")
-
-
 def _fits(pattern: str, files: Sequence[File], labelled: bool) -> bool:
     """Return whether a pattern matches all files, with consistent clients and labels."""
-    # Each file that matches becomes an entry with its `split`, `client` and `label`, or "".
+    # Each file that matches becomes an entry with its `split`, `client` and `label`. The client or
+    # the label is "" if the pattern gives the file none.
     entries = Layout(pattern).match(files)
-    train, test = Assignment(entries).splits()
+    train, test = Assignment(entries).splits()  # These are the training and the test entries.
     if len(entries) < len(files) or not train:
         return False
     train_labels = {entry.label for entry in train}
     test_labels = {entry.label for entry in test}
-    if not _are_consistent(train_labels, test_labels, is_in_use=labelled):
+    if not _are_consistent(train_labels, test_labels, is_required=labelled):
         return False
     train_clients = {entry.client for entry in train}
     test_clients = {entry.client for entry in test}
-    if not _are_consistent(train_clients, test_clients, is_in_use=CLIENT in pattern):
+    if not _are_consistent(train_clients, test_clients, is_required=CLIENT in pattern):
         return False
     if labelled and not all(entry.label for entry in test):
         return False
@@ -256,14 +333,18 @@ def _fits(pattern: str, files: Sequence[File], labelled: bool) -> bool:
     return all(count == 1 for count in archives.values())
 
 
-def _are_consistent(train_names: set[str], test_names: set[str], is_in_use: bool) -> bool:
-    """Check the classes or the clients that a pattern finds; "" stands for a file without one."""
-    if is_in_use:
+def _are_consistent(train_names: set[str], test_names: set[str], is_required: bool) -> bool:
+    """Return whether the labels, or the clients, that a pattern finds in the two splits are valid.
+
+    The name "" stands for a file without one. With `is_required`, every training file needs a name,
+    and at least two names must occur.
+    """
+    if is_required:
         if len(train_names) < 2 or "" in train_names:
             return False
         # With names such as "train" and "test", the pattern has mistaken the splits for this role.
         if names_both_splits("\n".join(train_names)):
             return False
-    # Every class or client of the test set must occur in training. The exception is a test set
+    # Every label or client of the test set must occur in training. The exception is a test set
     # without any, such as one that all clients share.
     return test_names <= train_names or test_names == {""}
