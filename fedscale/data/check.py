@@ -1,8 +1,8 @@
 """Verify that the files of built-in datasets are present, complete and readable.
 
-`CATALOGUE` maps each dataset to its domains, the source datasets that it combines. `SOURCES`
-describes the files of each source that has to be downloaded, and `NAMED` maps the names of the
-built-in tables and texts to their sources.
+A built-in dataset combines one or more source datasets, its domains, and `check` verifies each of
+them separately. Images are verified by reading them all. Tables and texts are verified by their
+checksums and numbers of rows.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ from fedscale.data.download import _algorithm, checksums
 from fedscale.data.formats import RawSplit, read_decompressed
 from fedscale.data.layouts import SOURCES
 
+# `CATALOGUE` maps each image dataset to its domains. `SOURCES` describes the files of each source
+# dataset that has to be downloaded.
 NAMES = (*CATALOGUE, *(name for name in SOURCES if name not in CATALOGUE))
 """Names accepted by `fedscale data fetch` and `check`: all datasets and their individual
 sources."""
@@ -41,29 +43,36 @@ def domains(names: Sequence[str]) -> list[tuple[str, Domain]]:
     Raises:
         ValueError: an unknown name; lists the known ones.
     """
-    domains = []
-    for given in names:
-        if given == synthetic.NAME:
-            raise ValueError(
-                f"NAME={given}: this dataset has no files to download or check, because it is "
-                f"generated on demand; use data.name={given} directly in a run"
-            )
-        name = NAMED[given].source if given in NAMED else given
-        if name not in NAMES:
-            raise ValueError(
-                f"NAME={name}: there is no built-in dataset with this name; choose from "
-                f"{', '.join(NAMES)}"
-            )
-        if name in CATALOGUE:
-            is_composite = len(CATALOGUE[name]) > 1
-            for domain in CATALOGUE[name]:
-                label = f"{name}/{domain.name}" if is_composite else name
-                domains.append((label, domain))
-        else:
-            source = SOURCES[name]
-            # A source on its own has no default training and test sizes, so both are 0.
-            domains.append((name, Domain(name, source.classes, 0, 0, source.about)))
-    return domains
+    return [pair for given in names for pair in _domains_of(_known_name(given))]
+
+
+def _known_name(given: str) -> str:
+    """Return the entry of `NAMES` that a name from the user refers to, or raise a ValueError."""
+    if given == synthetic.NAME:
+        raise ValueError(
+            f"NAME={given}: this dataset has no files to download or check, because it is "
+            f"generated on demand; use data.name={given} directly in a run"
+        )
+    # `NAMED` has the built-in tables and texts. Several of them may be read from the same source.
+    name = NAMED[given].source if given in NAMED else given
+    if name not in NAMES:
+        raise ValueError(
+            f"NAME={name}: there is no built-in dataset with this name; choose from "
+            f"{', '.join(NAMES)}"
+        )
+    return name
+
+
+def _domains_of(name: str) -> list[tuple[str, Domain]]:
+    """Return the (display name, `Domain`) pairs of one entry of `NAMES`."""
+    if name not in CATALOGUE:
+        source = SOURCES[name]
+        # A source on its own has no default training and test sizes, so both are 0.
+        return [(name, Domain(name, source.classes, 0, 0, source.about))]
+    is_composite = len(CATALOGUE[name]) > 1
+    return [
+        (f"{name}/{domain.name}" if is_composite else name, domain) for domain in CATALOGUE[name]
+    ]
 
 
 def check(names: Sequence[str]) -> Iterator[CheckResult]:
@@ -92,12 +101,14 @@ def _check_domain(label: str, domain: Domain) -> CheckResult:
 
 
 def _check_files(label: str, name: str, folder: Path) -> CheckResult:
-    """Verify the checksums and the size of a dataset that has no image reader."""
-    algorithm, wrong = _verify_checksums(name, folder)
-    problem = f"{algorithm} mismatch" if wrong else sources.size_problem(name, folder)
+    """Verify the checksums and the number of rows of a dataset of tables or texts."""
+    algorithm, wrong_files = _verify_checksums(name, folder)
+    has_checksums = bool(algorithm)
+    # `size_problem` returns a message if the number of rows is wrong, and otherwise "".
+    problem = f"{algorithm} mismatch" if wrong_files else sources.size_problem(name, folder)
     if problem:
         text = problem
-    elif algorithm:
+    elif has_checksums:
         text = f"ok: {algorithm} verified"
     elif SOURCES[name].rows:  # The published number of rows is known.
         text = "ok: size verified"
@@ -112,25 +123,29 @@ def _check_images(label: str, domain: Domain, folder: Path | None) -> CheckResul
     summaries = []
     for train in (True, False):
         try:
-            images = catalogue.read(domain, train)
+            split = catalogue.read(domain, train)
         except catalogue.DataUnavailableError as error:
             return CheckResult(label, ok=False, text=str(error))
         needed = domain.size(train)  # The number of images that a run uses by default
-        summary, missing = _describe_split(domain, train, images)
-        problems += missing
-        if shortage := catalogue.describe_shortage(domain, train, needed, images):
+        summary = _describe_split(domain, train, split)
+        # Each of the next three checks returns a message, or "" if it finds nothing.
+        if incomplete := _describe_missing_images(domain, train, split):
+            problems.append(incomplete)
+        # A shortage means that the split has fewer than `needed` images, or an empty class.
+        if shortage := catalogue.describe_shortage(domain, train, needed, split):
             problems.append(shortage)
         # Small classes are no failure, but they shrink the class-balanced subset of a run.
-        if not missing and (note := catalogue.describe_imbalance(domain, train, needed, images)):
+        if not incomplete and (note := catalogue.describe_imbalance(domain, train, needed, split)):
             summary += f", of which a balanced subset has {note}"
         summaries.append(summary)
     text = f"{', '.join(summaries)}; "
     if folder is None:
         text += "ships with fedscale and the packages it depends on"
     else:
-        algorithm, wrong = _verify_checksums(domain.name, folder)
-        problems += [f"{file} has the wrong {algorithm}" for file in wrong]
-        if algorithm and not wrong:
+        algorithm, wrong_files = _verify_checksums(domain.name, folder)
+        has_checksums = bool(algorithm)
+        problems += [f"{file} has the wrong {algorithm}" for file in wrong_files]
+        if has_checksums and not wrong_files:
             text += f"{algorithm} verified, "
         text += f"in {folder}"
     if problems:
@@ -138,12 +153,9 @@ def _check_images(label: str, domain: Domain, folder: Path | None) -> CheckResul
     return CheckResult(label, ok=True, text=f"ok: {text}")
 
 
-def _describe_split(domain: Domain, train: bool, split: RawSplit) -> tuple[str, list[str]]:
-    """Return a summary of a split's size, resolution and classes, and a list of problems.
-
-    The list is empty unless the split has fewer images than the official dataset.
-    """
-    images, labels, file_count = split
+def _describe_split(domain: Domain, train: bool, split: RawSplit) -> str:
+    """Return a summary such as "train 60,000 (28x28, 10 classes of 6,000)"."""
+    images, labels, file_count = split  # `images` has the shape (N, height, width, 3).
     name = "train" if train else "test"
     counts = np.bincount(labels, minlength=domain.classes)
     low = int(counts.min())
@@ -155,21 +167,36 @@ def _describe_split(domain: Domain, train: bool, split: RawSplit) -> tuple[str, 
     )
     if file_count > len(labels):
         text += f" plus {file_count - len(labels)} unreadable files"
-    published = 0
-    if domain.name in SOURCES:
-        published = SOURCES[domain.name].published[0 if train else 1]
-    missing = published - len(labels)
-    return text, [f"{name} lacks {missing:,} of {published:,} images"] if missing > 0 else []
+    return text
+
+
+def _describe_missing_images(domain: Domain, train: bool, split: RawSplit) -> str:
+    """Return a message if a split has fewer images than the official dataset, and otherwise ""."""
+    if domain.name not in SOURCES:
+        return ""
+    # `published` is the pair of official training and test sizes, or (0, 0) if they are unknown.
+    published = SOURCES[domain.name].published[0 if train else 1]
+    missing = published - len(split.labels)
+    if missing <= 0:
+        return ""
+    name = "train" if train else "test"
+    return f"{name} lacks {missing:,} of {published:,} images"
 
 
 def _verify_checksums(name: str, folder: Path) -> tuple[str, list[str]]:
-    """Return the kind of a dataset's checksums ("" without any), and the files that fail them."""
-    # A source's `kind` is the name under which its download is listed.
-    known = checksums(SOURCES[name].kind)
-    # `known` maps file names to digests, and the first digest tells the hash function of all.
-    algorithm = next(map(_algorithm, known.values()), "")
+    """Return the hash algorithm of a dataset's checksums, and the files that fail them.
+
+    The algorithm is "SHA256" or "MD5", or "" if the dataset has no known checksums.
+    """
+    download_name = SOURCES[name].kind
+    known = checksums(download_name)  # This maps file names to their expected digests.
+    if not known:
+        return "", []
+    # All files use the same algorithm, which `_algorithm` infers from the length of a digest.
+    algorithm = _algorithm(next(iter(known.values())))
 
     def digest_of(file: str) -> str:
+        """Return a file's digest. A missing file gives "", and so fails its checksum."""
         try:
             content = read_decompressed(folder / file)
         except FileNotFoundError:  # A local copy may have other shards than the download.

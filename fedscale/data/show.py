@@ -1,15 +1,13 @@
 """Summarize and plot how classes are distributed over clients, for `fedscale data show`.
 
-`Data` holds the `data.*` settings, with one subclass per partitioning scheme. `Natural` is the
-scheme that keeps the clients which the dataset itself identifies. A `Partition` has each client's
-sample indices, and a `ClientPartition` also has those that are held out, those of unseen clients,
-which never train, and each client's group. Groups differ by a distribution shift, such as a
-rotation. A split's `images` has one array of samples, of any type, per source dataset.
+`PartitionSummary` partitions a dataset as a run would, and describes the result as text or as a
+figure. `partition_warnings` returns the warnings that a run saves about its partition.
 """
 
 from __future__ import annotations
 
 import json
+import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -49,13 +47,24 @@ LABELS = {
     "several": "labels (multi-label; a sample is counted under its rarest label)",
     "masks": "classes in masks (an image is counted under its most over-represented class)",
 }
-"""Description of the groups used for partitioning, by label type."""
+"""What the summary calls the classes, for each type of label (`Data.labels_are`). Data without
+real classes gets stand-in classes, by which it is partitioned."""
 _HIDDEN_SETTINGS = ("allow_empty", "min_size")
+"""The settings that are left out of the description of a partitioning scheme."""
 
 
 @dataclass(frozen=True)
 class PartitionSummary:
-    """The number of training samples per client and class, for `fedscale data show`."""
+    """The number of training samples per client and class, for `fedscale data show`.
+
+    Attributes:
+        data: the `data.*` settings. Each partitioning scheme is a subclass of `Data`.
+        dataset: the loaded dataset.
+        counts: (clients, classes), the numbers of training samples.
+        classes: the class names.
+        parts: the indices of each client's training samples. The subclass `ClientPartition` also
+            records which samples and clients are kept out of training, and each client's group.
+    """
 
     data: Data
     dataset: Dataset
@@ -74,14 +83,19 @@ class PartitionSummary:
         data.check_images()
         dataset = data.load()
         parts = partition_clients(data, dataset.train, seed)
+        # A distribution shift may change the labels, so they are counted as the clients see them.
         labels = shift_training_set(data, dataset, parts, seed).train.labels
         counts = partitioning.count_labels(labels, parts, dataset.num_classes)
         return PartitionSummary(data, dataset, counts, dataset.class_names, parts)
 
     @property
     def _groups(self) -> np.ndarray | None:
-        """The group of each client that trains, if groups have distribution shifts."""
+        """The group of each client that trains, or None if the run has no distribution shift.
+
+        The clients of a group share one shift of their data, such as a rotation of the images.
+        """
         if isinstance(self.parts, ClientPartition) and self.data.client_shift.active:
+            # `groups` ends with the unseen clients, which are only evaluated and never train.
             return self.parts.groups[: len(self.counts)]
         return None
 
@@ -98,10 +112,13 @@ class PartitionSummary:
         parts = self.parts
         if not isinstance(parts, ClientPartition):
             return []
-        # `len(parts)` counts only the clients that train. The unseen ones follow them.
+        # `parts.training` and `parts.held_out` have an entry for every client: first for those that
+        # train, and then for the unseen ones.
+        training_clients = len(parts)
+        all_clients = len(parts.training)
         unused_counts = {
-            "held-out samples of these clients": parts.held_out.sizes[: len(parts)].sum(),
-            "unseen clients": len(parts.training) - len(parts),
+            "held-out samples of these clients": parts.held_out.sizes[:training_clients].sum(),
+            "unseen clients": all_clients - training_clients,
             "public samples": self.data.client_splits.public_size,
         }
         text = ", ".join(f"{count:,} {name}" for name, count in unused_counts.items() if count)
@@ -121,11 +138,8 @@ class PartitionSummary:
     def how(self) -> str:
         """The name of the partitioning scheme, followed by its settings."""
         # Only the settings that this scheme adds to the common ones are shown.
-        fields = [
-            n
-            for n in type(self.data).model_fields
-            if n not in {*Data.model_fields, *_HIDDEN_SETTINGS}
-        ]
+        not_shown = {*Data.model_fields, *_HIDDEN_SETTINGS}
+        fields = [name for name in type(self.data).model_fields if name not in not_shown]
         settings = [f"{name}={getattr(self.data, name)}" for name in fields]
         return ", ".join([self.data.display_name, *settings])
 
@@ -144,13 +158,16 @@ class PartitionSummary:
         """Describe the number and kind of the samples, followed by the dataset's own summary."""
         train = self.dataset.train
         test = self.dataset.test
-        shapes = dict.fromkeys(images.shape[1:] for images in train.images)
+        # Despite its name, `train.images` holds samples of any type, in one array per source
+        # dataset. `shapes` has their distinct sample shapes; an image's is (height, width, 3).
+        shapes = list(dict.fromkeys(samples.shape[1:] for samples in train.images))
         if train.has_images:
-            kind = f"images of {', '.join(f'{s[1]}x{s[0]}' for s in shapes)}"  # width x height
+            resolutions = [f"{shape[1]}x{shape[0]}" for shape in shapes]
+            kind = f"images of {', '.join(resolutions)}"
         elif isinstance(train.images[0], Texts):
             kind = "texts"
         else:
-            kind = f"samples of {train.images[0].dtype} {next(iter(shapes))}"
+            kind = f"samples of {train.images[0].dtype} {shapes[0]}"
             if train.scale is not None:
                 kind += ", standardized"
         lines = [
@@ -177,6 +194,7 @@ class PartitionSummary:
             f"each, median {np.median(sizes):g}; "
             f"{classes_per_client.min()} to {classes_per_client.max()} classes each"
         )
+        # The scheme `Natural` uses the dataset's own clients, though not necessarily all of them.
         if isinstance(self.data, Natural) and self.data.dataset_metadata:
             summary += f"; the dataset has {self.data.dataset_metadata.clients:,} clients"
         lines = [summary]
@@ -188,7 +206,11 @@ class PartitionSummary:
         return lines
 
     def example(self, backbone: Any = None) -> list[str]:
-        """Return printable lines that preview the dataset's first chat or sentence pair, if any."""
+        """Return printable lines that preview the dataset's first chat or sentence pair, if any.
+
+        `backbone` is the run's model. A causal language model formats the example itself.
+        """
+        # `example_columns` names the table columns from which chats or pairs were built, if any.
         if not example_columns(self.dataset.preprocessing):
             return []
         if hasattr(backbone, "render_example") and backbone.predicts_tokens:
@@ -200,7 +222,7 @@ class PartitionSummary:
             "apply its chat template):"
         ]
         first = 0 if rows is None else rows[0]  # `rows` selects a subset of the stored samples.
-        for message in json.loads(texts[first]):
+        for message in json.loads(texts[first]):  # Each sample is a JSON list of messages.
             text = message["content"]
             lines.append(f"⟦{text}⟧" if message["role"] == "assistant" else text)
         return lines
@@ -216,12 +238,13 @@ class PartitionSummary:
         figure = Figure((width, height), layout="constrained")
         axes = figure.add_subplot()
         groups = self._groups
+        # The clients of a group are drawn next to each other.
         counts = self.counts if groups is None else self.counts[np.argsort(groups, kind="stable")]
         if clients <= MAX_BUBBLE_CLIENTS:
             _draw_bubbles(figure, axes, counts)
         else:
             _draw_heat_map(figure, axes, counts)
-        step = -(-classes // 40)  # Rounding up, so that at most 40 classes are labelled
+        step = math.ceil(classes / 40)  # At most 40 classes are labelled.
         longest = max(len(name) for name in self.classes)
         names = [name[:18] for name in self.classes[::step]]
         axes.set_yticks(range(0, classes, step), names, parse_math=False)
@@ -246,7 +269,7 @@ def partition_warnings(data: Data, dataset: Dataset, samples: np.ndarray) -> lis
     warnings = data.dataset_metadata.warnings if data.dataset_metadata else ()
     prefix = f"data.name={loading.short_name(data.name)}"
     return [
-        *_shadowing.warnings(data.name),
+        *_shadowing.warnings(data.name),  # It warns if a local path hides a built-in dataset.
         *(f"{prefix}: {text}" for text in warnings),
         *_size_warnings(data, dataset, samples),
     ]
@@ -254,15 +277,18 @@ def partition_warnings(data: Data, dataset: Dataset, samples: np.ndarray) -> lis
 
 def _size_warnings(data: Data, dataset: Dataset, samples: np.ndarray) -> list[str]:
     """Return warnings about adjusted split sizes, ignored client IDs and empty clients."""
-    warnings = size_warnings(data, dataset)
+    warnings = size_warnings(data, dataset)  # These report splits of other sizes than requested.
     metadata = data.dataset_metadata
     if metadata and metadata.clients and not isinstance(data, Natural):
         warnings.append(
             f"{data.as_setting}: the {metadata.clients:,} clients of the data are not used; "
             "set data.partition=natural to keep them"
         )
+    # Unless `local_test` holds out a fraction of each client's samples, a natural client is scored
+    # on the samples of the test set that have its ID.
     if isinstance(data, Natural) and not data.client_splits.local_test:
         warnings += _unscored_clients(dataset)
+    # `test_client` names clients whose samples replace the test set.
     if data.client_splits.test_client:
         warnings += _test_client_warnings(data, dataset)
     if (samples == 0).any() and not getattr(data, "allow_empty", False):
@@ -287,36 +313,42 @@ def _test_client_warnings(data: Data, dataset: Dataset) -> list[str]:
 
 def _unscored_clients(dataset: Dataset) -> list[str]:
     """Return a warning if some natural clients have test samples of their own, but not all."""
-    # These have the client of each sample, or −1 if it is unknown.
-    train = dataset.train.clients
-    test = dataset.test.clients
-    if train is None or test is None or not (test >= 0).any():
+    # These arrays have the client index of each sample, or −1 if it is unknown.
+    train_owners = dataset.train.clients
+    test_owners = dataset.test.clients
+    if train_owners is None or test_owners is None or not (test_owners >= 0).any():
         return []
-    trains = np.bincount(train) > 0
-    scored = np.bincount(test[test >= 0], minlength=len(trains))[: len(trains)] > 0
-    unscored = np.flatnonzero(trains & ~scored)
+    # Both masks have one element per client, up to the last client with training samples.
+    has_training = np.bincount(train_owners) > 0
+    num_clients = len(has_training)
+    test_counts = np.bincount(test_owners[test_owners >= 0], minlength=num_clients)
+    has_test = test_counts[:num_clients] > 0
+    unscored = np.flatnonzero(has_training & ~has_test)
     if not len(unscored):
         return []
     names = np.asarray(dataset.client_names)[unscored] if len(dataset.client_names) else unscored
     return [
-        f"{len(unscored):,} of {trains.sum():,} clients have no test samples, and so no local "
-        f"score ({join_first([*map(str, names)])}); set data.local_test=0.25 to hold out samples "
-        "of every client"
+        f"{len(unscored):,} of {has_training.sum():,} clients have no test samples, and so no "
+        f"local score ({join_first([*map(str, names)])}); set data.local_test=0.25 to hold out "
+        "samples of every client"
     ]
 
 
 def _label_groups(axes: Any, groups: np.ndarray) -> None:
     """Put a tick at the centre of each group of clients, and a line between adjacent groups."""
     present, sizes = np.unique(groups, return_counts=True)
-    axes.set_xticks(sizes.cumsum() - sizes / 2 - 0.5, present.astype(str))
+    # Column i spans i − 0.5 to i + 0.5. A first group of 4 clients thus ends at 3.5, and its centre
+    # is at 1.5.
+    right_edges = sizes.cumsum() - 0.5
+    axes.set_xticks(right_edges - sizes / 2, present.astype(str))
     axes.set_xlabel("clients, by group")
-    for edge in sizes.cumsum()[:-1]:
-        axes.axvline(edge - 0.5, color="#555555", linewidth=0.8)
+    for edge in right_edges[:-1]:
+        axes.axvline(edge, color="#555555", linewidth=0.8)
 
 
 def _label_clients(figure: Any, axes: Any, clients: int, names: list[str]) -> None:
     """Write the clients' names below the x axis, and make the figure taller to fit them."""
-    # Names often differ only at their ends.
+    # Long names are shortened in the middle, because names often differ only at their ends.
     ticks = [name if len(name) <= 20 else f"{name[:9]}…{name[-10:]}" for name in names]
     axes.set_xticks(
         range(clients), ticks, rotation=45, ha="right", rotation_mode="anchor", parse_math=False
@@ -325,15 +357,18 @@ def _label_clients(figure: Any, axes: Any, clients: int, names: list[str]) -> No
 
 
 def _draw_bubbles(figure: Any, axes: Any, counts: np.ndarray) -> None:
+    """Draw a bubble for each client and class, with an area proportional to its sample count."""
     from matplotlib.ticker import MaxNLocator
 
     clients, classes = counts.shape
     client, label = np.nonzero(counts)
     largest = int(counts.max())
-    # The largest bubble is as wide as a row or a column, whichever is narrower.
-    cell_inches = (figure.get_figwidth() - 1.8) / clients, (figure.get_figheight() - 1) / classes
-    # Marker sizes are areas in square points, with 72 points per inch.
-    largest_area = (72 * min(*cell_inches, MAX_BUBBLE_INCHES)) ** 2
+    # The labels and the legend take about 1.8 inches of the width and 1 inch of the height.
+    column_inches = (figure.get_figwidth() - 1.8) / clients
+    row_inches = (figure.get_figheight() - 1) / classes
+    largest_diameter = min(column_inches, row_inches, MAX_BUBBLE_INCHES)
+    # Matplotlib takes a marker's size as its squared diameter in points, with 72 points per inch.
+    largest_area = (72 * largest_diameter) ** 2
     drawn = axes.scatter(
         client,
         label,
@@ -346,6 +381,7 @@ def _draw_bubbles(figure: Any, axes: Any, counts: np.ndarray) -> None:
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
     axes.grid(linewidth=0.3, color="#dddddd")
     axes.set_axisbelow(True)
+    # The legend shows two reference bubbles, which come from scatter plots without any points.
     sizes = sorted({largest, max(1, largest // 4)}, reverse=True)
     handles = [
         axes.scatter(
@@ -361,10 +397,12 @@ def _draw_bubbles(figure: Any, axes: Any, counts: np.ndarray) -> None:
 
 
 def _draw_heat_map(figure: Any, axes: Any, counts: np.ndarray) -> None:
+    """Draw the sample counts on a logarithmic colour scale, leaving zero counts blank."""
     from matplotlib.colors import LogNorm
 
     clients, classes = counts.shape
-    counts = counts[np.linspace(0, clients - 1, min(clients, MAX_COLUMNS)).round().astype(int)]
+    evenly_spaced = np.linspace(0, clients - 1, min(clients, MAX_COLUMNS)).round().astype(int)
+    counts = counts[evenly_spaced]
     shown = np.ma.masked_equal(counts.T, 0)
     scale = LogNorm(1, max(2, int(counts.max())))
     image = axes.imshow(

@@ -1,7 +1,8 @@
 """Store the several inputs of a sample as one row, so that a batch is always a single tensor.
 
-A row is int64 and holds the bytes of each input in turn, padded to a multiple of eight. Its layout
-is saved with the dataset, and the model's input step restores the inputs without loss.
+A row is a vector of int64 words. It holds the raw bytes of each input in turn, and each input is
+padded to a whole number of words. The row's layout is saved with the dataset, so the inputs can be
+restored without loss just before they enter the model.
 
 For example, an input of three float32 values (12 bytes, padded to 16) and one of two int64 values
 take four words.
@@ -55,14 +56,20 @@ class InputLayout:
         columns = []
         for name, dtype, shape in self.entries:
             array = arrays.get(name, np.empty(0))
-            are_sequences = array.ndim == 2 and len(shape) == 1 and array.dtype.kind in "bui"
-            if are_sequences:
-                # Only sequences of integers (dtype kinds bool, unsigned and signed) are padded.
-                array = _pad_rows(array, max(0, shape[0] - array.shape[1]))
+            # The dtype kinds "b", "u" and "i" are Booleans, unsigned integers and signed integers.
+            are_integer_sequences = (
+                array.ndim == 2 and len(shape) == 1 and array.dtype.kind in "bui"
+            )
+            if are_integer_sequences:
+                missing_length = max(0, shape[0] - array.shape[1])
+                array = _pad_rows(array, missing_length)
+
             fits = array.shape[1:] == shape and np.can_cast(array.dtype, dtype, "same_kind")
-            if not (fits and array.size):
+            if not (fits and array.size):  # An input that was not passed has the size 0.
                 found = f"{array.dtype} {array.shape[1:]}" if array.size else "missing"
                 raise BadDataError(f"input {name} is {found}; pass these inputs: {self}")
+
+            # Convert the input to the layout's dtype, with one flat row per sample.
             with np.errstate(over="ignore"):  # An overflow gives infinity, which is refused below.
                 array = np.ascontiguousarray(array, dtype).reshape(len(array), -1)
             finite = np.isfinite(array).all(1)
@@ -71,9 +78,12 @@ class InputLayout:
                     f"input {name} has missing or infinite values, the first in sample "
                     f"{finite.argmin()}; replace them with finite numbers"
                 )
-            raw = array.view(np.uint8)
-            whole_words = _pad_rows(raw, -raw.shape[1] % _WORD_BYTES)
-            columns.append(whole_words.view(np.int64))
+
+            # Reinterpret each row as bytes, fill up its last word, and reinterpret it as words. A
+            # row of 12 bytes needs −12 % 8 = 4 more.
+            row_bytes = array.view(np.uint8)
+            missing_bytes = -row_bytes.shape[1] % _WORD_BYTES
+            columns.append(_pad_rows(row_bytes, missing_bytes).view(np.int64))
         lengths = sorted({len(column) for column in columns})
         if len(lengths) > 1:
             raise BadDataError(f"the inputs have {lengths} samples; give all the same number")
@@ -91,11 +101,12 @@ class InputLayout:
         for name, dtype, shape in self.entries:
             size = math.prod(shape)
             words = math.ceil(size * np.dtype(dtype).itemsize / _WORD_BYTES)
+            # Copy this input's words, reinterpret them as its dtype, and cut off the padding.
             raw = rows[:, start : start + words].clone(memory_format=torch.contiguous_format)
             values = raw.view(getattr(torch, dtype))[:, :size]
             inputs[name] = values.reshape(len(rows), *shape).contiguous()
             start += words
-        is_tuple = list(inputs) == list(range(len(inputs)))
+        is_tuple = list(inputs) == list(range(len(inputs)))  # The names are 0, 1, …
         return tuple(inputs.values()) if is_tuple else inputs
 
 
@@ -117,7 +128,10 @@ class InputArrays:
 
     @staticmethod
     def of_samples(samples: Sequence[Any], stack: Callable[[list[Any]], Any]) -> InputArrays:
-        """Collect the inputs from one tuple or dictionary per sample."""
+        """Collect the inputs from one tuple or dictionary per sample.
+
+        `stack` converts the list of all samples' values of one input to an array (N, …).
+        """
         named = [_by_name(sample) for sample in samples]
         names = named[0].keys()
         for number, sample in enumerate(named):
@@ -137,11 +151,21 @@ def common_layout(splits: Sequence[InputArrays]) -> InputLayout:
     entries = []
     for name, array in splits[0].arrays.items():
         shape = array.shape[1:]
-        if array.dtype.kind != "f" and len(shape) == 1:  # Each split was padded separately.
+        are_integer_sequences = array.dtype.kind != "f" and len(shape) == 1
+        if are_integer_sequences:
+            # Each split was padded to its own longest sequence, so the layout takes the largest of
+            # their shapes (length,). A split that lacks this input is reported later, by `pack`.
             shape = max(split.arrays.get(name, array).shape[1:2] for split in splits)
         dtype = "float32" if array.dtype.kind == "f" else array.dtype.name
         entries.append((name, dtype, shape))
     return InputLayout(tuple(entries))
+
+
+class FlatInputs(tuple[Any, ...]):
+    """A tuple that marks its entries as separate inputs, which must not be stacked into one array.
+
+    The readers of PyTorch datasets create it from the inputs of an item (input, input, …, label).
+    """
 
 
 def has_several_inputs(samples: Sequence[Any]) -> bool:
@@ -155,22 +179,19 @@ def has_several_inputs(samples: Sequence[Any]) -> bool:
     if not isinstance(first, tuple | list):
         return isinstance(first, Mapping)
     has_arrays = any(getattr(entry, "ndim", 0) or _is_pil_image(entry) for entry in first)
-    if not has_arrays:
+    if not has_arrays:  # A sequence of plain numbers is a single feature vector.
         return False
     arrays = [np.asarray(entry) for sample in samples for entry in sample]
-    if len({array.shape for array in arrays}) > 1:
+    if len({array.shape for array in arrays}) > 1:  # Arrays of different shapes cannot be stacked.
         return True
-    # Stacked, up to three sequences of integers below 256 would be mistaken for an image.
+    # Arrays of one shape are stacked, with one exception. Up to three sequences of integers below
+    # 256, such as token IDs and their attention mask, would then be mistaken for an image.
     are_tokens = (
         arrays[0].ndim == 1
         and arrays[0].dtype.kind == "i"
         and all(array.dtype.kind in "bui" for array in arrays)
     )
     return are_tokens and len(first) <= 3 and max(array.max() for array in arrays) < 256
-
-
-class FlatInputs(tuple[Any, ...]):
-    """The inputs of a dataset item (input, input, …, label), which are never stacked."""
 
 
 def _pad_rows(array: np.ndarray, count: int) -> np.ndarray:
@@ -183,6 +204,7 @@ def _is_pil_image(value: Any) -> bool:
 
 
 def _by_name(inputs: Any) -> dict[Any, Any]:
+    """Return inputs as a dictionary. Inputs without names get the names 0, 1, …"""
     if isinstance(inputs, Mapping):
         return dict(inputs)
     return dict(enumerate(inputs if isinstance(inputs, tuple | list) else [inputs]))

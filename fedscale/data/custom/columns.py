@@ -1,12 +1,12 @@
 """Find the sample, label, client and split columns of an Arrow table.
 
-Columns are recognized by name, ignoring case: `SAMPLES`, `LABELS` and `TOKENS` list the usual
-names. The result is a `RawSplit`, whose samples are an array, undecoded images or a `Frame` of
-feature columns. The module `conversations` recognizes chat and instruction data, which needs no
-labels.
+Columns are recognized by name, ignoring case. For example, `LABELS` lists the usual names of the
+label column. A table of texts may have no labels, because a language model can train without them.
 
-`to_splits` divides a table by its split column, and `to_split` converts each part. It chooses the
-columns with `find_optional_label` and `_sample_column`, and decodes them with `read_samples`.
+`to_splits` divides a table by its split column, and `to_split` converts each part to a `RawSplit`.
+It finds the label and client columns with `find_optional_label`. The remaining columns are the
+inputs: either one column whose cells are entire samples, which `read_samples` decodes, or several
+feature columns, which are kept as a `Frame`.
 """
 
 from __future__ import annotations
@@ -62,31 +62,25 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
     Raises:
         BadDataError: a required column is missing or has an unsupported type.
     """
+    # Instruction data may nest several (input, output) pairs in a cell. Each pair becomes a row.
     columns = conversations._flatten_instances(columns)
     index_names = _index_columns(columns, client)
     names = [name for name in columns.column_names if name not in index_names]
-    # An unlabelled table of texts gives no label name, but the error to raise if a run needs one.
     label_name, client_name, no_label_error = find_optional_label(
         columns.select(names), label, client
     )
     input_names = [name for name in names if name not in (label_name, client_name)]
 
+    # The sample column is "" if the inputs are separate columns, as they are in unlabelled chats.
+    is_unlabelled = bool(no_label_error)
+    is_unlabelled_chat = is_unlabelled and conversations.has_conversations(columns)
+    sample_name = "" if is_unlabelled_chat else _sample_column(columns, input_names)
+
     items: np.ndarray | EncodedImages | Frame
-    is_dialogue = no_label_error and conversations.has_conversations(columns)
-    sample_name = "" if is_dialogue else _sample_column(columns, input_names)
-    note = ""
-    tokens = name_key(sample_name) in TOKENS
     if sample_name:
-        items, note = read_samples(columns[sample_name], sample_name)
-        if note:  # Only lists of token IDs are padded, and only padding gives a note.
-            tokens = True
-        if unused := [name for name in input_names if name != sample_name]:
-            ignored = (
-                f"only column {sample_name} is used as input; ignored: {join_first(unused, 8)}"
-            )
-            note = "; ".join(filter(None, [note, ignored]))
+        items, note, are_tokens = _read_sample_column(columns, sample_name, input_names)
     elif input_names:
-        items = Frame(columns.select(input_names))
+        items, note, are_tokens = Frame(columns.select(input_names)), "", False
     else:
         raise BadDataError(
             f"the table has only the label column {label_name}; add at least one column of input "
@@ -94,14 +88,38 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
         )
 
     clients = None if client_name is None else _values(columns[client_name])
-    labels = _read_labels(columns, label_name)
     split = RawSplit(
-        items, labels, clients, note, label_name, sample_name, tokens=tokens, lacks=no_label_error
+        items=items,
+        labels=_read_labels(columns, label_name),
+        clients=clients,
+        note=note,
+        label=label_name,
+        sample=sample_name,
+        tokens=are_tokens,
+        lacks=no_label_error,  # This error is raised later, unless the samples are read as texts.
     )
+    # The user is told about ignored index columns, except for plain row numbers.
     if named_index := [name for name in index_names if not name.startswith(_ROW_NUMBERS)]:
         split = split.with_notes(ignored_note("index columns", named_index))
-    # The revision marks files that earlier releases parsed differently; it enters the data's hash.
+    # The file's parser has recorded a revision number in the table. It is nonzero if earlier
+    # releases parsed the file differently, and then changes the data's hash.
     return replace(split, revision=FileFormat.of(columns).revision, client=client_name or "")
+
+
+def _read_sample_column(
+    columns: pa.Table, sample_name: str, input_names: Sequence[str]
+) -> tuple[np.ndarray | EncodedImages, str, bool]:
+    """Return a column's samples, a note for the user, and whether the samples are token IDs.
+
+    The note reports any padding, and the other input columns, which are ignored.
+    """
+    items, note = read_samples(columns[sample_name], sample_name)
+    was_padded = bool(note)  # Only lists of token IDs are ever padded.
+    are_tokens = was_padded or name_key(sample_name) in TOKENS
+    if unused := [name for name in input_names if name != sample_name]:
+        ignored = f"only column {sample_name} is used as input; ignored: {join_first(unused, 8)}"
+        note = f"{note}; {ignored}" if was_padded else ignored
+    return items, note, are_tokens
 
 
 def _read_labels(columns: pa.Table, label_name: str) -> Any:
@@ -117,8 +135,9 @@ def _read_labels(columns: pa.Table, label_name: str) -> Any:
 
 def check_client(names: Sequence[str], client: str) -> None:
     """Raise `BadDataError` if `data.client` is none of a training table's column `names`."""
-    # `client_keys` returns the names to look for: that of `client`, or the usual ones for "".
-    if client not in ("", NO_CLIENTS) and find_column(names, client_keys(client)) is None:
+    names_a_column = client not in ("", NO_CLIENTS)
+    # `client_keys` returns the column names that the setting accepts, in normalized form.
+    if names_a_column and find_column(names, client_keys(client)) is None:
         raise BadDataError(
             f"no column matches data.client={client}; the columns are "
             f"{join_first([*map(normalize_name, names)], 30)}, so set data.client to one of them"
@@ -147,7 +166,6 @@ def align_class_columns(
         The renumbered tables, the shared class names of each column, and notes for the user.
     """
     import pyarrow as pa
-    import pyarrow.compute as pc
 
     aligned = list(tables)
     notes = []
@@ -156,23 +174,35 @@ def align_class_columns(
         for name, classes in names[position].items():
             if name not in rows.column_names or not pa.types.is_integer(rows[name].type):
                 continue
-            # `codes[old]` is a class's new code; `codes` is None if none of them changes.
-            shared[name], codes, note = match_classes(shared.get(name, ()), classes)
+            # `match_classes` extends the names from the earlier tables by this table's new ones. It
+            # also returns the new code of each of this table's classes, or None if none changes.
+            shared[name], new_codes, note = match_classes(shared.get(name, ()), classes)
             if note:
                 notes.append(f"column {name}: {note}")
-            if codes is not None:
-                old = rows[name].cast(pa.int64())
-                new = pc.take(codes, pc.index_in(old, pa.array(range(len(codes)))))
-                renumbered = pc.coalesce(new, old)  # Codes without a name, such as −1, stay.
+            if new_codes is not None:
+                renumbered = _renumber_column(rows[name], new_codes)
                 place = rows.column_names.index(name)
                 aligned[position] = aligned[position].set_column(place, name, renumbered)
     return aligned, shared, notes
 
 
+def _renumber_column(column: pa.ChunkedArray, new_codes: np.ndarray) -> pa.ChunkedArray:
+    """Replace each code i by `new_codes[i]`. Codes outside that array, such as −1, are kept."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    old = column.cast(pa.int64())
+    # `index_in` keeps the codes 0, 1, … that have a new code, and turns all others into nulls.
+    # `take` passes the nulls through, and `coalesce` fills them with the old codes.
+    valid_codes = pc.index_in(old, pa.array(range(len(new_codes))))
+    return pc.coalesce(pc.take(new_codes, valid_codes), old)
+
+
 def _sample_column(columns: pa.Table, names: Sequence[str]) -> str:
     """Return the name of the column whose cells are entire samples, such as images or lists.
 
-    Return "" if every column is a scalar feature.
+    A column with one of the usual names (`SAMPLES`) is preferred. Otherwise, return "" if the table
+    holds chats, whose lists of messages are read elsewhere, or if all columns are scalar features.
 
     Raises:
         BadDataError: several columns could hold the samples.
@@ -201,38 +231,63 @@ def find_optional_label(
 ) -> tuple[str, str | None, str]:
     """Find a table's label and client ID columns, allowing text data to have no labels.
 
-    Return (label column, client column or None, error message). For an unlabelled table of texts,
-    the label column is "" and the message says that none was found; otherwise the message is "".
+    Args:
+        columns: the table.
+        label, client: the settings `data.label` and `data.client`; empty to use the usual names.
+
+    Returns:
+        The label column, the client column or None, and an error message. The message is normally
+        "". For an unlabelled table of texts, the label column is "" instead, and the message is the
+        error to raise if labels turn out to be needed.
 
     Raises:
         BadDataError: the table has neither labels nor texts.
     """
-    names = columns.column_names
-    if not (label or find_column(names, LABELS)):
-        image_columns = [name for name in names if _holds_images(columns[name])]
-        label = find_column(image_columns, _MASKS) or ""
-    if (user := find_column(names, ["user"])) and user in conversations.find_layout(columns):
-        names.remove(user)  # It holds the user's messages, not client IDs.
+    requested_label = label or _default_mask_column(columns)
+    names = _label_and_client_candidates(columns, requested_label)
+    try:
+        label_name, client_name = find_label_and_client(names, requested_label, client)
+    except BadDataError as error:
+        has_text = any(is_prose(name, columns[name]) for name in columns.column_names)
+        if not requested_label and (has_text or conversations.has_conversations(columns)):
+            return "", find_column(names, client_keys(client)), str(error)
+        raise
+    return label_name, client_name, ""
 
-    # The column that would be the label may hold the responses of instruction data instead.
-    candidate = find_column(names, [name_key(label)] if label else LABELS) or ""
-    if label and conversations.is_response(columns, candidate):
+
+def _default_mask_column(columns: pa.Table) -> str:
+    """Return the column of segmentation masks in a table without a usual label column, or ""."""
+    if find_column(columns.column_names, LABELS):
+        return ""
+    image_columns = [name for name in columns.column_names if _holds_images(columns[name])]
+    return find_column(image_columns, _MASKS) or ""
+
+
+def _label_and_client_candidates(columns: pa.Table, label: str) -> list[str]:
+    """Return the column names, without parts of a conversation that look like labels or clients.
+
+    Raises:
+        BadDataError: `label` names the column of responses.
+    """
+    names = columns.column_names
+    # `find_layout` returns the columns that make up a conversation. If "user" is among them, it
+    # holds the user's messages, not client IDs.
+    user = find_column(names, ["user"])
+    if user and user in conversations.find_layout(columns):
+        names.remove(user)
+
+    # The responses of instruction data may be in a column with a usual label name, like "target".
+    label_name = find_column(names, [name_key(label)] if label else LABELS) or ""
+    if not conversations.is_response(columns, label_name):
+        return names
+    if label:
         raise BadDataError(
             f"data.label={label}: this column holds the responses of the instruction data, which "
             "are always the training targets; remove the setting, or name a column to partition "
             "the clients by, such as a category"
         )
-    try:
-        if not label and conversations.is_response(columns, candidate):
-            names.remove(candidate)  # It only has a usual label name, such as "target".
-        label_name, client_name = find_label_and_client(names, label, client)
-        return label_name, client_name, ""
-    except BadDataError as error:
-        has_text = any(is_prose(name, columns[name]) for name in columns.column_names)
-        may_be_unlabelled = not label and (has_text or conversations.has_conversations(columns))
-        if not may_be_unlabelled:
-            raise
-        return "", find_column(names, client_keys(client)), str(error)
+    names.remove(label_name)
+    return names
 
 
 def find_label_and_client(
@@ -279,29 +334,29 @@ def to_splits(
     # A column named "split" is an ordinary one if it holds numbers or was chosen as the label.
     if name is None or _is_number(columns[name].type) or (label and name_key(label) == "split"):
         return to_split(columns, label, client), None
-    split = np.array([str(value).strip().lower() for value in columns[name].to_pylist()])
+    row_splits = np.array([str(value).strip().lower() for value in columns[name].to_pylist()])
     columns = columns.drop_columns([name])
 
     def rows_of(split_names: Sequence[str]) -> np.ndarray | None:
-        """Return the mask of the rows with the first of these names that occurs."""
-        return next((split == word for word in split_names if word in split), None)
+        """Return the row mask of the first of these splits that has rows, or None if none has."""
+        return next((row_splits == word for word in split_names if word in row_splits), None)
 
     is_train = rows_of(TRAINS)
     is_test = rows_of(TESTS)
     if is_train is None:
         raise BadDataError(
             f"column {name} marks no training rows (its values are "
-            f"{', '.join(sorted(set(split))[:6])}); write 'train' in it for training rows and "
+            f"{', '.join(sorted(set(row_splits))[:6])}); write 'train' in it for training rows and "
             "'test' for test rows"
         )
     train = to_split(columns.filter(is_train), label, client)
     test = None if is_test is None else to_split(columns.filter(is_test), label, client)
     unused = ~is_train if is_test is None else ~(is_train | is_test)
     if unused.any():
-        kinds = ", ".join(sorted(set(split[unused]))[:3])
+        other_splits = ", ".join(sorted(set(row_splits[unused]))[:3])
         train = train.with_notes(
-            f"{int(unused.sum()):,} rows are ignored ({name}={kinds}), because they belong to "
-            "neither the training nor the test set"
+            f"{int(unused.sum()):,} rows are ignored ({name}={other_splits}), because they belong "
+            "to neither the training nor the test set"
         )
     return train, test
 
@@ -313,13 +368,14 @@ def _index_columns(frame: pa.Table, client: str = "") -> list[str]:
 
     An index named like a sample, label or client column counts as a regular column.
     """
-    index = (frame.schema.pandas_metadata or {}).get("index_columns", [])
-    known = {*SAMPLES, *LABELS, *client_keys(client)}
-    return [
-        name
-        for name in frame.column_names
-        if (name in index and name_key(name) not in known) or name.startswith(_ROW_NUMBERS)
-    ]
+    declared_index = (frame.schema.pandas_metadata or {}).get("index_columns", [])
+    regular_keys = {*SAMPLES, *LABELS, *client_keys(client)}
+    index_names = []
+    for name in frame.column_names:
+        is_declared = name in declared_index and name_key(name) not in regular_keys
+        if is_declared or name.startswith(_ROW_NUMBERS):
+            index_names.append(name)
+    return index_names
 
 
 def _is_number(kind: pa.DataType) -> bool:
@@ -335,11 +391,12 @@ def _holds_images(column: pa.ChunkedArray) -> bool:
     column_type = column.type
     if len(column) and (kinds.is_binary(column_type) or kinds.is_large_binary(column_type)):
         return bool((column[0].as_py() or b"").startswith((b"\x89PNG", b"\xff\xd8\xff")))
-    if kinds.is_struct(column_type):
+    if kinds.is_struct(column_type):  # Hugging Face stores an image as the struct {bytes, path}.
         return bool(column_type.get_field_index("bytes") >= 0)
     if kinds.is_dictionary(column_type):  # It has a `value_type` too, but is no list.
         return False
-    # An extension type wraps an ordinary one.
+    # An extension type wraps an ordinary one, its `storage_type`. A list type has the type of its
+    # items in `value_type`.
     storage = getattr(column_type, "storage_type", column_type)
     item_type = getattr(storage, "value_type", None)
     return hasattr(item_type, "value_type")  # a list of lists
@@ -361,7 +418,8 @@ def _is_scalar(kind: pa.DataType) -> bool:
 def find_column(names: Iterable[str], known: Iterable[str]) -> str | None:
     """Return the column among `names` that has one of the `known` names, ignoring case.
 
-    `known` is in order of preference. Return None if nothing matches.
+    `known` is in order of preference, and its names must be normalized by `name_key`, which turns
+    "Fine Label" into "fine_label". Return None if nothing matches.
     """
     # In reverse order, the first of several columns with the same key wins.
     by_key = {name_key(name): name for name in reversed(list(names))}
@@ -381,8 +439,10 @@ def _values(column: pa.ChunkedArray) -> np.ndarray:
     if kinds.is_dictionary(column.type):
         column = column.cast(column.type.value_type)
     if _is_string(column):
-        distinct = pc.unique(column)  # one Python string per distinct value, not per row
-        return np.array(distinct.to_pylist(), object)[pc.index_in(column, distinct).to_numpy()]
+        # To save memory, all rows with the same value refer to one Python string.
+        distinct = pc.unique(column)
+        strings = np.array(distinct.to_pylist(), object)
+        return strings[pc.index_in(column, distinct).to_numpy()]
     values = column.to_pylist()
     return np.array(values, dtype=object)
 
@@ -406,9 +466,13 @@ def read_samples(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray | Encod
 def _encoded_images(
     column: pa.ChunkedArray, name: str, field: str = "", has_path: bool = False
 ) -> EncodedImages:
-    """Wrap a column of image files, which are the cells themselves or their `field`.
+    """Wrap a column of image files, so that each image can be fetched by its row number.
 
-    With `has_path`, a cell without contents names a file in its field "path".
+    Args:
+        column: the column.
+        name: its name, for error messages.
+        field: if the cells are structs, the field that holds a file's bytes; otherwise "".
+        has_path: whether a struct without bytes gives the file's path in its field "path".
     """
     import pyarrow.compute as pc
 
@@ -476,6 +540,6 @@ def _padded(values: pa.Array, longest: int) -> np.ndarray:
 
     lengths = pc.list_value_length(values).to_numpy(zero_copy_only=False)
     numbers = np.full((len(values), longest), PAD, np.int64)
-    is_token = np.arange(longest) < lengths[:, None]
+    is_token = np.arange(longest) < lengths[:, None]  # (rows, longest)
     numbers[is_token] = values.flatten().to_numpy(zero_copy_only=False)
     return numbers

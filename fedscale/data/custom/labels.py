@@ -2,9 +2,7 @@
 
 Every sample gets a class index, because partitioning among clients needs one. Regression and
 multi-label data get stand-in classes for this purpose, and keep their true labels as `targets`.
-Notes are messages for the user: an `Info` is only printed, and a plain string is also saved as a
-warning. `normalize_name` applies Unicode normalization, and `name_key` also ignores case and
-spacing.
+`encode_labels` decides which kind of labels a dataset has, and calls the encoder for that kind.
 
 The code tests NumPy's `dtype.kind`: "b" is Boolean, "i" and "u" are signed and unsigned integers,
 "f" is floating point, "U" is a string, "S" a byte string and "O" a Python object.
@@ -28,6 +26,7 @@ HELD_OUT = 5
 """Without a test set, one in this many samples of each class is held out."""
 MANY_CLASSES = 100
 """Number of integer classes above which a warning may suggest regression."""
+# An `Info` is a message that is only printed. A plain string is also saved as a run's warning.
 REGRESSION_NOTE = Info(
     "the labels are not integers, so the task is regression (task.name=regression)"
 )
@@ -47,11 +46,12 @@ class EncodedLabels:
         names: the class names.
         numbers: (N,) the class index of each sample.
         notes: messages for the user.
-        corrected: whether the earliest releases read these labels differently, so that their
-            results must not be reused.
-        revision: the number of the latest reader bug fix that affects this data, or 0 if none does.
         targets: regression targets (N,), multi-label indicators (N, K) or masks (N, H, W); None for
             classification.
+        revision: the number of the latest bug fix that changed how these labels are read, or 0 if
+            none did. It enters the dataset's hash, so results from before the fix are not reused.
+        corrected: whether one of the earliest fixes, which have no number, changed how these labels
+            are read. It enters the hash in the same way.
     """
 
     names: tuple[str, ...]
@@ -66,6 +66,7 @@ class EncodedLabels:
         """The label type: "classes", "numbers" (regression), "several" (multi-label) or "masks"."""
         if self.targets is None:
             return "classes"
+        # Targets with 1, 2 and 3 axes are regression targets, multi-label indicators and masks.
         return ("numbers", "several", "masks")[self.targets.ndim - 1]
 
 
@@ -86,6 +87,7 @@ def encode_labels(
             set, or a regression target is not a number.
     """
     splits = [train] if test is None else [train, test]
+    # A one-hot matrix is not multi-label data; `_validate_labels` converts it to class indices.
     if all(map(_is_binary_matrix, splits)) and not all(map(_is_one_hot, splits)):
         return encode_multilabel(train, test, known)
     all_labels = np.concatenate([_validate_labels(split) for split in splits])
@@ -105,7 +107,8 @@ def _encode_classes(all_labels: np.ndarray, train_size: int, known: Sequence[str
     """
     if all_labels.dtype.kind == "f":
         all_labels = _to_integers(all_labels)
-    classes, numbers = _factorize(all_labels)  # the sorted distinct labels, and each sample's index
+    # `classes` has the sorted distinct labels, and `indices` has each sample's position among them.
+    classes, indices = _factorize(all_labels)
     are_integers = all_labels.dtype.kind == "i"
     has_negatives = are_integers and len(all_labels) and all_labels.min() < 0
     if has_negatives and classes.tolist() != [-1, 1]:  # ±1 is a common coding of two classes.
@@ -116,32 +119,38 @@ def _encode_classes(all_labels: np.ndarray, train_size: int, known: Sequence[str
 
     names = [str(name) for name in classes]
     if known and are_integers and len(known) > classes[-1]:  # Even the largest label has a name.
-        names = [known[number] for number in classes]
-    # Names that are equal after Unicode normalization are merged. The earliest releases kept them
-    # apart, so this counts as a correction.
-    corrected = all_labels.dtype.kind == "U" and _has_equal_spellings(names)
-    if corrected:
-        names, new_numbers = merge_spellings(names)
-        numbers = new_numbers[numbers]
+        names = [known[label] for label in classes]
 
+    # Two kinds of duplicate names are merged. The first are equal after Unicode normalization.
+    has_unicode_duplicates = all_labels.dtype.kind == "U" and _has_equal_spellings(names)
+    if has_unicode_duplicates:
+        names, merged_index = merge_spellings(names)
+        indices = merged_index[indices]
+
+    # The second differ only by a final dot.
     notes = []
     normalized = [normalize_name(name) for name in names]
     dotted = _dotted_duplicates(normalized)
     if dotted:
         undotted = [name.rstrip(".") if name in dotted else name for name in normalized]
-        names, new_numbers = merge_spellings(undotted)
-        numbers = new_numbers[numbers]
+        names, merged_index = merge_spellings(undotted)
+        indices = merged_index[indices]
         listed = join_first([repr(name) for name in dotted])
         notes.append(
             f"the labels {listed} are merged with the same labels without the final dot; rename "
             "them if they are different classes"
         )
 
-    _check_classes(names, numbers[:train_size])
-    notes += _label_warnings(names, numbers, are_integers)
-    final_names = tuple(normalize_name(name) for name in names)
-    revision = 1 if dotted else 0  # Merging dotted labels is bug fix number 1 of the readers.
-    return EncodedLabels(final_names, numbers, tuple(notes), corrected, revision=revision)
+    _check_classes(names, indices[:train_size])
+    notes += _label_warnings(names, indices, are_integers)
+    return EncodedLabels(
+        names=tuple(normalize_name(name) for name in names),
+        numbers=indices,
+        notes=tuple(notes),
+        # Both merges are bug fixes: the first has no number, and the second has the number 1.
+        corrected=has_unicode_duplicates,
+        revision=1 if dotted else 0,
+    )
 
 
 def _to_integers(labels: np.ndarray) -> np.ndarray:
@@ -168,14 +177,14 @@ def _has_equal_spellings(names: Any) -> bool:
     return len({normalize_name(name) for name in names}) < len(names)
 
 
-def _check_classes(names: Sequence[str], training_numbers: np.ndarray) -> None:
+def _check_classes(names: Sequence[str], training_indices: np.ndarray) -> None:
     """Raise `BadDataError` unless there are two or more classes, each with a training sample."""
     if len(names) < 2:
         raise BadDataError(
             f"the dataset has {len(names)} class ({join_first(names)}); at least 2 are needed for "
             "classification, so check that the right labels were selected"
         )
-    unseen = np.flatnonzero(np.bincount(training_numbers, minlength=len(names)) == 0)
+    unseen = np.flatnonzero(np.bincount(training_indices, minlength=len(names)) == 0)
     if len(unseen):
         raise BadDataError(
             f"class {names[unseen[0]]} is in the test set but not in the training set; check its "
@@ -191,10 +200,13 @@ def _factorize(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     if values.dtype.kind == "i" and len(values) and 0 <= values.min() <= values.max() < len(values):
         # Small integers are counted, which is faster than sorting them.
         present = np.bincount(values) > 0
-        # A value's code is its rank among the values that are present.
+        # A value's code is its rank among the values that are present. If these are 0, 2 and 3,
+        # the table of ranks is [0, 0, 1, 2], which maps them to 0, 1 and 2.
         codes = values if present.all() else (np.cumsum(present) - 1)[values]
         return np.flatnonzero(present), codes.astype(np.int64)
-    if values.dtype.kind in "OU":  # sorting only the distinct strings is much faster
+    if values.dtype.kind in "OU":
+        # Sorting only the distinct strings is much faster than sorting all. The strings are first
+        # numbered in order of appearance, and `ranks` converts those codes to the sorted order.
         seen: dict[str, int] = {}
         first_seen_codes = [seen.setdefault(str(value), len(seen)) for value in values.tolist()]
         distinct, ranks = np.unique(np.array(list(seen), str), return_inverse=True)
@@ -208,8 +220,11 @@ def match_classes(
 ) -> tuple[tuple[str, ...], np.ndarray | None, str]:
     """Align the class names of one dataset split, `other`, with those of a `reference` split.
 
-    Lists without a common name are matched by index, unless they may be `disjoint`, as those of
-    two clients are.
+    For example, the reference (cat, dog) and the other names (dog, fox) give the combined names
+    (cat, dog, fox) and the new indices [1, 2].
+
+    If the lists have no name in common, they are assumed to name the same classes in the same
+    order. With `disjoint`, they are assumed to name different classes, as two clients' lists may.
 
     Returns:
         The reference names followed by any new ones; the index in that list of each name in
@@ -219,7 +234,8 @@ def match_classes(
     if not reference or tuple(reference[: len(other)]) == tuple(other):
         return tuple(reference or other), None, ""
     names = list(reference)
-    # An exact match takes precedence over one of the simplified names; −1 marks a new name.
+    # Each name is looked up as it is, and then by its `name_key`, which ignores case and spacing.
+    # A name that the reference lacks gets the code −1 for now.
     index = {name_key(name): number for number, name in enumerate(names)}
     index |= {name: number for number, name in enumerate(names)}
     codes = np.array([index.get(name, index.get(name_key(name), -1)) for name in other], np.int64)
@@ -255,6 +271,8 @@ def renumber(labels: np.ndarray, codes: np.ndarray | None, count: int) -> np.nda
         reordered = np.zeros((len(labels), count), labels.dtype)
         reordered[:, codes] = labels
         return reordered
+    # Some labels have no name if a matrix has another number of columns than there are names, or if
+    # a class index is out of range.
     if _is_binary_matrix(labels) or not np.isin(labels, np.arange(len(codes))).all():
         raise BadDataError(
             "the dataset's splits or files have different class names, and cannot be matched by "
@@ -264,6 +282,17 @@ def renumber(labels: np.ndarray, codes: np.ndarray | None, count: int) -> np.nda
     return codes[labels.astype(np.int64)]
 
 
+def _spelling_key(name: str) -> str:
+    """Return a name without differences of case, spacing and meaningless punctuation."""
+    # Meaningful punctuation is first replaced by characters that the last step does not remove. A
+    # leading or trailing hyphen becomes a minus sign, so that -1 differs from 1, and A- from A.
+    signed = re.sub(r"^-|-+$", lambda signs: "−" * len(signs[0]), normalize("NFKC", name))
+    # A separator between two digits becomes a middle dot, so that 1.2 differs from 12.
+    separated = re.sub(r"(?<=\d)[\W_](?=\d)", "·", signed)
+    # A name that consists only of punctuation is its own key.
+    return _PUNCTUATION.sub("", name_key(separated)) or name
+
+
 def similar_names(names: Sequence[str], noun: str) -> str:
     """Return a warning if some names differ only in case, spacing or punctuation, or else "".
 
@@ -271,12 +300,7 @@ def similar_names(names: Sequence[str], noun: str) -> str:
     """
     groups: dict[str, list[str]] = {}
     for name in names:
-        # Signs, as in -1 and A-, and separators between digits are replaced by characters that
-        # survive the removal of punctuation.
-        signed = re.sub(r"^-|-+$", lambda signs: "−" * len(signs[0]), normalize("NFKC", name))
-        separated = re.sub(r"(?<=\d)[\W_](?=\d)", "·", signed)  # 1.2 is not 12
-        key = _PUNCTUATION.sub("", name_key(separated)) or name
-        groups.setdefault(key, []).append(name)
+        groups.setdefault(_spelling_key(name), []).append(name)
     similar = [repr(name[:40]) for group in groups.values() if len(group) > 1 for name in group]
     if not similar:
         return ""
@@ -332,20 +356,29 @@ def encode_regression(
                 "predict; regression needs targets that vary, so check the label column"
             )
 
-    # A small training set gets fewer bins. Each edge is the largest target of its bin.
-    ordered = np.sort(values[:training])
-    bins = max(2, min(QUANTILE_BINS, len(ordered) // QUANTILE_BINS))
-    bin_ends = (np.arange(1, bins) * len(ordered)) // bins
-    edges = ordered[bin_ends - 1]
-    # With ties, an edge may equal the maximum, which would leave the last bin empty.
-    edges = np.unique(edges[edges < ordered[-1]])
-    if not len(edges):
-        edges = ordered[:1]
-    numbers = np.searchsorted(edges, values, side="left").astype(np.int64)
+    edges = _quantile_edges(values[:training])
+    bin_indices = np.searchsorted(edges, values, side="left").astype(np.int64)
     edge_texts = [f"{end:.4g}" for end in edges]
     between = [f"{lower} to {upper}" for lower, upper in pairwise(edge_texts)]
     names = [f"up to {edge_texts[0]}", *between, f"above {edge_texts[-1]}"]
-    return EncodedLabels(tuple(names), numbers, notes, targets=values.astype(np.float64))
+    return EncodedLabels(tuple(names), bin_indices, notes, targets=values.astype(np.float64))
+
+
+def _quantile_edges(targets: np.ndarray) -> np.ndarray:
+    """Return the edges that divide the targets into bins with equal numbers of samples.
+
+    An edge is the largest target of the bin below it. For example, the targets 1, 2, …, 30 form
+    three bins, with the edges 10 and 20.
+    """
+    ordered = np.sort(targets)
+    # A small training set gets fewer bins, so that each has about `QUANTILE_BINS` samples or more.
+    bins = max(2, min(QUANTILE_BINS, len(ordered) // QUANTILE_BINS))
+    bin_ends = (np.arange(1, bins) * len(ordered)) // bins
+    edges = ordered[bin_ends - 1]
+    # With ties, edges may repeat or equal the maximum. Either would leave a bin empty.
+    edges = np.unique(edges[edges < ordered[-1]])
+    # If no edge remains, the smallest target forms one bin, and all larger ones form the other.
+    return edges if len(edges) else ordered[:1]
 
 
 def encode_multilabel(
@@ -372,7 +405,7 @@ def encode_multilabel(
     width = train.shape[1]
     names = tuple(known) if len(known) == width else tuple(str(label) for label in range(width))
     counts = flags[: len(train)].sum(0)
-    if np.isin(counts, (0, len(train))).all():
+    if np.isin(counts, (0, len(train))).all():  # Each label is on no sample or on all of them.
         raise BadDataError(
             "all training samples have the same labels: there is nothing to predict; check that "
             "the right label columns were selected"
@@ -402,16 +435,19 @@ def merge_spellings(names: Sequence[str]) -> tuple[list[str], np.ndarray]:
     return list(index), np.array(codes)
 
 
-def _label_warnings(names: Sequence[str], numbers: np.ndarray, integers: bool) -> Iterator[str]:
-    """Warn about labels that look like regression targets, typos or inconsistent spellings."""
+def _label_warnings(names: Sequence[str], indices: np.ndarray, integers: bool) -> Iterator[str]:
+    """Warn about labels that look like regression targets, typos or inconsistent spellings.
+
+    `indices` has each sample's class index, and `integers` says whether the labels were integers.
+    """
     # Integers look like quantities if there are many, with fewer than 20 samples each on average.
-    if integers and len(names) > max(MANY_CLASSES, len(numbers) / 20):
+    if integers and len(names) > max(MANY_CLASSES, len(indices) / 20):
         yield (
             f"the labels are {len(names):,} distinct integers, each treated as a class; set "
             "task.name=regression if they are quantities"
         )
     else:
-        rare = [names[n] for n in np.flatnonzero(np.bincount(numbers) == 1).tolist()]
+        rare = [names[n] for n in np.flatnonzero(np.bincount(indices) == 1).tolist()]
         if rare:
             yield f"these classes have a single sample: {join_first([repr(name) for name in rare])}"
     if not integers and all(map(_is_number, names)):
@@ -437,7 +473,8 @@ def _validate_labels(column: Any) -> np.ndarray:
         labels = labels[:, 0]
     if _is_binary_matrix(labels) and _is_one_hot(labels):
         labels = labels.argmax(1)
-    # Missing values are reported before a wrong shape, also in a matrix of floats.
+    # A matrix is rejected below. If it holds floats, it is checked for missing values first,
+    # because a NaN may be the only reason why it was not recognized as a matrix of zeros and ones.
     may_be_missing = labels.ndim == 1 or (labels.ndim > 1 and labels.dtype.kind == "f")
     if may_be_missing and (missing := count_missing(labels)):
         raise BadDataError(
@@ -512,11 +549,11 @@ def encode_clients(train: np.ndarray | None, test: np.ndarray | None) -> np.ndar
     parts = [_clients(train)]
     if test is not None and not count_missing(np.asarray(test)):
         parts.append(_clients(test))
-    names, numbers = _factorize(np.concatenate(parts))
+    names, indices = _factorize(np.concatenate(parts))
     if names.dtype.kind == "U" and _has_equal_spellings(names):
-        _, new_numbers = merge_spellings(names.tolist())
-        numbers = new_numbers[numbers]
-    return numbers
+        _, merged_index = merge_spellings(names.tolist())
+        indices = merged_index[indices]
+    return indices
 
 
 def _clients(column: np.ndarray) -> np.ndarray:

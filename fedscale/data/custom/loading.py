@@ -4,14 +4,14 @@
 worker starts. Files are decoded into the disk cache, which all processes on a machine memory-map.
 Data passed as Python objects stays in this process, in `held`.
 
-A `data.name` is a path, a Hugging Face ID (`HUB_PREFIX`), a built-in dataset in `_named.NAMED`, or
-the name that `register_dataset` gave to Python objects (`ARRAYS_PREFIX`). Everything else refers to
-a dataset by `sha`, the hash of its content. Among the `ReadOptions`, `side` is the image size,
-`amounts` asks for regression, and `_encoding` states what the values in segmentation masks mean.
+The setting `data.name` is a path, a Hugging Face ID, the name of a built-in table or text dataset,
+or the name that `register_dataset` gave to Python objects. Inspection yields the SHA-256 hash of
+the dataset's content, `sha`. A run records that hash, and `load` later finds the data by it.
 
-Python objects are registered before a run's settings are known. Registration therefore stores
-functions that convert them again if the settings ask for another reading, and defers the errors
-that such settings could resolve.
+Python objects are registered before a run's settings are known. The settings may then ask for
+another reading of the same objects, such as integer labels as regression targets. Registration
+therefore also stores functions that convert the objects again, and defers the errors that such a
+reading could resolve. `_in_memory` calls these functions once the settings are known.
 """
 
 from __future__ import annotations
@@ -79,9 +79,11 @@ class _Source(NamedTuple):
 
     Attributes:
         seconds: the duration of a complete check for changes.
+        sha256: the hash of all of the dataset's content.
         read: parses the training and test splits.
         unchanged: a quick check for changes.
-        hash_read: for a folder, returns the hash of its files with the given paths.
+        hash_read: takes the paths of the files that `read` has used, and returns their hash. Runs
+            record this hash, so that an unread file, such as a README, does not affect run IDs.
     """
 
     seconds: float
@@ -106,22 +108,30 @@ class _Inspection(NamedTuple):
 
 held: dict[str, UserData] = {}
 """Datasets that were passed as Python objects, keyed by content hash."""
-_regression_loaders: dict[str, Callable[[], str]] = {}
-"""For each in-memory dataset, a function that registers it for regression and returns its hash."""
-_classification_errors: dict[str, str] = {}
-"""For in-memory datasets that suit only regression, the error to raise for classification."""
-_mask_loaders: dict[str, Callable[[MaskEncoding], str]] = {}
-"""For in-memory masks, a function that registers them with stated classes and returns the hash."""
-_mask_errors: dict[str, str] = {}
-"""For in-memory masks whose classes are ambiguous, the error to raise unless they are stated."""
-_client_loaders: dict[str, Callable[[str], str]] = {}
-"""For each in-memory dataset, a function from a client column to the hash of that reading."""
 divided: set[str] = set()
-"""The names of the in-memory datasets that were passed client by client."""
+"""The names of the in-memory datasets that were passed client by client. Selecting one of them
+implies `data.partition=natural`."""
+
+# The next three dicts map a dataset's hash to a function. The function adds another reading of that
+# dataset to `held`, and returns the hash of the new reading.
+_regression_loaders: dict[str, Callable[[], str]] = {}
+"""The functions that read a dataset's labels as regression targets."""
+_mask_loaders: dict[str, Callable[[MaskEncoding], str]] = {}
+"""The functions that read segmentation masks, given the class that each pixel value stands for."""
+_client_loaders: dict[str, Callable[[str], str]] = {}
+"""The functions that read a dataset with the client IDs from a given column."""
+
+# The next two dicts map a dataset's hash to the message of a deferred error.
+_classification_errors: dict[str, str] = {}
+"""For labels that are invalid as classes, the error to raise unless the task is regression."""
+_mask_errors: dict[str, str] = {}
+"""For masks with ambiguous pixel values, the error to raise unless the settings explain them."""
+
 _checked: dict[tuple[str, ReadOptions, bool], _Inspection] = {}
 """The latest inspection of each (path, options, natural) that `inspect_dataset` has been given."""
 _earlier_hashes: dict[str, str] = {}
-"""The current hash of each inspected folder, by the hash that earlier releases gave it."""
+"""Maps the hash that earlier releases gave an inspected folder to its current hash. The two differ
+because those releases also hashed the files that they did not read."""
 _logged: set[tuple[str, str]] = set()
 """The (dataset hash, note) pairs that have already been logged."""
 
@@ -136,8 +146,8 @@ def resolve_path(name: str) -> str:
 def exists(name: str) -> bool:
     """Return whether a `data.name` value refers to a dataset that this module can load.
 
-    That is true for Hugging Face datasets, in-memory data, built-in datasets with a content
-    hash, and existing paths.
+    That is true for Hugging Face datasets, in-memory data, built-in tables and texts, and existing
+    paths.
     """
     return (
         name.startswith((HUB_PREFIX, ARRAYS_PREFIX))
@@ -156,9 +166,11 @@ def register_dataset(value: Any) -> str:
     Raises:
         BadDataError: the data is invalid or of an unsupported type.
     """
+    # This is each client's data if `value` is divided among clients, and otherwise None.
     clients = objects.find_clients(value)
+    # Both readers return the pair (training split, test split or None).
     sha = _register_splits(
-        *objects.read_clients(clients) if clients else objects.read_object(value)
+        *(objects.read_clients(clients) if clients else objects.read_object(value))
     )
 
     @cache
@@ -167,9 +179,11 @@ def register_dataset(value: Any) -> str:
         train, test = (
             objects.read_clients(clients) if clients else objects.read_object(value, client)
         )
-        # `train.client` is set if the reader has used the setting. Otherwise, the only valid value
-        # is `NO_CLIENTS`, and only for data that has no clients anyway.
-        if not train.client and (client != NO_CLIENTS or train.clients is not None):
+        # The reader records in `train.client` the column from which it took the client IDs.
+        has_client_column = bool(train.client)
+        # The value `NO_CLIENTS` asks for no clients, so it needs no column if the data has none.
+        has_no_clients_as_asked = client == NO_CLIENTS and train.clients is None
+        if not (has_client_column or has_no_clients_as_asked):
             raise BadDataError(
                 f"data.client={client}: the data is not a table with such a column; remove the "
                 "setting"
@@ -192,20 +206,27 @@ def _register_splits(train: RawSplit, test: RawSplit | None) -> str:
         """Keep the samples in memory. A `Decoder` yields them in batches, which are joined."""
         return np.concatenate(list(items)) if isinstance(items, Decoder) else items
 
+    # `convert_splits` validates and encodes the splits. It returns the dataset, and a flag that
+    # matters only for cached files. `amounts` makes it read integer labels as regression targets.
     @cache
     def as_regression() -> str:
-        return _register(convert_splits(train, test, store, amounts=True)[0])
+        data, _ = convert_splits(train, test, store, amounts=True)
+        return _register(data)
 
     @cache
     def as_masks(encoding: MaskEncoding) -> str:
-        data = convert_splits(train, test, store, encoding=encoding)[0]
+        data, _ = convert_splits(train, test, store, encoding=encoding)
         return _register(data, np.array(encoding))
 
+    # The default reading gives the dataset its hash. If it fails with an error that the run's
+    # settings may still resolve, another reading provides the hash, and the error is deferred.
     try:
         sha = _register(convert_splits(train, test, store)[0])
-    except AmbiguousMasksError as error:  # Settings that follow may still state the classes.
-        # This provisional reading only gives the dataset a name, so its notes are dropped.
-        data = convert_splits(train, test, store, encoding=ANY_VALUE)[0]
+    except AmbiguousMasksError as error:  # The settings may still explain the pixel values.
+        # `ANY_VALUE` accepts all masks by merging their nonzero values into one class. The hash
+        # must therefore cover the original masks too. No run uses this provisional reading, so its
+        # notes for the user are dropped.
+        data, _ = convert_splits(train, test, store, encoding=ANY_VALUE)
         sha = _register(data, _hash_masks(train, test))
         held[sha] = replace(held[sha], metadata=replace(held[sha].metadata, notes=()))
         _mask_errors[sha] = str(error)
@@ -223,15 +244,17 @@ def _register_splits(train: RawSplit, test: RawSplit | None) -> str:
 
 def _hash_masks(*splits: RawSplit | None) -> np.ndarray:
     """Return an array with the hash of each split's original masks."""
-    # The masks take the place of the samples, with placeholder labels.
-    labels = [RawSplit(split.labels, np.zeros(len(split.labels))) for split in splits if split]
-    return np.array([hashing.hash_splits((split, None)) for split in labels])
+    # `hash_splits` takes a (train, test) pair of splits. Each split's masks are passed to it as the
+    # samples of a training split with placeholder labels.
+    mask_splits = [RawSplit(split.labels, np.zeros(len(split.labels))) for split in splits if split]
+    return np.array([hashing.hash_splits((split, None)) for split in mask_splits])
 
 
 def _register(data: UserData, *more: np.ndarray) -> str:
-    """Add a dataset to this process's in-memory registry; return the hash of it and `more`."""
+    """Add a dataset to `held` and return its hash, which also covers the arrays in `more`."""
     targets = () if data.targets is None else (data.targets,)
     arrays = list(hashing.content_arrays(data.items))
+    # Samples with several inputs are packed into rows, whose layout is part of the content.
     if layout := InputLayout.read(data.metadata.preprocessing):
         arrays.append(np.array([repr(layout.entries)]))
     sha = hashing.hash_arrays(*arrays, data.labels, data.testing, data.clients, *targets, *more)
@@ -244,29 +267,40 @@ def inspect_dataset(
 ) -> DatasetMetadata:
     """Return a dataset's metadata, reading and caching the dataset on first use.
 
-    Of a folder that was listed a moment ago, only some files are checked for changes, so that large
-    sweeps are planned quickly. `natural` says whether the run asks for natural clients, which
-    decides whether the outer folders of A/B/FILE are clients or classes.
+    A large sweep inspects the same dataset many times. If a folder was listed a moment ago, only a
+    sample of its files is therefore checked for changes.
+
+    Args:
+        name: the value of `data.name`.
+        options: the settings that control reading.
+        natural: whether the run keeps the dataset's own clients (`data.partition=natural`). If the
+            files are nested as A/B/FILE, this decides whether A is a client or a class.
 
     Raises:
         BadDataError: the dataset is missing or invalid.
     """
     if name.startswith(ARRAYS_PREFIX):
         return _inspect_in_memory(name, options)
-    path = name if name.startswith(HUB_PREFIX) or _named.find(name) else resolve_path(name)
+    is_on_hub = name.startswith(HUB_PREFIX)
+    # `_named.find` returns the built-in dataset of this name, unless a local path hides it. Such a
+    # name and a Hugging Face ID stay as they are, and any other name becomes an absolute path.
+    path = name if is_on_hub or _named.find(name) else resolve_path(name)
     if (path, options, natural) in _checked:
         expiry, unchanged, metadata = _checked[path, options, natural]
-        if time.monotonic() < expiry and unchanged() and cached_metadata(metadata.sha256, options):
+        is_up_to_date = time.monotonic() < expiry and unchanged()
+        # The decoded dataset may have been deleted from the disk cache in the meantime.
+        if is_up_to_date and cached_metadata(metadata.sha256, options):
             return metadata
 
     is_path = os.path.isabs(path)
     if is_path:
         source = _open_files(path, options, natural=natural)
-    elif name.startswith(HUB_PREFIX):
+    elif is_on_hub:
         source = _open_hub(path, options)
     else:
         source = _open_named(path, options)
     try:
+        # This calls `source.read` and decodes the data only if the disk cache does not have it.
         metadata = cached.ensure_cached(
             source.sha256, name, options, source.read, natural, source.hash_read
         )
@@ -298,9 +332,9 @@ def _inspect_in_memory(name: str, options: ReadOptions) -> DatasetMetadata:
 
 
 def with_current_hashes(stored: Any) -> Any:
-    """Return stored JSON values in which the inspected folders have their current hashes.
+    """Return JSON values with each earlier hash of an inspected folder replaced by its current one.
 
-    Earlier releases also hashed the files that they did not read, such as a README.
+    This makes settings that an earlier release has stored comparable with current settings.
     """
     if not _earlier_hashes:
         return stored
@@ -309,9 +343,13 @@ def with_current_hashes(stored: Any) -> Any:
 
 
 def with_earlier_hashes(settings: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the forms that a run's flat settings had with those earlier hashes, if any."""
-    # Either hash may have had its earlier value, so `forms` grows to all combinations. Its first
-    # entry is the current form, which is not returned.
+    """Return the other forms in which earlier releases may have stored a run's flat settings.
+
+    A run has up to two data hashes: those of its dataset and of its public dataset. If both have an
+    earlier value, there are three other forms, with the first, the second or both replaced.
+    """
+    # The list starts with the current form, which is not returned. Each replacement is applied to
+    # all forms so far, which produces the combinations.
     forms = [dict(settings)]
     for earlier, current in _earlier_hashes.items():
         keys = [
@@ -322,7 +360,10 @@ def with_earlier_hashes(settings: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 
 def _check_masks(name: str, sha: str) -> None:
-    """Raise a ValueError if the in-memory masks with this hash need their classes stated."""
+    """Raise the deferred error of in-memory masks whose pixel values are still ambiguous.
+
+    `data.component` calls this with the hash of the reading that a run's settings have selected.
+    """
     if sha in _mask_errors:
         raise ValueError(f"data.name={name}: {_mask_errors[sha]}")
 
@@ -344,6 +385,8 @@ def omit_reported(warnings: str) -> str:
     Dataset warnings are logged before training and also saved in the results' `warnings` column.
     Pass that column's value through this function before printing it, to avoid repeating them.
     """
+    # The column joins warnings of the form "data.name=NAME: NOTE" with "; ". Longer notes are
+    # removed first, because a note may contain a shorter one.
     for note in sorted({note for _, note in _logged}, key=len, reverse=True):
         warnings = re.sub(rf"data\.name=[^;]*?: {re.escape(note)}(; |$)", "", warnings)
     return warnings.removesuffix("; ")
@@ -357,6 +400,7 @@ def cached_metadata(sha: str, options: ReadOptions = DEFAULT_OPTIONS) -> Dataset
         metadata = cached.read_metadata(cached.entry_path(sha, options))
     except (OSError, ValueError):
         return None
+    # `_hashes` has the dataset's current hash and, if it differs, that of earlier releases.
     return metadata if sha in metadata._hashes else None
 
 
@@ -392,6 +436,7 @@ def load(
         DataUnavailableError: the dataset is missing or has changed.
     """
     if sha not in held and cached_metadata(sha, options) is None:
+        # This machine has not cached the dataset yet. Inspecting it does so, and yields its hashes.
         try:
             changed = sha not in inspect_dataset(name, options, natural)._hashes
         except BadDataError as error:
@@ -422,12 +467,15 @@ def _in_memory(sha: str, options: ReadOptions) -> UserData:
         sha = _client_loaders[sha](options.client)
     data = held[sha]
     _reject_file_options(options)
-    if sha in _classification_errors and not options.amounts:
+    is_regression = options.amounts
+    if sha in _classification_errors and not is_regression:
         raise BadDataError(_classification_errors[sha])
-    if options.amounts and data.metadata.labels_are == "classes":
+    if is_regression and data.metadata.labels_are == "classes":
         sha = _regression_loaders[sha]()
         data = held[sha]
-    if any(options._encoding) and sha in _mask_loaders:
+    # `_encoding` is the pair of settings `data.mask_classes` and `data.mask_ignore`.
+    explains_mask_values = any(options._encoding)
+    if explains_mask_values and sha in _mask_loaders:
         sha = _mask_loaders[sha](options._encoding)
         data = held[sha]
     return _resized(data, sha, options)
@@ -467,6 +515,7 @@ def _resized(data: UserData, sha: str, options: ReadOptions) -> UserData:
     key = f"{sha}-{options.side}"
     if key not in held:
         items = resize_to_square(data.items, options.side)
+        # `in_scale` says that the samples can be used without standardization.
         metadata = replace(
             data.metadata, shape=items.shape[1:], dtype=str(items.dtype), in_scale=True
         )
@@ -488,11 +537,14 @@ def _open_files(
     started = time.monotonic()
     if not os.path.exists(path):
         raise BadDataError("there is no such file or folder; check the path in data.name")
-    contents: dict[str, bytes] = {}  # `hash_files` keeps each file's digest here for `hash_read`.
+    # `hash_files` adds each file's digest to this dict, so `hash_read` need not read it again.
+    digests: dict[str, bytes] = {}
     try:
         files = select(path)
-        duration = time.monotonic() - started + 0.002  # plus the fixed cost of a cache look-up
-        sha = hashing.hash_files(path, files, cached.root(), contents)
+        # A later check for changes lists the files again, and finds their hash in a cache unless
+        # they have changed. It thus takes the time of the listing, plus about 2 ms for the look-up.
+        duration = time.monotonic() - started + 0.002
+        sha = hashing.hash_files(path, files, cached.root(), digests)
     except OSError as error:
         raise BadDataError(
             f"the files cannot be read: {error.strerror or error}; check that the dataset's files "
@@ -507,8 +559,9 @@ def _open_files(
         # The reader of a single file reports no paths, which also means that everything was read.
         if not used or len(used) == len(files):
             return sha
-        return hashing.hash_files(path, used, cached.root(), contents)
+        return hashing.hash_files(path, used, cached.root(), digests)
 
+    # `_spot_check` returns a function that checks the sizes and change times of a sample of files.
     return _Source(duration, sha, read, _spot_check(path, files), hash_read)
 
 
@@ -525,6 +578,7 @@ def _open_named(name: str, options: ReadOptions) -> _Source:
         folder = sources.find(dataset.source) or sources.fetch(dataset.source)
     except sources.DataUnavailableError as error:
         raise BadDataError(str(error)) from None
+    # The files are hashed like a user's files, but the dataset has its own reader.
     source = _open_files(str(folder), options, lambda _: _named.files_of(dataset, folder))
     return source._replace(
         # The tag distinguishes datasets that are read from the same files in different ways.
@@ -535,6 +589,7 @@ def _open_named(name: str, options: ReadOptions) -> _Source:
 
 
 def _open_hub(path: str, options: ReadOptions) -> _Source:
+    """Load a Hugging Face dataset and hash it. Unlike files, it has to be parsed to be hashed."""
     started = time.monotonic()
     tables = hub.read_splits(hub.load(path.removeprefix(HUB_PREFIX)), options.label, options.client)
     sha = hashing.hash_splits(tables)
