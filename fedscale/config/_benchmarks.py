@@ -2,9 +2,10 @@
 
 A benchmark fixes the "conditions" of an experiment, which all methods must share, such as the data,
 the model and the number of rounds. A method adds only its own components and hyperparameters.
-Throughout, `values` holds the fields of the `RunConfig` being built. A slot, such as "merge", is a
-field that holds a component, and `BASES` and `DEFAULTS` give each slot's base class and default.
-The slot "regime" holds the communication protocol.
+
+`starting_values` builds the fields of a `RunConfig` in a dict, which all its helpers call `values`.
+It starts from FedAvg, and then applies the benchmark's settings, the method's components, and the
+benchmark's hyperparameters for that method. The caller applies the user's overrides afterwards.
 """
 
 from __future__ import annotations
@@ -44,9 +45,10 @@ _NEUTRAL: dict[str, Part] = {
     "regime": Server(),
     "head": Trained(),
 }
-"""FedAvg's components, to which a benchmark's settings are applied."""
+"""FedAvg's components, to which a benchmark's settings are applied. The keys are slots: fields of
+`RunConfig` that hold a component. The slot "regime" holds the communication protocol."""
 _LEARNING_RATES = ("local.lr", "local.prompt_lr")
-"""A method's values of these suit the model of its own preset, so a benchmark replaces them."""
+"""A method's own learning rates were chosen for another model, so a benchmark does not use them."""
 
 
 @cache
@@ -80,8 +82,11 @@ def find(benchmark: Any) -> Benchmark:
             f"benchmark={benchmark!s:.70}: unknown benchmark; {did_you_mean}use one of "
             f"{', '.join(names())}, or your own fs.Benchmark as FILE.py:NAME"
         )
-    # `SCALES` is keyed by family of methods, and the family "prompts" has every scale.
-    if not benchmark._is_built_in and benchmark.name in (*names(), *SCALES["prompts"]):
+    # A scale, such as "offline" or "paper", selects a method's preset data and model. Runs record
+    # their benchmark's name in the same field as a scale, so the names must differ. `SCALES` lists
+    # the scales of each family of methods, and the family "prompts" has all of them.
+    scale_names = SCALES["prompts"]
+    if not benchmark._is_built_in and benchmark.name in (*names(), *scale_names):
         raise ConfigError(
             f"benchmark={benchmark.name}: a built-in benchmark or scale has this name, so their "
             "results would be confused; give your benchmark another name"
@@ -94,7 +99,7 @@ def choose(scale: str, benchmark: Any) -> Benchmark | None:
     if benchmark is None:
         return find(scale) if scale in names() else None
     chosen = find(benchmark)
-    if scale not in ("offline", chosen.name):
+    if scale not in ("offline", chosen.name):  # "offline" is the default, so it is no conflict.
         raise ConfigError(
             f"scale={scale}: the benchmark {chosen.name} has its own dataset and model; remove "
             "the scale or the benchmark"
@@ -103,6 +108,7 @@ def choose(scale: str, benchmark: Any) -> Benchmark | None:
 
 
 def _load(reference: str) -> Benchmark:
+    """Import the benchmark that FILE.py:NAME or package.module:NAME refers to."""
     location, _, name = reference.rpartition(":")
     members = vars(loading.load_module(location))
     found = {key: value for key, value in members.items() if isinstance(value, Benchmark)}
@@ -115,7 +121,10 @@ def _load(reference: str) -> Benchmark:
 
 
 def conditions(run: RunConfig) -> dict[str, Any]:
-    """Return the settings of a run that define its experiment, with custom data by content."""
+    """Return the settings of a run that define its experiment.
+
+    As in run IDs, custom data is identified by the hash of its content instead of by its path.
+    """
     return {key: value for key, value in run.content().items() if is_condition(key)}
 
 
@@ -135,9 +144,11 @@ def starting_values(
     Raises:
         ConfigError: The benchmark is invalid, or the method cannot run on it.
     """
-    check_methods(benchmark, name)
+    check_methods(benchmark, name)  # This reports misspelt method names in the benchmark.
     values = _benchmark_values(benchmark, name, changes)
-    _add_method(values, {"algorithm": algorithm} if algorithm else METHODS[name].parts, changes)
+    # `parts` defines the method. It maps fields of `RunConfig` to components or plain values.
+    parts: Mapping[str, Any] = {"algorithm": algorithm} if algorithm else METHODS[name].parts
+    _add_method(values, parts, changes)
     if tuned := benchmark._starting_values(name):  # the benchmark's hyperparameters for the method
         # A custom class must be selected before its own settings can be applied.
         if algorithm and any(key.startswith("algorithm.") for key in tuned):
@@ -160,16 +171,16 @@ def _benchmark_values(
     dataset = settings.get("data.name")
     user_replaces_dataset = changes.get("data.name", dataset) != dataset
     if benchmark._is_built_in and user_replaces_dataset:
-        del settings["data.name"]  # Creating the component would download the dataset.
-    # `overridden` lists the keys in which a run departs from its benchmark.
+        del settings["data.name"]  # Applying it would download a dataset that the run does not use.
+    # "overridden" will list the keys in which the run departs from its benchmark.
     values: dict[str, Any] = {**_NEUTRAL, "method": name, "scale": benchmark.name, "overridden": ""}
     try:
         if task := requested_task(settings):  # The task determines how labels are parsed.
             target_type = task._target_type
-            # The two flags say whether the labels are regression targets or segmentation masks.
-            values["data"] = values["data"].reading(
-                target_type == "continuous", target_type == "masks"
-            )
+            is_regression = target_type == "continuous"
+            is_segmentation = target_type == "masks"
+            # `reading` returns a copy of the data settings that parses the labels accordingly.
+            values["data"] = values["data"].reading(is_regression, is_segmentation)
         _apply(values, settings)
     except ConfigError as error:
         raise ConfigError(f"benchmark={benchmark.name}: {error}") from None
@@ -182,19 +193,25 @@ def _benchmark_values(
 
 
 def _apply(values: dict[str, Any], settings: Mapping[str, Any]) -> None:
-    """Apply settings and components to the fields of a `RunConfig`, in place."""
-    by_slot: dict[str, dict[str, Any]] = {}
+    """Apply settings and components to the fields of a `RunConfig`, in place.
+
+    A key is a slot ("merge"), whose component is replaced; a setting of a component ("local.lr");
+    or a plain field ("rounds").
+    """
+    # `BASES` and `DEFAULTS` map each slot to its base class and to its default component.
+    settings_by_slot: dict[str, dict[str, Any]] = {}
     for key, value in settings.items():
-        slot, dot, name = key.partition(".")
-        if slot in BASES and not dot:
-            values[slot] = resolve_component(slot, values.get(slot, DEFAULTS[slot]), value)
+        if key in BASES:
+            values[key] = resolve_component(key, values.get(key, DEFAULTS[key]), value)
             continue
         check_key(key, value)
-        if dot:
-            by_slot.setdefault(slot, {})[name] = value
+        if "." in key:
+            slot, _, setting = key.partition(".")
+            settings_by_slot.setdefault(slot, {})[setting] = value
         else:
             values[key] = value
-    for slot, slot_settings in by_slot.items():
+    # A component's settings are applied together, because one of them may select another class.
+    for slot, slot_settings in settings_by_slot.items():
         values[slot] = apply_overrides(values.get(slot, DEFAULTS[slot]), BASES[slot], slot_settings)
 
 
@@ -209,7 +226,9 @@ def _add_method(
     """Add the components that define a method, `parts`, to those of a benchmark, `values`."""
     name = values["method"]
     benchmark = values["scale"]
-    if parts.get("rounds") == 1 and str(changes.get("rounds", values["rounds"])) != "1":
+    is_one_shot = parts.get("rounds") == 1
+    # An override from the command line is still a string, so the rounds are compared as text.
+    if is_one_shot and str(changes.get("rounds", values["rounds"])) != "1":
         raise ConfigError(
             f"method={name}: this method communicates only once, but the benchmark {benchmark} "
             f"has {values['rounds']} rounds; add rounds=1, or choose another method"
@@ -221,24 +240,29 @@ def _add_method(
 
 
 def _add_algorithm(values: dict[str, Any], algorithm: Any, changes: Mapping[str, Any]) -> None:
-    """Add the protocol and the `preset` that an `Algorithm` declares.
+    """Add the communication protocol and the `preset` that an `Algorithm` declares.
 
-    A built-in `algorithm` is an instance. A custom one is a class, whose `preset` counts only if it
-    also declares a protocol.
+    The preset holds the algorithm's defaults for the rest of the run: components by slot, and
+    single settings by dotted key.
+
+    A built-in `algorithm` is an instance, which is stored in `values`. A custom one is a class,
+    which the caller of `starting_values` selects later. Its preset is used only if it also declares
+    a protocol.
     """
     is_built_in = isinstance(algorithm, Algorithm)
-    protocol = declarations.protocol(type(algorithm) if is_built_in else algorithm)  # "" for none
-    # A preset has components by slot and single settings by dotted key.
+    algorithm_class = type(algorithm) if is_built_in else algorithm
+    protocol = declarations.protocol(algorithm_class)  # a name such as "gossip", or "" for none
     preset: dict[str, Any] = dict(algorithm.preset) if is_built_in or protocol else {}
     if is_built_in:
         values["algorithm"] = algorithm
     if regime_name := preset.get("regime.name", protocol):
+        # `resolve_component` builds the protocol of this name as a replacement for a plain server.
         _set_protocol(values, resolve_component("regime", Server(), regime_name), changes)
     _add_components(values, preset, changes)
-    _apply(
-        values,
-        {key: value for key, value in preset.items() if "." in key and _belongs_to_method(key)},
-    )
+    single_settings = {
+        key: value for key, value in preset.items() if "." in key and _belongs_to_method(key)
+    }
+    _apply(values, single_settings)
 
 
 def _add_components(
@@ -248,38 +272,55 @@ def _add_components(
     for slot, part in parts.items():
         if not isinstance(part, Part) or is_condition(slot):
             continue
-        own = {k: vars(part)[k] for k in part.model_fields_set if _belongs_to_method(f"{slot}.{k}")}
-        differs_from_fedavg = bool(own) or type(part) is not type(_NEUTRAL.get(slot))
+        # A component is a pydantic model, whose `model_fields_set` names its explicit settings.
+        method_settings = {
+            setting: vars(part)[setting]
+            for setting in part.model_fields_set
+            if _belongs_to_method(f"{slot}.{setting}")
+        }
+        differs_from_fedavg = bool(method_settings) or type(part) is not type(_NEUTRAL.get(slot))
         if slot == "regime":
-            _set_protocol(values, make_component(type(part), own), changes)
-        elif differs_from_fedavg:
-            # With `combine`, the method's component inherits the benchmark's shared settings.
-            values[slot] = combine(values.get(slot), make_component(type(part), own))
+            _set_protocol(values, make_component(type(part), method_settings), changes)
+        elif differs_from_fedavg:  # Otherwise, the benchmark's component stays as it is.
+            # `combine` returns the method's component, completed with the settings that it has in
+            # common with the benchmark's component, such as `local.lr`.
+            values[slot] = combine(values.get(slot), make_component(type(part), method_settings))
 
 
 def _set_protocol(values: dict[str, Any], needed: Any, changes: Mapping[str, Any]) -> None:
-    """Give the benchmark's protocol the method's own settings, or refuse the method.
+    """Reconcile the communication protocol that a method needs with that of the benchmark.
 
     Args:
         values: The fields of the `RunConfig`.
         needed: The method's protocol, whose `key` is its value of `regime.name`.
         changes: The user's overrides, whose protocol takes priority.
+
+    Raises:
+        ConfigError: The protocols differ, and the user has not chosen one.
     """
     prescribed = values["regime"]
-    user_choice = changes.get("regime.name", changes.get("regime"))
-    # A benchmark's custom protocol (one with an `origin`) may stand in for plain server or gossip.
-    plain_name = "server" if prescribed.server else "gossip"
-    can_stand_in = prescribed.origin and needed.key == plain_name
-    if type(needed) is type(prescribed):
+    if type(needed) is type(prescribed):  # The method only adds its own settings.
         values["regime"] = combine(prescribed, needed)
-    elif can_stand_in:
-        own = needed.model_fields_set & type(prescribed).model_fields.keys()
-        _apply(values, {f"regime.{name}": getattr(needed, name) for name in own})
-    elif needed.key == "centralized":
+        return
+
+    # A benchmark may have a custom protocol, which has an `origin`. If the method only needs the
+    # plain protocol of the same kind, the custom one stays and takes the settings that both have.
+    plain_name = "server" if prescribed.server else "gossip"
+    if prescribed.origin and needed.key == plain_name:
+        common = needed.model_fields_set & type(prescribed).model_fields.keys()
+        _apply(values, {f"regime.{setting}": getattr(needed, setting) for setting in common})
+        return
+
+    if needed.key == "centralized":  # Centralized training is allowed on every benchmark.
         values["regime"] = needed
-    elif user_choice == needed.key:
+        return
+
+    # The protocols conflict, so the user has to choose. If the choice is not the method's protocol,
+    # nothing is done here, because the caller applies it later with all other overrides.
+    user_choice = changes.get("regime.name", changes.get("regime"))
+    if user_choice == needed.key:
         values |= {"regime": needed, "overridden": "regime.name"}
-    elif user_choice is None:  # Any other choice is applied later, with all overrides.
+    elif user_choice is None:
         raise ConfigError(
             f"method={values['method']}: this method uses {needed.as_setting}, but the benchmark "
             f"{values['scale']} has {prescribed.as_setting}; choose another method or benchmark, "

@@ -1,7 +1,10 @@
 """Distinguish the user's Python modules from installed ones, and import them in isolation.
 
-A custom component's file can import other files in its folder, as a script can. None of them stays
-in `sys.modules`, so two folders may each have their own `helpers.py`.
+The distinction matters because the user's code is hashed into run IDs, whereas an installed module
+counts only by its name. Here, "installed" also covers the standard library and fedscale itself.
+
+A custom component's file can import other files in its folder, its siblings, as a script can. None
+of them stays in `sys.modules`, so two folders may each have their own `helpers.py`.
 """
 
 from __future__ import annotations
@@ -22,26 +25,31 @@ from typing import Any
 from fedscale.identity._files import hash_file
 
 SIBLINGS = "__fedscale_beside__"
-"""Module attribute that holds the sibling modules of a loaded file, by name."""
+"""The name of an attribute that fedscale adds to each module that it loads from a user's folder.
+The attribute holds the modules that have been imported from that folder, by name."""
+HASH = "__fedscale_hash__"
+"""The name of a second such attribute, which holds the hash that the module's source file had when
+it was loaded. `config.loading` compares it with the current hash to detect edits."""
 _STDLIB_FOLDERS = tuple(
-    os.path.join(os.path.realpath(sysconfig.get_path(kind)), "")
+    os.path.join(os.path.realpath(sysconfig.get_path(kind)), "")  # "" adds a trailing separator.
     for kind in ("stdlib", "platstdlib")
 )
 _PACKAGE_DIRECTORIES = {"site-packages", "dist-packages"}
-HASH = "__fedscale_hash__"
-"""Module attribute that holds the hash of the module's source file."""
 _COMPILED = tuple(EXTENSION_SUFFIXES)
 _PACKAGE = __name__.partition(".")[0]
 
 
 @lru_cache(maxsize=65536)
 def _installed(name: str, file: str) -> bool:
-    """Return whether the module `name` in `file` is part of fedscale, Python or a package."""
-    top = name.partition(".")[0]
-    if top == _PACKAGE:  # a checkout may be outside site-packages
+    """Return whether the module `name` in `file` is part of fedscale, Python or a package.
+
+    Either argument may be "" if it is unknown.
+    """
+    top_name = name.partition(".")[0]
+    if top_name == _PACKAGE:  # A checkout of fedscale may be outside site-packages.
         return True
-    if not file:
-        return top in sys.stdlib_module_names and top != "__main__"
+    if not file:  # Python's built-in modules have no file, and neither has a notebook's `__main__`.
+        return top_name in sys.stdlib_module_names and top_name != "__main__"
     if _PACKAGE_DIRECTORIES.intersection(Path(file).parts):
         return True
     return os.path.realpath(file).startswith(_STDLIB_FOLDERS)
@@ -59,13 +67,12 @@ def is_installed_module(space: Mapping[str, Any]) -> bool:
 
 def is_users_file(file: str) -> bool:
     """Return whether a file is user code rather than part of Python or an installed package."""
-    return not file.startswith("<") and not _installed(_own_package_name(file), file)
-
-
-def _own_package_name(file: str) -> str:
-    """Return "fedscale" for one of this package's files, and "" for any other."""
-    package = os.path.join(str(Path(__file__).parent.parent), "")
-    return _PACKAGE if file.startswith(package) else ""
+    if file.startswith("<"):  # Code without a file has a placeholder such as "<string>".
+        return False
+    fedscale_folder = os.path.join(str(Path(__file__).parent.parent), "")
+    if file.startswith(fedscale_folder):
+        return False
+    return not _installed("", file)
 
 
 def compiled_module_hash(value: Any) -> tuple[str, str] | None:
@@ -80,8 +87,9 @@ def compiled_module_hash(value: Any) -> tuple[str, str] | None:
     file = str(getattr(module, "__file__", None) or "")
     if module is None or not file.endswith(_COMPILED) or is_installed_module(vars(module)):
         return None
-    if not (is_module or isinstance(value, type) or hasattr(value, "__qualname__")):
-        return None  # an instance is hashed by its class and state
+    is_definition = is_module or isinstance(value, type) or hasattr(value, "__qualname__")
+    if not is_definition:
+        return None  # `value` is an instance, which the caller hashes by its class and state.
     return module.__name__, _cached_digest(file, os.stat(file).st_mtime_ns)
 
 
@@ -108,6 +116,9 @@ def folder_of(space: Mapping[str, Any]) -> str:
 def resolve_import(name: str, level: int, space: Mapping[str, Any]) -> ModuleType | str:
     """Resolve an import statement inside a function, importing the module if it is user code.
 
+    The code that hashes a user's function calls this, so that the hash also covers the modules that
+    the function imports in its body.
+
     Args:
         name: the module name as written.
         level: number of leading dots.
@@ -123,10 +134,10 @@ def resolve_import(name: str, level: int, space: Mapping[str, Any]) -> ModuleTyp
         except ImportError:
             return name
     siblings: dict[str, ModuleType] | None = space.get(SIBLINGS)
-    if siblings is not None and name in siblings:
-        return siblings[name]
-    if siblings is None:
+    if siblings is None:  # The function's module was imported normally, not loaded by fedscale.
         return _import(name)
+    if name in siblings:
+        return siblings[name]
     with import_from_folder(folder_of(space), siblings):
         return _import(name)
 
@@ -134,20 +145,25 @@ def resolve_import(name: str, level: int, space: Mapping[str, Any]) -> ModuleTyp
 def _import(name: str) -> ModuleType | str:
     """Import a user's module; return only the name of an installed, missing or failing one."""
     try:
-        if name not in sys.modules:
-            top = importlib.util.find_spec(name.partition(".")[0])
-            if top is None:
-                return name
-            if top.has_location and top.origin:
-                location = top.origin
-            else:  # a namespace package or a built-in module
-                location = next(iter(top.submodule_search_locations or ()), "")
-            if _installed(top.name, location):
-                return name  # not imported, because that may take seconds
+        # Importing an installed package may take seconds, so its location is checked first.
+        if name not in sys.modules and _is_missing_or_installed(name):
+            return name
         module = importlib.import_module(name)
-    except (Exception, SystemExit):  # reported later, if the function is ever called
+    except (Exception, SystemExit):  # The error appears when the user's function runs the import.
         return name
     return name if is_installed_module(vars(module)) else module
+
+
+def _is_missing_or_installed(name: str) -> bool:
+    """Return whether a module's top-level package is missing or installed, without importing it."""
+    spec = importlib.util.find_spec(name.partition(".")[0])
+    if spec is None:
+        return True
+    if spec.has_location and spec.origin:
+        return _installed(spec.name, spec.origin)
+    # A namespace package has only folders, and a built-in module has no location at all.
+    first_folder = next(iter(spec.submodule_search_locations or ()), "")
+    return _installed(spec.name, first_folder)
 
 
 @contextmanager
@@ -156,11 +172,13 @@ def import_from_folder(folder: str, own: dict[str, ModuleType]) -> Iterator[None
 
     Args:
         folder: the directory to search first.
-        own: modules already imported from it. Newly imported ones are added.
+        own: the modules that were already imported from it, by name. The modules that the `with`
+            block imports from the folder are added to this dict.
     """
     path = Path(folder)
     previous_flag = sys.dont_write_bytecode
-    sys.dont_write_bytecode = True  # .pyc files hide edits within a second
+    # A .pyc file records its source's modification time in whole seconds, so it could hide an edit.
+    sys.dont_write_bytecode = True
     # Set aside the user's modules from other folders whose names also exist in this one.
     hidden = {
         name: sys.modules.pop(name)
@@ -180,7 +198,7 @@ def import_from_folder(folder: str, own: dict[str, ModuleType]) -> Iterator[None
         # Record the modules that the block imported from the folder, before they are unregistered.
         for name in set(sys.modules) - before:
             module = sys.modules[name]
-            if _is_inside(module, path):
+            if _is_users_module_in(module, path):
                 own[name] = module
                 source_hash = digest(getattr(module, "__file__", None))
                 vars(module).update({SIBLINGS: own, HASH: source_hash})
@@ -191,14 +209,17 @@ def import_from_folder(folder: str, own: dict[str, ModuleType]) -> Iterator[None
 
 def _shadows(name: str, module: ModuleType, folder: Path) -> bool:
     """Return whether an imported user module hides a module of the same name in `folder`."""
-    top = name.partition(".")[0]
-    if top == "__main__" or not isinstance(module, ModuleType) or is_installed_module(vars(module)):
+    top_name = name.partition(".")[0]
+    if top_name == "__main__":
         return False
-    exists = (folder / f"{top}.py").is_file() or (folder / top).is_dir()
-    return exists and not _is_inside(module, folder)
+    if not isinstance(module, ModuleType) or is_installed_module(vars(module)):
+        return False
+    folder_has_name = (folder / f"{top_name}.py").is_file() or (folder / top_name).is_dir()
+    return folder_has_name and not _is_users_module_in(module, folder)
 
 
-def _is_inside(module: Any, folder: Path) -> bool:
+def _is_users_module_in(module: Any, folder: Path) -> bool:
+    """Return whether an entry of `sys.modules` is a user's module from `folder` or below it."""
     if not isinstance(module, ModuleType) or is_installed_module(vars(module)):
         return False
     file = getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), None)

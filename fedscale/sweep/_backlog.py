@@ -1,8 +1,9 @@
 """Decide how many trials a sweep offers Ray Tune ahead of the resources that they need.
 
 A trial waits in Tune until the cluster has room for it. Ray's autoscaler adds nodes only for trials
-that are waiting, so too few of them keep a cluster small. A point is one set of hyperparameters
-that a search has suggested.
+that are waiting, so too few of them keep a cluster small. `pending_trials` therefore raises Tune's
+own limit on waiting trials. A hyperparameter search gives worse suggestions if it runs far ahead of
+its results, so `SearchWidth` gives it a second, tighter limit.
 """
 
 from __future__ import annotations
@@ -16,9 +17,11 @@ from contextlib import AbstractContextManager
 from fedscale.placement import local
 
 PENDING_VARIABLE = "TUNE_MAX_PENDING_TRIALS_PG"
-"""Tune's limit on trials that wait for resources. With a searcher, its default is 1."""
+"""The environment variable with Tune's limit on trials that wait for resources. If a searcher
+supplies the trials, Tune's default limit is 1."""
 AUTOSCALER_TRIALS = 200
-"""Waiting trials that show an autoscaler the demand; Tune uses the same number for its grids."""
+"""The number of waiting trials that suffices to show an autoscaler the demand. Tune uses the same
+number for its own grid searches."""
 REFRESH_S = 5.0
 """Seconds for which the size of a cluster is assumed to stay the same."""
 
@@ -33,20 +36,21 @@ def pending_trials(parallel: int) -> AbstractContextManager[None]:
 
 
 class SearchWidth:
-    """The number of points that a search may have suggested without having their results.
+    """A callable that returns how many points of a search may be running or waiting at once.
 
-    A point that waits for resources was chosen from fewer results than it could have been. A search
-    therefore has one waiting point on a cluster of fixed size. If the cluster can grow, the search
-    has enough of them to double its size. `TUNE_MAX_PENDING_TRIALS_PG` sets their number instead.
+    A point is one set of hyperparameters that the search has suggested. A waiting point cannot
+    benefit from the results that arrive while it waits, so few points should wait. On a cluster of
+    fixed size, only one does. If the cluster can grow, further points wait so that the autoscaler
+    adds nodes. A user who sets `PENDING_VARIABLE` chooses the number of waiting points directly.
     """
 
     def __init__(self, parallel: Callable[[], int], possible: int, startup: int) -> None:
-        """Follow the size of the cluster.
+        """Create a limit that follows the size of the cluster.
 
         Args:
             parallel: Returns the number of runs that fit on the running nodes.
             possible: The number of runs that fit once the autoscaler has added all its nodes.
-            startup: The number of initial random points, which need no results.
+            startup: The number of initial points, which are random and so need no earlier results.
         """
         self.parallel = parallel
         self.possible = possible
@@ -58,15 +62,17 @@ class SearchWidth:
     def __call__(self) -> int:
         """Return the current limit."""
         if time.monotonic() - self.measured_at > REFRESH_S:
-            parallel = self.parallel()
+            current_capacity = self.parallel()
             self.measured_at = time.monotonic()
-            self.width = parallel + self._waiting_points(parallel)
+            self.width = current_capacity + self._waiting_points(current_capacity)
         return self.width
 
-    def _waiting_points(self, parallel: int) -> int:
-        """Return how many points may wait for resources while `parallel` points are running."""
+    def _waiting_points(self, current_capacity: int) -> int:
+        """Return how many points may wait while the cluster can run `current_capacity` of them."""
         if self.users_limit.isdigit():
             return int(self.users_limit)
-        # The cluster may double, or grow to fit all initial points, but not beyond its maximum.
-        grown_size = min(self.possible, max(2 * parallel, self.startup))
-        return max(0, grown_size - parallel) + 1
+        # The cluster should double, or grow to fit all initial points, but not beyond its maximum.
+        target_capacity = min(self.possible, max(2 * current_capacity, self.startup))
+        points_for_new_nodes = max(0, target_capacity - current_capacity)
+        # One more point always waits, ready to start as soon as a running one finishes.
+        return points_for_new_nodes + 1

@@ -1,10 +1,9 @@
 """`--baselines stored`: check that a benchmark's stored baselines are comparable with a sweep.
 
-A benchmark can ship the results of its tuned baselines (`Baselines`): their `runs`, their `scores`
-and tuned values (`selections`) by method, and the number of tuning `trials`. Its conditions are the
-settings that define the experiment, so that all methods must share them. A slot is the first part
-of a setting's key, such as "data". The sweep is described by its `Plan`, whose `request` holds the
-user's options.
+A benchmark can ship the results of its tuned baselines, so that a sweep can show them without
+training them again. `comparable` returns these results after two checks. First, the benchmark and
+the baseline methods must be unchanged since the results were stored. Second, the sweep must use the
+same conditions: the settings that define the experiment, such as the data and the model.
 """
 
 from __future__ import annotations
@@ -57,18 +56,21 @@ def load(benchmark: Benchmark | None) -> Baselines:
 
 
 def outdated(benchmark: Benchmark, stored: Baselines) -> list[str]:
-    """Return the stored methods whose runs no longer follow from the benchmark and the method.
+    """Return the stored methods that would now be run with other settings than were stored.
 
+    Each method is configured again. A run ID is a hash of the settings, so it reveals any change.
     A custom method can be checked only if the benchmark lists it among its baselines.
     """
-    # What `preset` needs to build each method: its name, or the benchmark's custom algorithm
+    # `preset` configures a built-in method from its name, and a custom one from its `Algorithm`.
     sources: dict[str, Any] = {name: name for name in METHODS}
     for baseline in benchmark.baselines:
+        # `custom_method` returns (name, settings) for a custom method, and None for a built-in one.
         if custom := custom_method(baseline):
             name, _ = custom
             sources[name] = baseline
 
-    # One run per method is checked. The order is reversed so that its first run is written last.
+    # Only each method's first run is checked. A dict keeps the last value that is written for a
+    # key, so the runs are visited in reverse order.
     first_runs = {run["method"]: run for run in reversed(stored.runs) if run["method"] in sources}
     outdated_methods = []
     for name, run in first_runs.items():
@@ -79,7 +81,10 @@ def outdated(benchmark: Benchmark, stored: Baselines) -> list[str]:
 
 
 def _run_ids(run: RunConfig) -> list[str]:
-    """Return a run's ID, and those from releases whose data hash also covered unread files."""
+    """Return a run's ID, followed by the IDs that earlier releases may have given it.
+
+    Those releases hashed a folder of data differently, and that hash is part of the ID.
+    """
     return [run.run_id, *map(run_id_of, with_earlier_hashes(run.content()))]
 
 
@@ -89,15 +94,15 @@ def comparable(plan: Plan) -> Baselines | None:
     Raises:
         ConfigError: The sweep asks for stored baselines that are not comparable with its runs.
     """
-    request = plan.request
+    request = plan.request  # This holds the user's options.
     if not request.baselines:
         return None
     from fedscale.report._export.citations import method_title
 
     stored = load(request.benchmark)
     assert request.benchmark is not None
-    others = _rows_to_show(plan, stored)
-    if stale := outdated(request.benchmark, others):
+    shown = _rows_to_show(plan, stored)
+    if stale := outdated(request.benchmark, shown):
         raise ConfigError(
             f"{_OPTION}: {_describe_change(plan, stored)} since the results of {', '.join(stale)} "
             f"were stored; restore it, or store them again with: {stored.command}"
@@ -105,34 +110,39 @@ def comparable(plan: Plan) -> Baselines | None:
     if conflict := next(_conflicts(plan, stored), None):
         raise ConfigError(f"{_OPTION}: {conflict}")
 
-    runs = _with_sweep_conditions(plan, others)
-    sentences = list(_board_text.reference_notes(stored, request.seeds, method_title))
-    sentences += _board_text.undertuned_notes(others, method_title)
+    runs = _with_sweep_conditions(plan, shown)
+    # The table's caption gives the scores of the stored rows that are not comparable, and names the
+    # baselines that a second hyperparameter search has clearly improved.
+    caption = list(_board_text.reference_notes(stored, request.seeds, method_title))
+    caption += _board_text.undertuned_notes(shown, method_title)
     if not runs:
         return None
-    return replace(others, runs=runs, notes=sentences)
+    return replace(shown, runs=runs, notes=caption)
 
 
 def _rows_to_show(plan: Plan, stored: Baselines) -> Baselines:
     """Return the comparable baselines that the sweep does not train, at the sweep's seeds."""
     seeds = plan.request.seeds
-    # A control is a further row, such as centralized training, that puts the scores in context.
-    # `controls` maps each one to whether it keeps the benchmark's conditions. One that changes them
-    # is not comparable, so it appears only in the caption.
-    rivals = [name for name in stored.scores if stored.controls.get(name, True)]
-    others = stored.rows(name for name in rivals if name not in plan.sweep.methods)
-    paired = [run for run in others.runs if run["seed"] in seeds]
-    return replace(others, seeds=list(seeds), runs=paired)
+    # `stored.scores` has a row for each method and for each control. A control, such as centralized
+    # training, puts the scores in context. It is comparable only if it keeps the conditions.
+    incomparable = [name for name, keeps in stored.controls.items() if not keeps]
+    comparable_names = [name for name in stored.scores if name not in incomparable]
+    shown = stored.rows(name for name in comparable_names if name not in plan.sweep.methods)
+    runs_at_seeds = [run for run in shown.runs if run["seed"] in seeds]
+    return replace(shown, seeds=list(seeds), runs=runs_at_seeds)
 
 
 def _with_sweep_conditions(plan: Plan, stored: Baselines) -> list[dict[str, Any]]:
     """Return the stored runs, with the sweep's conditions written into their configurations.
 
-    The same data and model can have other paths on this machine, which would split the table.
+    The same data and model can have other paths on this machine. A report would then treat the
+    stored runs and the sweep's own runs as different experiments.
     """
+    # `plan.base` is the configuration of the sweep's first method, without any swept values.
     base_config = json.loads(plan.base.json_text())
-    shared = {slot: value for slot, value in base_config.items() if is_condition(slot)}
-    # "overridden" lists the user's changes to a benchmark. The tuned values are not among them.
+    shared = {field: value for field, value in base_config.items() if is_condition(field)}
+    # "overridden" lists the settings in which a run departs from its benchmark. A stored baseline
+    # has none, because its tuned hyperparameters count as part of the benchmark.
     shared["overridden"] = ""
     return [{**run, "config": run["config"] | shared} for run in stored.runs]
 
@@ -142,11 +152,12 @@ def _differing_keys(current: Mapping[str, object], stored: Mapping[str, object])
 
 
 def _describe_change(plan: Plan, stored: Baselines) -> str:
-    """Say what has changed, given that the stored runs no longer follow from the benchmark."""
+    """Say what has changed since the baselines were stored, given that some are outdated."""
     # `plan.base` includes the sweep's own overrides, which are not changes of the benchmark. A
     # built-in method is therefore configured anew, from the benchmark alone.
     method = stored.runs[0]["method"]
     run = preset(method, benchmark=plan.request.benchmark) if method in METHODS else plan.base
+    # `with_current_hashes` updates any data hash that an earlier release computed differently.
     keys = _differing_keys(conditions(run), with_current_hashes(stored.conditions))
     if "data.sha256" in keys or "data.public_sha256" in keys:
         return "the data has changed"
@@ -161,16 +172,19 @@ def _conflicts(plan: Plan, stored: Baselines) -> Iterator[str]:
     seeds = ",".join(map(str, stored.seeds))
     if request.search != "grid":
         yield "a search selects on the test set, unlike the baselines; use --tune instead"
-    if request.until is not None:
+    if request.until is not None:  # `--until` adds seeds until the confidence intervals are narrow.
         yield f"the baselines have only the seeds {seeds}, so none can be added; remove --until"
     if not set(request.seeds) <= set(stored.seeds):
         yield f"runs are paired by seed, and the baselines have only {seeds}; use --seeds {seeds}"
-    # A case is a named group of settings, and a reference is a baseline run with its own label.
+    # A sweep may define cases, which are named groups of settings under which its methods run, and
+    # references, which are additional runs with labels of their own.
     if plan.sweep.references or plan.sweep.cases_at(request.scale):
         yield "the stored runs belong to no case or reference; compare plain methods with them"
-    if stored.trials and (plan.metric, plan.mode) != (stored.metric, stored.mode):
+    are_baselines_tuned = bool(stored.trials)  # `trials` is the number of tuning trials per method.
+    if are_baselines_tuned and (plan.metric, plan.mode) != (stored.metric, stored.mode):
         objective = f"{stored.metric}:{stored.mode}"
         yield f"the baselines were tuned for {stored.metric}; use --objective {objective}"
+    # Each axis holds the values of one swept setting. It is `searched` if it has a range to tune.
     ranges = {**plan.sweep.axes, **request.ranges}
     for key, axis in ranges.items():
         if axis.searched and is_condition(key):
@@ -180,12 +194,14 @@ def _conflicts(plan: Plan, stored: Baselines) -> Iterator[str]:
 
 def _setting_conflicts(plan: Plan, stored: Baselines) -> Iterator[str]:
     """Yield the conditions and evaluation settings in which a run differs from the baselines."""
+    # `fill_added_settings` supplies the settings that did not exist yet when the run was stored.
     stored_settings = fill_added_settings(stored.runs[0]["config"])
     stored_conditions = with_current_hashes(stored.conditions)
-    for run in plan.every:  # The planned configurations
+    for run in plan.every:  # These are the configurations of the planned runs.
         differing = _differing_keys(conditions(run), stored_conditions)
         settings = run.flat()
-        # One override can change several settings, and the user knows only the typed one.
+        # One override can change several settings. The message names the settings that the user
+        # has typed, if any of them differ, and otherwise all differing settings.
         overridden = (run.overridden or "").split()
         typed = [key for key in differing if key in overridden]
         for key in typed or differing:
@@ -205,7 +221,10 @@ def _setting_conflicts(plan: Plan, stored: Baselines) -> Iterator[str]:
 
 
 def _format_setting(key: str, settings: Mapping[str, Any]) -> str:
-    """Return `key=value` from flat or nested settings."""
+    """Return "KEY=VALUE" for a setting, or "no KEY" if it has no value.
+
+    `settings` may be flat, as in {"data.clients": 8}, or nested, as in {"data": {"clients": 8}}.
+    """
     slot, _, name = key.partition(".")
     nested_value = settings.get(slot, {}).get(name) if name else None
     value = settings.get(key, nested_value)
@@ -225,12 +244,15 @@ def notes(plan: Plan, shown: Baselines | None) -> Iterator[str]:
             f"warning: the baselines had {shown.trials} tuning trials each, so --tune "
             f"{request.tune} favours the sweep's own methods"
         )
+    # With `_starts_tuned`, a method that is among the stored baselines starts from its tuned
+    # hyperparameters, `stored.selections`. This also applies without `--baselines stored`.
     if benchmark and benchmark._starts_tuned and (stored := benchmark._stored()):
         tuned = [name for name in plan.sweep.methods if name in stored.selections]
         if tuned:
             yield f"starting from the benchmark's tuned hyperparameters: {', '.join(tuned)}"
         untuned = [name for name in plan.sweep.methods if name not in tuned]
-        has_tuned_rivals = stored.trials and (tuned or shown)
+        # An untuned method is at a disadvantage if the sweep trains or shows a tuned one.
+        has_tuned_rivals = stored.trials > 0 and bool(tuned or shown)
         if untuned and has_tuned_rivals and not request.tune:
             yield f"not tuned, unlike the others: {', '.join(untuned)}; add --tune {stored.trials}"
 

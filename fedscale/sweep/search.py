@@ -4,11 +4,9 @@ Every suggestion and score is logged to a JSON file, the journal, in the sweep's
 resume, the log is replayed on a new Optuna study with the same seed, which restores the sampler
 exactly. Trials without a score then run again.
 
-As in Optuna, "ask" requests the hyperparameters of a new trial, and "tell" gives it the trial's
-final score.
-
-The journal is a list of saved searches. Each is a dict with the search's settings under "about",
-and its log under "events".
+`Study` wraps the Optuna study and keeps the journal, and `StudySearcher` connects it to Ray Tune.
+As in Optuna, "ask" requests the hyperparameters of a new trial, and "tell" passes the trial's final
+score back to the study.
 """
 
 from __future__ import annotations
@@ -17,7 +15,6 @@ import json
 import math
 import random
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import nullcontext, suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -35,7 +32,7 @@ if TYPE_CHECKING:
 ATTEMPTS = 10
 """Number of attempts to get a point from Optuna that has not been tried yet."""
 MAX_UNTRIED = 200
-"""Number of untried points from which the last attempt picks one at random."""
+"""The last attempt picks a point at random from at most this many untried ones."""
 DEFAULT_STARTUP = 10
 """Optuna's number of random start-up trials; assumed for journals that do not store one."""
 
@@ -74,7 +71,9 @@ def optuna_study(
 def _identity(search: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings by which a saved hyperparameter search is recognized when resuming.
 
-    They exclude the number of random start-up trials, so several saved searches may share them.
+    The journal is a list of saved searches. Each is a dict with the search's settings under "about"
+    and its log under "events". The number of random start-up trials is left out here, so several
+    saved searches may have the same identity.
     """
     return {key: value for key, value in search["about"].items() if key != "startup"}
 
@@ -82,9 +81,15 @@ def _identity(search: Mapping[str, Any]) -> dict[str, Any]:
 class Study:
     """An Optuna study that logs its events to `<results>/<sweep>/_search.json` so it can resume.
 
-    A "point" is one trial's hyperparameter values, and the "journal" is that log. Each event is
-    [kind, index of the point, value]. Its kind is "ask" (with the point), "report" (with a round
-    and its score), "tell" or "prune" (with the last score), or "fail".
+    A "point" is one trial's hyperparameter values, and a trial's `number` is the index of its point
+    in `self.points`. Each event is a list [kind, number, value]:
+
+        kind      meaning                            value
+        "ask"     a trial was suggested              its point
+        "report"  it has an intermediate score       [round, score]
+        "tell"    it has finished                    its final score
+        "prune"   it was stopped early               its last score
+        "fail"    it has no finite score             None
     """
 
     def __init__(  # noqa: PLR0917 (released programs may pass these arguments by position)
@@ -115,7 +120,9 @@ class Study:
             rounds: Number of rounds in a full run.
             startup: Number of initial random trials; a resumed search keeps its saved number.
             first: The hyperparameter values of the first trial; they must be the same on resuming.
-            reproducible: Always use `startup`, and resume only the saved trials that agree with it.
+            reproducible: Use `startup` even if the saved search has another number, so that the
+                result does not depend on earlier commands. Of such a search, only the random
+                trials that both have in common are resumed.
 
         Raises:
             StoreError: The search log is unreadable or from an incompatible Optuna version.
@@ -128,10 +135,23 @@ class Study:
         about = {**about, "mode": mode, "seed": seed, "space": axes}
         # The round trip gives the same types as a saved search has, such as lists for tuples.
         self.about: dict[str, Any] = json.loads(json.dumps(about))
-        if prune:  # journals store "median" as true
+        if prune:  # The journal stores the rule "median" as true, and other rules by name.
             self.about["prune"] = True if prune == "median" else prune
-        # Reading the journal also sets `self.others`, and may update `self.about` and `self.space`.
-        events = self._read_journal(fresh, startup, reproducible)
+
+        searches = self._read_journal(fresh)
+        matching = [search for search in searches if _identity(search) == self.about]
+        self.others = [search for search in searches if _identity(search) != self.about]
+        """Saved searches with other settings, which stay in the journal."""
+        saved_events: list[list[Any]] = []
+        if matching and not fresh:
+            resumed = self._with_startup(matching, startup) if reproducible else matching[-1]
+            self.about = resumed["about"]
+            # The sampler must draw the hyperparameters in the same order as in the saved search.
+            self.space = {key: self.space[key] for key in self.about["space"]}
+            saved_events = list(resumed["events"])
+        elif startup != DEFAULT_STARTUP:
+            # The search starts anew. The journal stores this number only if it is not the default.
+            self.about["startup"] = startup
 
         self.startup: int = self.about.get("startup", DEFAULT_STARTUP)
         self.study = optuna_study(mode, seed, prune, rounds, self.startup)
@@ -146,42 +166,25 @@ class Study:
         self.reported: set[tuple[int, int]] = set()
         """The point index and round of each intermediate score."""
         self.replaced: list[Point] = []
-        """Points of the saved search that `fresh` discards."""
+        """Points of the saved search that `fresh` discards. The caller deletes their results."""
 
         if fresh:
-            self.replaced = [point for kind, _, point in events if kind == "ask"]
-            events = []
-        self._replay(events)
+            old_events = [event for search in matching for event in search["events"]]
+            self.replaced = [point for kind, _, point in old_events if kind == "ask"]
+        self._replay(saved_events)
         self.waiting = [number for number in range(len(self.points)) if number not in self.told]
         """Indices of suggested points that have no result and are not running."""
         self.is_exhausted = False
         """Whether every point of a finite space has been suggested."""
 
-    def _read_journal(self, fresh: bool, startup: int, reproducible: bool) -> list[list[Any]]:
-        """Read the logged suggestions and scores of the saved search with the same settings.
-
-        Unless `fresh` is true, also restore that search's sampling order and number of random
-        start-up trials. Return [] if no saved search matches.
-        """
-        searches: list[dict[str, Any]] = []
-        # A damaged journal is an error only if the search is to be resumed.
-        with suppress(SearchJournalError) if fresh else nullcontext():
-            searches = journal.read(self.place)
-        matching = [search for search in searches if _identity(search) == self.about]
-        self.others = [search for search in searches if _identity(search) != self.about]
-        """Saved searches with other settings, which stay in the journal."""
-        if matching and not fresh:
-            resumed = self._with_startup(matching, startup) if reproducible else matching[-1]
-            self.about = resumed["about"]
-            # The sampler must draw the hyperparameters in the same order as in the saved search.
-            self.space = {key: self.space[key] for key in self.about["space"]}
-            return list(resumed["events"])
-
-        # The search starts anew.
-        if startup != DEFAULT_STARTUP:
-            self.about["startup"] = startup
-        # With `fresh`, the caller needs the old events to delete the results of their trials.
-        return [event for search in matching for event in search["events"]]
+    def _read_journal(self, fresh: bool) -> list[dict[str, Any]]:
+        """Return all saved searches. With `fresh`, a damaged journal counts as empty."""
+        try:
+            return journal.read(self.place)
+        except SearchJournalError:
+            if fresh:
+                return []
+            raise
 
     def _with_startup(self, saved: list[dict[str, Any]], startup: int) -> dict[str, Any]:
         """Return the search to resume with `startup` random trials; add the rest to `self.others`.
@@ -189,15 +192,19 @@ class Study:
         The `saved` searches differ only in their number of random start-up trials.
         """
         by_startup = {search["about"].get("startup", DEFAULT_STARTUP): search for search in saved}
-        resumed = by_startup.pop(startup, None)
+        exact_match = by_startup.pop(startup, None)
         self.others += by_startup.values()
-        if resumed is not None:
-            return resumed
-        # All these searches have the same seed, and so begin with the same random trials. A new
-        # search copies as many of them as possible. `event[1]` is the index of the event's trial.
+        if exact_match is not None:
+            return exact_match
+        # No saved search has this number, so a new one is created. It has the same seed as the
+        # saved searches, and so begins with the same random trials, which need not run again. For
+        # example, a search with 8 random trials copies the first 5 trials of one that had 5.
         largest_startup = max(by_startup)
         num_shared = min(startup, largest_startup)
-        events = [event for event in by_startup[largest_startup]["events"] if event[1] < num_shared]
+        saved_events = by_startup[largest_startup]["events"]
+        events = [
+            [kind, number, value] for kind, number, value in saved_events if number < num_shared
+        ]
         return {"about": {**saved[-1]["about"], "startup": startup}, "events": events}
 
     def forget(self) -> None:
@@ -209,7 +216,8 @@ class Study:
         for kind, number, value in events:
             if kind == "ask":
                 self._ask(expected=value)
-                self.points[number] = value  # The saved values replace the redrawn ones.
+                # The redrawn point may differ by rounding, so the saved values replace it.
+                self.points[number] = value
             else:
                 self._apply(kind, number, value)
         self.events: list[list[Any]] = list(events)
@@ -236,6 +244,8 @@ class Study:
                 self.study.enqueue_trial(generator.choice(untried))  # The next `ask` returns it.
             trial = self.study.ask()
             point = self._sample_point(trial)
+            # A running search accepts the first new point. A replay accepts only the saved point,
+            # and gets there by discarding the same repeated points as the original search did.
             is_new = point not in self.points
             is_accepted = is_new if expected is None else points_equal(point, expected)
             if is_accepted:
@@ -266,11 +276,12 @@ class Study:
 
         Continuous hyperparameters are left for Optuna to sample.
         """
-        # A combination that still lacks a continuous value always gives a new point.
+        # A combination is incomplete if it still lacks a continuous hyperparameter. Sampling that
+        # value gives a new point, so an incomplete combination always counts as untried.
         return (
             point
-            for point, is_discrete in combinations(self.space, self.applies)
-            if not is_discrete or point not in self.points
+            for point, is_complete in combinations(self.space, self.applies)
+            if not is_complete or point not in self.points
         )
 
     def next(self, busy: Collection[int] = ()) -> int | None:
@@ -310,6 +321,7 @@ class Study:
         """Pass trial `number`'s score at round `step` to Optuna; return True to stop it early."""
         if number in self.told or (number, step) in self.reported or not math.isfinite(value):
             return False
+        # `_apply` passes an event to Optuna, and `_write` appends it to the journal.
         should_prune = self._apply("report", number, [step, value])
         if should_prune:
             self._apply("prune", number, value)
@@ -331,7 +343,9 @@ class Study:
         return f"round {self.reached(number)}: {metric} {value:.4f} is {verdict}"
 
     def _apply(self, kind: str, number: int, value: Any) -> bool:
-        """Pass a trial's score, pruning or failure to Optuna; return whether to prune the trial.
+        """Pass an event other than "ask" to Optuna, and return whether to prune the trial.
+
+        Only a "report" event consults the pruner, so all other kinds return False.
 
         The pruner is also called when a resumed search replays its saved history, because it must
         rebuild its record of which trials survived each pruning stage.
@@ -378,8 +392,8 @@ class Study:
         """
         metric = self.about["metric"]
         unscored = [number for number, score in self.told.items() if not math.isfinite(score)]
-        failed = {*failed, *unscored}
-        completed = sorted(self.told.keys() - self.pruned - set(failed))
+        all_failed = {*failed, *unscored}
+        completed = sorted(self.told.keys() - self.pruned - all_failed)
         if not completed:
             return [f"the search found nothing: no trial completed with a finite {metric}"]
         sign = 1 if self.about["mode"] == "max" else -1
@@ -389,8 +403,8 @@ class Study:
             for key, value in self.points[best].items()
         )
         lines = [f"best of the search: {point} ({metric} {self.told[best]:.4f})"]
-        if failed:
-            lines.append(f"failed and ranked last: {len(failed)} of {len(self.told)}")
+        if all_failed:
+            lines.append(f"failed and ranked last: {len(all_failed)} of {len(self.told)}")
         if self.is_exhausted:
             lines.append(f"all {len(self.points)} points were tried")
         if self.pruned:
@@ -399,6 +413,7 @@ class Study:
         return lines
 
     def _write(self, kind: str, number: int, value: Any) -> None:
+        """Append an event to this search's log, and rewrite the journal."""
         self.events.append([kind, number, value])
         journal.write(self.place, [*self.others, {"about": self.about, "events": self.events}])
 
@@ -426,7 +441,7 @@ class StudySearcher(Searcher):
         self.prepare = prepare
         self.width = width
         self.numbers: dict[str, int] = {}
-        """Point index of each running trial, by trial ID."""
+        """The study's number of each running trial, by Ray Tune's trial ID."""
 
     def __getstate__(self) -> dict[str, Any]:
         """Give Ray Tune an empty state to pickle when it checkpoints this searcher.
@@ -447,10 +462,12 @@ class StudySearcher(Searcher):
         num_running = len(self.numbers)
         num_finished = len(self.study.told)
         startup = self.study.startup
-        # The sampler draws at random until `startup` trials have finished. Once that many have
-        # started, a small search waits for them; otherwise all of its points might be random.
+        num_started = num_finished + num_running
+        # The sampler draws at random until `startup` trials have finished. On a large cluster, all
+        # trials of a small search could start before that, and so all would be random. Such a
+        # search therefore pauses after `startup` trials until their results have arrived.
         is_small_search = startup < DEFAULT_STARTUP
-        awaits_startup_results = num_finished < startup <= num_finished + num_running
+        awaits_startup_results = num_started >= startup and num_finished < startup
         if is_small_search and awaits_startup_results:
             return None
         if num_running >= self.width():

@@ -1,9 +1,9 @@
 """Estimate the duration of a paper's runs by counting operations, without data or weights.
 
 `fedscale reproduce` prints this estimate before it trains. Costs are counted in forward passes of
-one image, multiplied by the model's operations per image, and divided by an assumed speed. At the
-offline scale, a measured time per run is used instead. `_gradient_count` is the number of
-per-sample gradients over all rounds, and the backbone is the model.
+one image, multiplied by the model's operations per image, and divided by an assumed speed. The
+miniature version of a paper's experiments (the scale "offline") uses a measured time per run
+instead.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ GPU_FLOPS = 35e12
 CORE_FLOPS = 50e9
 """The assumed speed of one CPU core."""
 GPU_STEP_SECONDS = 0.002
-"""The assumed least duration of a step on a GPU, which a small model cannot keep busy."""
+"""The assumed minimum duration of an optimizer step on a GPU. It determines the speed of a model
+that is too small to keep the GPU busy."""
 FORWARD_FLOPS = {
     "vit_b32": 10.6e9,
     "deit_b16": 37e9,
@@ -33,7 +34,8 @@ FORWARD_FLOPS = {
     "timm:resnet50": 8.2e9,
     "cnn": 0.025e9,
 }
-"""The operations per image of the papers' models; the transformers have 10 prompts."""
+"""The operations in a forward pass of one image, by the name of the model (`run.backbone`). The
+figures for the transformers include 10 prompt tokens."""
 SECONDS_PER_DAY = 86400
 
 
@@ -53,6 +55,7 @@ class Hardware:
             with sessions.session(address):
                 nodes = capacity.possible_nodes(address)
         gpus = int(sum(node.gpus for node in nodes))
+        # `gpu_share` parses the setting, and returns 0 only if the run is told to use no GPU.
         if gpus and gpu_share(run.gpus_per_worker):
             return cls(gpus, is_gpu=True)
         return cls(max(1, int(sum(node.cpus for node in nodes))), is_gpu=False)
@@ -63,7 +66,7 @@ class Hardware:
 
     @property
     def assumption(self) -> str:
-        """The speed on which estimates at the paper's scale rest."""
+        """A phrase that states the assumed speed, to print beside an estimate."""
         speed = f"{GPU_FLOPS / 1e12:g} TFLOPS" if self.is_gpu else f"{CORE_FLOPS / 1e9:g} GFLOPS"
         return f"assuming {speed} each"
 
@@ -71,9 +74,13 @@ class Hardware:
 def seconds(
     experiments: Experiments, runs: Iterable[RunConfig], hardware: Hardware, workers: int = 1
 ) -> float | None:
-    """Return the runs' wall time, or None if an override has chosen a model of unknown cost."""
+    """Return the runs' wall time, or None if an override has chosen a model of unknown cost.
+
+    `workers` is the number of processes among which a single run divides its clients.
+    """
     runs = list(runs)
     if experiments.scale == "offline":
+        # Each paper declares the measured mean duration of one of its miniature runs.
         return len(runs) * experiments.paper.miniature_seconds / hardware.count
     if any(run.backbone.display_name not in FORWARD_FLOPS for run in runs):
         return None
@@ -84,24 +91,36 @@ def seconds(
 
 
 def training_passes(run: RunConfig) -> float:
-    """Return the cost of a run's training, in forward passes of one image."""
-    gradients = _gradient_count(run)
-    # A backward pass costs one forward pass for the activations' gradients, and one for the
-    # weights'. Frozen weights need no gradients.
-    if run.prompts and run.prompts.held:  # Prompt tuning keeps the model frozen.
+    """Return the cost of a run's training, in forward passes of one image.
+
+    The gradient of one sample costs three passes: the forward pass itself, one pass for the
+    activations' gradients, and one for the weights' gradients. A frozen model needs only the first
+    two of them.
+    """
+    gradients = _gradient_count(run)  # This counts per-sample gradients over all rounds.
+    # `held` is the number of prompts per client. Prompt tuning keeps the model frozen.
+    if run.prompts and run.prompts.held:
         passes = 2.0 * gradients
-        if run.head.from_statistics:  # The statistics take one more pass over the data.
+        if run.head.from_statistics:  # A closed-form classifier needs the features of all samples.
             passes += _training_size(run)
         return passes
-    # Full training thus costs three passes. A method without gradients passes over the data once.
+    # A method without gradients only passes over the training set once.
     passes = 3.0 * gradients if gradients else _training_size(run)
-    merge = run.merge
-    if isinstance(merge, Distilled):  # The server distils the clients' models into a student.
-        # Each epoch adds a batch to the student's data, so a mean epoch has `epochs / 2` batches.
-        steps = merge.epochs * (merge.generator_steps + merge.epochs / 2)
-        passes_per_image = 2 * run.data.clients + 3  # 2 per frozen teacher, 3 for the student
-        passes += steps * run.local.batch_size * passes_per_image
+    if isinstance(run.merge, Distilled):  # `run.merge` is the aggregation rule.
+        passes += _distillation_passes(run, run.merge)
     return passes
+
+
+def _distillation_passes(run: RunConfig, merge: Distilled) -> float:
+    """Return the server's cost of distilling the clients' models, the teachers, into a student."""
+    # In each epoch, the server trains an image generator for `generator_steps` steps, adds one
+    # batch of its images to the student's data, and trains the student on all batches so far. The
+    # student thus takes 1, 2, … steps in successive epochs, or about `epochs / 2` on average.
+    mean_student_steps = merge.epochs / 2
+    steps = merge.epochs * (merge.generator_steps + mean_student_steps)
+    # Every step is counted as 2 passes for each frozen teacher and 3 for the student.
+    passes_per_image = 2 * run.data.clients + 3
+    return steps * run.local.batch_size * passes_per_image
 
 
 def evaluation_passes(run: RunConfig) -> float:
@@ -109,17 +128,24 @@ def evaluation_passes(run: RunConfig) -> float:
     if not run.rounds:
         return 0
     data = run.data
-    images = sum(domain.size(train=False, asked=data.test_size) for domain in source_domains(data))
+    # A dataset combines one or more source datasets, its domains, each with its own test set.
+    test_images = sum(
+        domain.size(train=False, asked=data.test_size) for domain in source_domains(data)
+    )
+    # The final evaluation uses the whole test set. The earlier ones, every `eval_every` rounds, use
+    # only `eval_size` images unless that setting is 0.
     earlier_evaluations = (run.rounds - 1) // run.eval_every
+    earlier_images = data.eval_size or test_images
     models = 1
-    if run.graph:  # Without a server, the clients' models and their average all differ.
+    if run.graph:
+        # In gossip, each client has its own model. The estimate counts `eval_clients` of them, or
+        # all if that setting is 0, and one more for their average.
         models = (data.eval_clients or data.clients) + 1
-    # Only the final evaluation must use the whole test set.
-    earlier_images = data.eval_size or images
-    return models * (images + earlier_evaluations * earlier_images)
+    return models * (test_images + earlier_evaluations * earlier_images)
 
 
 def _run_seconds(run: RunConfig, hardware: Hardware) -> float:
+    """Return the duration of a run on a single GPU or CPU core."""
     passes = training_passes(run) + evaluation_passes(run)
     operations = passes * FORWARD_FLOPS[run.backbone.display_name]
     if not hardware.is_gpu:
