@@ -7,9 +7,9 @@ encode attributes of the target such as its hue, and single-object images withou
 feature is trained to classify and reconstruct the target. The learned prompt tokens and the heads
 are then discarded, so prompt tuning has to rediscover the tokens.
 
-An image of four objects, one per quadrant, is a scene (`scenes.Scenes`). Its `marks` are the
-objects' attributes, `place` is the target's quadrant, and the first `count` attributes in
-`relevant` identify the target. `level` is the difficulty of the curriculum, from 0 to 1.
+An image of four objects, one per quadrant, is called a scene. A curriculum makes the scenes harder
+as the model learns to find the target. While its `level` rises from 0 to 1, the prompts name more
+attributes and become noisier.
 """
 
 from __future__ import annotations
@@ -80,13 +80,16 @@ class Student(nn.Module):
         super().__init__()
         self.body = Nano().module().requires_grad_().train()
         width = self.body.embed_dim
+        # These are the output sizes of the linear heads. The first two heads read the CLS feature,
+        # and the others read the mean patch token of each quadrant. Only "early" reads it before
+        # the first block; the rest read it before the last block.
         outputs = {
-            "names": formula.CLASSES,  # the target's class, from CLS
-            "drawing": pretrain.THUMBNAIL**2,  # the target's pixels, from CLS
-            "parts": formula.CLASSES,  # each quadrant's class
-            "chosen": 1,  # whether a quadrant holds the target
-            "early": scenes.ATTRIBUTES,  # each quadrant's attributes, before the first block
-            "late": scenes.ATTRIBUTES,  # the same, before the last block
+            "names": formula.CLASSES,  # the target's class
+            "drawing": pretrain.THUMBNAIL**2,  # the target's greyscale pixels
+            "parts": formula.CLASSES,  # the class of the quadrant's object
+            "chosen": 1,  # whether the quadrant holds the target
+            "early": scenes.ATTRIBUTES,  # the attributes of the quadrant's object
+            "late": scenes.ATTRIBUTES,  # the same attributes
         }
         with torch.random.fork_rng(devices=[]):  # nn.Linear consumes global random numbers
             self.heads = nn.ModuleDict(
@@ -94,21 +97,24 @@ class Student(nn.Module):
             )
         for values in self.heads.parameters():
             nn.init.zeros_(values)
-        # There are no clients here: `client` only selects an independent random stream.
+        # `stream` returns a seeded NumPy generator. There are no clients here, so its argument
+        # `client` only selects an independent stream.
         rng = stream(seed, "pretrain", client=2)
         # These are the learned prompt tokens, several for each attribute.
         self.marks = nn.Parameter(_random_prompts(rng, (scenes.ATTRIBUTES, VARIANTS, width)))
 
     def forward(self, images: Tensor, tokens: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """Return the CLS features and the mean patch token of each image quadrant.
-
-        The quadrant means, (batch, 4, width), are taken at the inputs of the first and last blocks.
+        """Return the CLS features, and the mean patch token of each image quadrant at two depths.
 
         Args:
-            images: (B, 3, 32, 32) in 0..1.
-            tokens: (B, n, d), inserted as prompts.
+            images: (batch, 3, 32, 32), with values from 0 to 1.
+            tokens: (batch, prompts, width), inserted between the CLS token and the patch tokens.
+
+        Returns:
+            The CLS features (batch, width), the quadrant means (batch, 4, width) at the input of
+            the first block, and those at the input of the last block.
         """
-        x = self.body.embed(pretrain.normalise(images))
+        x = self.body.embed(pretrain.normalise(images))  # the CLS token and 16 patch tokens
         early = _quadrants(x)
         x = torch.cat([x[:, :1], tokens.to(x.dtype), x[:, 1:]], 1)
         *blocks, last = self.body.blocks
@@ -121,54 +127,68 @@ class Student(nn.Module):
     ) -> Tensor:
         """Return `n` prompt tokens per image that tell the model which of its objects to classify.
 
-        `known` is a batch of four-object images. Each attribute that identifies the target, such as
-        a hue, contributes its learned token plus noise scaled by `level`. The remaining prompts are
-        repeats or pure noise.
+        `known` is a batch of B scenes. Scene b lists `known.count[b]` attributes, such as hues, at
+        the start of `known.relevant[b]`. The target is the only object that has one of them.
+
+        The first prompts name these attributes in turn. Each later prompt repeats a random one of
+        them or, with probability `level / 2`, is pure noise. A prompt that names an attribute is a
+        learned token plus noise scaled by `level`. The result has the shape (B, n, width).
         """
-        # The first `count` prompts name the relevant attributes in turn. Each later prompt repeats
-        # a random one of them or, with probability level / 2, is pure noise.
+        # Choose an attribute for each prompt. With 4 prompts and 2 relevant attributes, a row of
+        # `source_slot` could be [0, 1, 1, 0], where the last two entries are random.
         slot = np.arange(n)
-        count = known.count[:, None]
-        is_first_mention = slot < count
-        repeated_slot = (rng.random((len(count), n)) * count).astype(int)
+        relevant_count = known.count[:, None]  # (B, 1)
+        is_first_mention = slot < relevant_count  # (B, n)
+        repeated_slot = (rng.random((len(relevant_count), n)) * relevant_count).astype(int)
         source_slot = np.where(is_first_mention, slot, repeated_slot)
-        attribute = np.take_along_axis(known.relevant, source_slot, 1)
-        is_repeat = rng.random(attribute.shape) < 1 - level / 2
-        has_attribute = torch.from_numpy(is_first_mention | is_repeat)[..., None]
+        attribute = np.take_along_axis(known.relevant, source_slot, 1)  # (B, n)
+
+        # A later prompt keeps its attribute with probability 1 − level / 2.
+        keeps_attribute = rng.random(attribute.shape) < 1 - level / 2
+        has_attribute = torch.from_numpy(is_first_mention | keeps_attribute)[..., None]  # (B, n, 1)
+
         variant = rng.integers(0, VARIANTS, attribute.shape)
         learned = self.marks[torch.from_numpy(attribute), torch.from_numpy(variant)]
-        noise = _random_prompts(rng, (*attribute.shape, self.marks.shape[2]), most=1.2)
+        noise = _random_prompts(rng, (*attribute.shape, self.marks.shape[2]), max_scale=1.2)
         return learned * has_attribute + noise * torch.where(has_attribute, level, 1.0)
 
 
-def _random_prompts(rng: np.random.Generator, shape: tuple[int, ...], most: float = 0.0) -> Tensor:
+def _random_prompts(
+    rng: np.random.Generator, shape: tuple[int, ...], max_scale: float = 0.0
+) -> Tensor:
     """Sample random prompt vectors from the uniform distribution that initializes prompt tuning.
 
-    If `most` is nonzero, each vector is multiplied by a random factor between 0 and `most`.
+    If `max_scale` is nonzero, each vector is multiplied by a random factor from 0 to `max_scale`.
     """
+    # This is the Xavier initialization of a layer that maps a patch to a token.
     patch_values = 3 * 8 * 8  # an RGB patch of `nano`
     x = rng.uniform(-1, 1, shape) * math.sqrt(6 / (patch_values + shape[-1]))
-    if most:
-        x *= rng.uniform(0, most, (*shape[:-1], 1))
+    if max_scale:
+        x *= rng.uniform(0, max_scale, (*shape[:-1], 1))
     return torch.from_numpy(x.astype(np.float32))
 
 
 def _quadrants(x: Tensor) -> Tensor:
-    """Average the 16 patch tokens in x (B, T, d) by image quadrant, giving (B, 4, d)."""
+    """Average the patch tokens by image quadrant, giving the shape (batch, 4, width).
+
+    `x` has the shape (batch, tokens, width), and its last 16 tokens are the patches.
+    """
     width = x.shape[2]
     # The 4×4 patches get the axes (quadrant row, row within it, quadrant column, column within it).
     return x[:, -16:].reshape(-1, 2, 2, 2, 2, width).mean((2, 4)).view(-1, 4, width)
 
 
 def _apply_block_to_cls(block: Any, x: Tensor) -> Tensor:
-    """Apply a transformer block to the tokens `x`, computing only the CLS token's output."""
+    """Return `block(x)[:, 0]`, the output of a transformer block for the CLS token alone."""
     count, length, width = x.shape
     attention = block.attn
     weight = attention.qkv.weight
     bias = attention.qkv.bias
     y = block.norm1(x)
+    # The rows of `qkv` are the query, key and value projections in turn. Only CLS needs a query.
     q = F.linear(y[:, :1], weight[:width], bias[:width])
     kv = F.linear(y, weight[width:], bias[width:])
+    # `q` becomes (count, heads, 1, head width), and `k` and `v` (count, heads, length, head width).
     q = q.view(count, 1, attention.num_heads, -1).transpose(1, 2)
     k, v = kv.view(count, length, 2, attention.num_heads, -1).permute(2, 0, 3, 1, 4)
     mixed = (q * attention.scale @ k.transpose(-2, -1)).softmax(-1) @ v
@@ -181,11 +201,14 @@ def _image_loss(
 ) -> tuple[Tensor, dict[str, float]]:
     """Return the loss and accuracy on single-object images without prompts."""
     labels = formula.sample_labels(rng, count)
+    # `easy` is the fraction of the images that show a grey shape on black, without augmentation.
     images = formula.render(shapes, labels, rng, easy=0.15)
     truth = torch.from_numpy(labels)
-    cls, _, late = student(images, torch.zeros(count, 0, student.marks.shape[2]))
+    no_prompts = torch.zeros(count, 0, student.marks.shape[2])
+    cls, _, late = student(images, no_prompts)
     logits = student.heads["names"](cls).float()
     loss = F.cross_entropy(logits, truth)
+    # The image has only one object, so the quadrants' class head reads the mean of all four.
     loss = loss + 0.5 * F.cross_entropy(student.heads["parts"](late.mean(1)).float(), truth)
     reconstruction = student.heads["drawing"](cls).float()
     loss = loss + F.mse_loss(reconstruction, pretrain.thumbnails(images))
@@ -202,7 +225,7 @@ def _scene_loss(
     cls, early, late = student(batch.images, student.tokens(batch, n, level, rng))
     logits = heads["names"](cls).float()
     # The CLS loss alone is too weak to learn the tokens, so each quadrant also predicts its
-    # object's class and attributes, and whether it is the target.
+    # object's class (`batch.labels`), its attributes (`batch.marks`), and whether it is the target.
     quadrant_logits = heads["parts"](late).float()
     loss = 0.5 * F.cross_entropy(quadrant_logits.flatten(0, 1), batch.labels.flatten())
     early_attributes = heads["early"](F.layer_norm(early, early.shape[2:]))
@@ -211,10 +234,12 @@ def _scene_loss(
     loss = loss + 0.25 * _attribute_loss(late_attributes, batch.marks)
     label = batch.labels[rows, target_quadrant]
     loss = loss + F.cross_entropy(logits, label)
-    location_logits = heads["chosen"](late).float()[..., 0]
+    location_logits = heads["chosen"](late).float()[..., 0]  # (batch, 4)
     loss = loss + F.cross_entropy(location_logits, target_quadrant)
     reconstruction = heads["drawing"](cls).float()
-    target_pixels = 4 * batch.grey[rows, target_quadrant].flatten(1) - 2  # scaled like `thumbnails`
+    # `batch.grey` has each object's greyscale pixels. They are rescaled from [0, 1] to [−2, 2], the
+    # range that `pretrain.thumbnails` gives the reconstruction targets in `_image_loss`.
+    target_pixels = 4 * batch.grey[rows, target_quadrant].flatten(1) - 2
     loss = loss + F.mse_loss(reconstruction, target_pixels)
     return loss, {
         "object location": _accuracy(location_logits, target_quadrant),
@@ -229,7 +254,9 @@ def _accuracy(logits: Tensor, truth: Tensor) -> float:
 def _attribute_loss(logits: Tensor, marks: Tensor) -> Tensor:
     """Return the loss for predicting the visual attributes (`marks`) of synthetic objects.
 
-    It adds cross-entropy for the hue and binary cross-entropy for the inverted and framed flags.
+    Both arguments have the shape (batch, 4, attributes). The first `scenes.HUES` attributes are a
+    one-hot hue, which gets a cross-entropy loss. The last two say whether the object is inverted
+    and whether it is framed, and get a binary cross-entropy loss.
     """
     hue_logits, flag_logits = logits.float().flatten(0, 1).tensor_split([scenes.HUES], 1)
     hues, flags = marks.flatten(0, 1).float().tensor_split([scenes.HUES], 1)
@@ -265,6 +292,7 @@ def train(recipe: Recipe, on_step: Report | None = None, threads: int = 2) -> Bu
         threads: the number of micro-batches computed in parallel; it does not affect the result.
     """
     student = Student(recipe.seed)
+    # `shapes` defines the synthetic classes, and `objects` is a pool of small images of them.
     shapes = formula.make_shapes(recipe.seed)
     objects = scenes.objects(shapes, recipe.seed, recipe.objects)
     groups = _parameter_groups(student, recipe)
@@ -275,13 +303,18 @@ def train(recipe: Recipe, on_step: Report | None = None, threads: int = 2) -> Bu
     location_accuracy = 0.25  # a moving average, which starts at chance level
 
     def run_microbatch(number: int) -> tuple[tuple[Tensor | None, ...], dict[str, float]]:
+        """Return a micro-batch's gradient of each parameter (None if unused) and its accuracies.
+
+        This function reads the current `step` and `level` from the training loop below.
+        """
         # The streams 0 to 2 belong to the shapes, the objects and the initial tokens.
         rng = stream(recipe.seed, "pretrain", step, client=3 + number)
         prompt_count = PROMPTS_PER_MICROBATCH[number]
         # Disable the autocast cache: threads would share its tensors and their autograd graphs.
         with torch.autocast("cpu", torch.bfloat16, enabled=use_bfloat16, cache_enabled=False):
             if prompt_count:
-                batch = scenes.compose(objects, rng, recipe.part, most=1 + int(3 * level))
+                max_attributes = 1 + int(3 * level)  # The prompts of a scene name up to this many.
+                batch = scenes.compose(objects, rng, recipe.part, most=max_attributes)
                 loss, accuracies = _scene_loss(student, batch, prompt_count, level, rng)
             else:
                 loss, accuracies = _image_loss(student, shapes, recipe.part, rng)
@@ -292,6 +325,7 @@ def train(recipe: Recipe, on_step: Report | None = None, threads: int = 2) -> Bu
         for step in range(1, recipe.steps + 1):
             results = list(pool.map(run_microbatch, range(microbatches)))
             gradients, reports = zip(*results, strict=True)
+            # `grads` has one parameter's gradient from each micro-batch.
             for parameter, *grads in zip(parameters, *gradients, strict=True):
                 parameter.grad = sum(grad for grad in grads if grad is not None) / microbatches
             for group in optimizer.param_groups:
@@ -303,7 +337,7 @@ def train(recipe: Recipe, on_step: Report | None = None, threads: int = 2) -> Bu
                 for name in ACCURACY_NAMES
             }
             location_accuracy = 0.95 * location_accuracy + 0.05 * means["object location"]
-            if location_accuracy > 0.7:  # curriculum: up to four attributes, and noisier tokens
+            if location_accuracy > 0.7:  # The task gets harder while the model finds most targets.
                 level = min(1.0, level + 0.01)
             if on_step:
                 on_step(step, means, student.body)

@@ -1,14 +1,16 @@
 """A round without a server, in which every client aggregates its own neighbourhood's models.
 
-`GossipStages` runs in the orchestrator, and the functions below it run on the workers.
+`GossipStages` runs in the orchestrator, the process that directs the run. It starts the functions
+below it on the workers, each of which stores the models of a range of clients in `worker.state`:
 
-Each worker stores a range of clients (`workers.layout`) in `worker.state`. Training writes to a
-second store, `worker.outbox`, from which the neighbours fetch their messages. A `Block` maps names
-to arrays with one row per client, and `Rows` also pairs each array with its client IDs.
+1. `train_all` trains a worker's clients, and puts their messages into a second store,
+   `worker.outbox`.
+2. `send` reads from that outbox the messages that a group of receivers needs.
+3. `mix` aggregates the messages, and writes the receivers' new models to `worker.state`.
 
-`step` is the round's plan. In its usual order, "adapt", clients train and then average the trained
-models. In the order "combine", they average the models from before training, and then add their own
-local update. Between `train_all` and `mix`, the stores therefore hold:
+The round's plan, `step`, prescribes one of two orders. In the usual order, "adapt", clients train
+and then average the trained models. In the order "combine", they average the models from before
+training, and then add their own local update. Between `train_all` and `mix`, the stores hold:
 
     order      worker.state             worker.outbox
     adapt      models before training   trained models
@@ -39,51 +41,77 @@ if TYPE_CHECKING:
     from fedscale.engine.worker import ClientWorker
 
 MAX_VIEWED_CLIENTS = 1024
-"""Up to this many clients, receivers read the whole outbox instead of copies of their senders."""
+"""The most clients that a worker may have for `mix` to use a view of its whole outbox, instead of
+copying the senders' rows."""
 
 
 class GossipStages(Stages[None]):
     """The stages of a round in which each client computes its own aggregate."""
 
     def select(self) -> list[np.ndarray]:
-        """Return all clients; those that the round does not sample only keep their models."""
+        """Return the IDs of each worker's clients, including those that the round does not sample.
+
+        Those clients do not train, but `train_all` still has to put their models into the outbox.
+        """
+        # An algorithm's `select` hook may drop neighbours, which changes the step's mixing weights.
         self.step = selected_step(self.workers, self.step, self.reports)
         return self.workers.by_owner(np.arange(self.step.cohort.size))
 
     def train(self, cohort: list[np.ndarray], messages: list[Future]) -> None:
         """Train the clients; each worker keeps their updates until the neighbours fetch them."""
         for index, ids in enumerate(cohort):
+            # This starts `train_all(worker, step, ids)` on worker `index` and returns a future.
             self.reports.append(self.workers.pool.call(index, train_all, self.step, ids))
 
     def aggregate(self, updates: None) -> list[Future]:
-        """Aggregate one group of receivers per worker at a time, which bounds the models held."""
+        """Aggregate every client's neighbourhood, and return the tensors that all clients adopt.
+
+        Each worker handles one group of receivers at a time, so it holds only the models that this
+        group needs. The result is a list of one dict, which the inherited `finish` stores. The dict
+        is empty unless the run ends with a common final model.
+        """
         workers = self.workers
         step = self.step
         run = workers.run
         final_model = {}
-        # After the run's last exchange of messages, some methods (`serves`) build one final model
-        # from all clients' trained models.
+        # `run.serves` means that a component builds a final model from all clients' trained models,
+        # for example by distillation. A round may have several exchanges of messages, and this
+        # happens only in the last exchange (`is_last`) of the last round.
         if run.serves and step.round == run.total_steps and step._position.is_last:
+            # Every worker's `snapshot` returns its trained models, and worker 0 combines them.
             final_model = workers.pool.call(0, "finalize", *workers.call_all("snapshot"))
 
         everyone = range(run.data.clients)
         if workers.dense:  # Custom components need all clients at once.
             group_size = len(everyone)
         else:
+            # A worker trains `workers.chunk` clients at a time. If the graph allows it, the groups
+            # are made so small that the senders of one group fill at most two such chunks.
             group_size = scheduling.receivers_at_once(step.mixing, everyone, workers.chunk)
+        # `workers.layout` has the range of client IDs that each worker stores.
         groups_by_worker = [scheduling.chunks(owned, group_size) for owned in workers.layout]
-        for groups in zip_longest(*groups_by_worker):  # A worker without further groups has None.
-            # A worker runs its calls in order, so all must send before any of them starts to mix.
-            calls = []
+        # Each pass takes the next group of every worker, or None from a worker that has none left.
+        for groups in zip_longest(*groups_by_worker):
+            # A worker runs its calls in order. All `send` calls are queued before any `mix` call,
+            # so that no worker has to wait for a message while its sender is busy mixing.
+            mix_calls = []
             for index, receivers in enumerate(groups):
                 if receivers is not None:
+                    # A neighbourhood consists of the receivers and all clients that send to them.
                     senders = step.mixing.neighbourhood(everyone if workers.dense else receivers)
                     # This calls `send` on the other workers that store some of the senders.
                     messages = workers.fetch(send, senders, recipient=index)
-                    calls.append((index, receivers, senders, messages))
-            for index, receivers, senders, messages in calls:
+                    mix_calls.append((index, receivers, senders, messages))
+            for index, receivers, senders, messages in mix_calls:
                 self.reports.append(workers.pool.call(index, mix, receivers, senders, *messages))
         return [final_model]
+
+
+def _avoids_copies(worker: ClientWorker, step: Step) -> bool:
+    """Return whether no stage edits a stored model in place, so that views can replace copies."""
+    # In the order "combine", `train_all` overwrites the stored models that it has just read.
+    # `only_averages` is false if a transform or a custom component takes part in aggregation.
+    return step.order == "adapt" and only_averages(worker.context)
 
 
 def train_all(worker: ClientWorker, step: Step, clients: np.ndarray) -> StageReport:
@@ -91,32 +119,40 @@ def train_all(worker: ClientWorker, step: Step, clients: np.ndarray) -> StageRep
     run = worker.context.run
     state = worker.state
     trainer = worker.trainer(step)
-    worker.step = step
+    worker.step = step  # `mix` reads the step from here.
     worker.outbox = ClientStore(state.clients)
     avoids_copies = _avoids_copies(worker, step)
 
     def store(ids: np.ndarray, block: Block, result: LocalResult) -> None:
-        """Write a group's messages to the outbox, given its tensors from before training."""
-        changed = blocks.arrays(result.changed)
-        # The outbox can take over the parameter arrays that training allocated, without a copy.
-        new_arrays = []
+        """Write the messages of the group of clients `ids` to the outbox.
+
+        `block` has the group's state from before training, as named arrays with one row per client.
+        `result.changed` has the tensors that training changed or added, and `result.sent` has the
+        names of the tensors that the clients send.
+        """
+        changed = blocks.arrays(result.changed)  # This converts tensors to NumPy arrays.
+        # A store normally copies what is written to it. It may instead keep the arrays of trainable
+        # parameters (`blocks.trained`) that training has newly allocated.
+        adoptable_names = []
         if avoids_copies:
-            new_arrays = [
+            adoptable_names = [
                 name
                 for name, value in blocks.trained(changed).items()
                 if name in block and not np.may_share_memory(value, block[name])
             ]
 
-        # `worker.sent` maps each name in a message to the outbox entry that supplies its value. The
-        # two are equal unless a transform substitutes an entry: with compression, for example,
-        # neighbours get a client's compressed estimate of a parameter under that parameter's name.
+        # `worker.sent` tells `send` which outbox entry supplies each tensor of a message. Normally,
+        # that is the entry of the same name. A message also carries the client's training loss.
         worker.sent = {name: name for name in [*result.sent, blocks.LOSS]}
+        # A transform (a privacy, compression or attack component) may substitute another entry. For
+        # example, compression sends its estimate of a parameter under that parameter's name.
         for transform in transforms(run):
             worker.sent |= transform._stand_ins(run, step, result.sent)
 
         if step.order == "combine":  # Clients send the models that they had before training.
-            state.write(as_rows(changed, ids))
-            # Substituted entries and an algorithm's other uploads are still sent with new values.
+            state.write(as_rows(changed, ids))  # `as_rows` pairs each array with the client IDs.
+            # Two kinds of entries are still sent with their values from after training: those that
+            # a transform substitutes, and what an algorithm uploads besides its model.
             sent_after_training = {
                 source
                 for name, source in worker.sent.items()
@@ -127,20 +163,20 @@ def train_all(worker: ClientWorker, step: Step, clients: np.ndarray) -> StageRep
             block |= changed
             if step.train:
                 block[blocks.LOSS] = result.loss
-        worker.outbox.write(as_rows(block, ids), new_arrays)
+        worker.outbox.write(as_rows(block, ids), adoptable_names)
 
-    # The trainer reads and trains one group of clients at a time, and then calls `store`.
-    trainer.train(clients, state.row_bytes, partial(state.read, copy=not avoids_copies), store)
+    # The trainer divides the clients into groups that fit in memory, given the size of one client's
+    # state (`row_bytes`). For each group, it calls `read`, trains the clients and calls `store`.
+    read = partial(state.read, copy=not avoids_copies)
+    trainer.train(clients, state.row_bytes, read, store)
     return trainer.report
 
 
-def _avoids_copies(worker: ClientWorker, step: Step) -> bool:
-    """Return whether no stage edits a stored model in place, so that views can replace copies."""
-    return step.order == "adapt" and only_averages(worker.context)
-
-
 def send(worker: ClientWorker, ids: np.ndarray, copy: bool = True) -> Rows:
-    """Return the tensors that a worker's clients among `ids` send to their neighbours."""
+    """Return the tensors that a worker's clients among `ids` send to their neighbours.
+
+    The result maps each tensor's name to (client IDs, an array with one row per ID).
+    """
     rows = worker.outbox.rows(ids, worker.sent.values(), copy)
     return {name: rows[source] for name, source in worker.sent.items() if source in rows}
 
@@ -148,35 +184,48 @@ def send(worker: ClientWorker, ids: np.ndarray, copy: bool = True) -> Rows:
 def mix(worker: ClientWorker, receivers: range, senders: np.ndarray, *others: Rows) -> StageReport:
     """Aggregate each receiver's model with its neighbours' and store the result.
 
-    `others` holds the models of the senders that belong to other workers.
+    Args:
+        worker: the worker that stores the receivers.
+        receivers: the IDs of the clients that aggregate.
+        senders: the sorted IDs of the receivers and of all clients that send to them.
+        others: the results of `send` from the other workers that store some of the senders.
     """
     step = worker.step
     ids = np.asarray(receivers)
     report = StageReport()
     with error_context(f"round {step.round}, aggregation", ids), report.merging():
         copy = not _avoids_copies(worker, step)
+        # These are the receivers' own models before and after local training.
         before = worker.state.read(ids, copy=copy)
         after = worker.outbox.read(ids, copy=copy)
         if step.order == "combine":  # `train_all` has put the older models into the outbox.
             before, after = after, before
         after.pop(blocks.LOSS, None)  # The training loss is part of the message, not of the state.
 
-        # Selecting the senders' rows would copy them, whereas all rows together are a view. So all
-        # of the worker's clients count as senders, and the additional ones have the weight 0.
+        # Selecting some rows of the outbox copies them, whereas reading all rows gives a view.
+        # Where possible, `senders` is therefore extended to all of the worker's clients. The result
+        # stays the same, because the additional senders have the mixing weight 0.
         all_senders_are_local = not others
         if not copy and all_senders_are_local and _can_read_whole_outbox(worker, step):
             senders = worker.context.ids
-        # `received` joins the messages from this worker and the others, with one row per sender.
+        # `assemble` joins the messages from this worker and the others into one row per sender. Its
+        # first argument would supply default values for senders without a row.
         received = assemble({}, senders, [send(worker, senders, copy), *others])
         exchange = Exchange(receivers, senders, before, after, received)
         merged = worker.aggregate(step, exchange, report)
-        new_arrays = () if copy else blocks.trained(merged)  # The store need not copy these.
-        worker.state.write(as_rows(after | merged, ids), new_arrays)
+        # The aggregated entries (`merged`) replace the receivers' own, and all other entries keep
+        # their values from after training. As in `train_all`, the store may keep new parameter
+        # arrays instead of copying them.
+        adoptable_names = () if copy else blocks.trained(merged)
+        worker.state.write(as_rows(after | merged, ids), adoptable_names)
     return report
 
 
 def _can_read_whole_outbox(worker: ClientWorker, step: Step) -> bool:
     """Return whether additional senders with the weight 0 cost aggregation almost no time."""
+    # A matrix product would spend time on every sender. Two other ways of aggregating read only a
+    # receiver's actual neighbours: an algorithm's own `aggregate` hook, and adding the neighbours'
+    # rows one by one (`mixes_by_row`).
     has_custom_aggregate = worker.algorithm is not None and worker.algorithm.has_custom_aggregate
     skips_zero_weights = has_custom_aggregate or mixes_by_row(step)
     return skips_zero_weights and len(worker.context.clients) <= MAX_VIEWED_CLIENTS

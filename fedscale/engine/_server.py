@@ -1,17 +1,13 @@
 """A round with a server, which receives the sampled clients' updates and computes one model.
 
 The orchestrator, the process that directs the run, calls the `ServerStages` methods `select`,
-`broadcast`, `train` and `aggregate` in this order, which start the functions below the class on the
-workers. `pool.call(index, function, *args, returns=n)` runs `function(worker, *args)` on one worker
-and returns a `Future` for each of its n results. A future that is passed to another call arrives
-there as its value.
+`broadcast`, `train` and `aggregate` in this order. The last three start the functions
+`create_messages`, `train_cohort` and `update_server` on the workers. Every worker can train
+clients, and worker 0 also does the server's work.
 
-`step` is the round's plan: `step.cohort` marks the sampled clients, and `step.mixing.row` has their
-aggregation weights. Each worker stores the state of a range of clients (`workers.layout`), but may
-borrow another worker's clients for a round to balance the load.
-
-`Block` and `Entries` map names to arrays or tensors with one row per client, and `Rows` maps names
-to (client IDs, array). Transforms are the privacy, compression and attack components.
+Each worker stores a copy of the global model, and the private state of a range of clients. To
+balance the load, a worker may borrow another worker's clients for a round. It then fetches their
+state, trains them, and returns their new state to its owner.
 """
 
 from __future__ import annotations
@@ -42,7 +38,8 @@ if TYPE_CHECKING:
     from fedscale.engine.worker import ClientWorker
 
 MOVED_CHUNKS = 4
-"""Load balancing moves at most this many chunks of clients per worker and round."""
+"""Load balancing moves at most this many chunks of clients per worker and round. A chunk is the
+group of clients that a worker trains at a time."""
 
 
 @dataclass
@@ -52,8 +49,9 @@ class Upload:
     Its tensors stay on the worker's GPU, unless they are sent to another process.
 
     Attributes:
-        sums: the weighted sum of the clients' tensors, if they only need averaging.
-        rows: each client's training loss, and its tensors if the aggregation needs them.
+        sums: the weighted sum of the clients' tensors by name, if they only need averaging.
+        rows: each client's training loss, and its tensors if the aggregation needs them separately.
+            Each item of the list maps names to (client IDs, an array with one row per ID).
         device: where the sum is computed.
     """
 
@@ -62,11 +60,14 @@ class Upload:
     device: str = "cpu"
 
     def add(self, run: RunConfig, ids: np.ndarray, models: Entries, weights: np.ndarray) -> None:
-        """Add the models of clients `ids` to the weighted sum, or keep them if it is not enough."""
+        """Add the models of clients `ids` to `sums`, or to `rows` if the server needs each one.
+
+        `models` maps names to arrays or tensors with one row per client.
+        """
         if needs_all_messages(run):  # The aggregation is not a weighted mean, as with a median.
-            self.rows.append(as_rows(models, ids))
+            self.rows.append(as_rows(models, ids))  # `as_rows` pairs each array with the IDs.
         else:
-            tensors = blocks.views(models, self.device, len(ids))
+            tensors = blocks.views(models, self.device, len(ids))  # All become tensors on `device`.
             # `exact` sums in float64, so that the mean does not depend on the number of workers.
             Mean._accumulate(self.sums, tensors, weights, exact=run.algorithm is not None)
 
@@ -76,6 +77,7 @@ class Upload:
 
 
 def _in_main_memory(rows: Rows) -> Rows:
+    """Return `rows` with each tensor converted to a NumPy array."""
     values = blocks.arrays({name: value for name, (_, value) in rows.items()})
     return {name: (ids, values[name]) for name, (ids, _) in rows.items()}
 
@@ -86,45 +88,70 @@ class ServerStages(Stages[tuple[list[Future], list[Future]]]):
 
     @staticmethod
     def suits(workers: Workers, step: Step) -> bool:
-        """Return whether all clients get the same aggregate, so it can be computed only once."""
+        """Return whether all clients get the same aggregate, so it can be computed only once.
+
+        `step` is the round's plan, with its sampled clients (`cohort`) and aggregation weights
+        (`mixing`). A round that these stages do not suit is run as gossip, client by client.
+        """
         run = workers.run
         cohort_size = len(step.cohort.ids)
-        # No custom component may need all clients at once (`dense`), all clients must share one row
-        # of weights, and they must train before they aggregate ("adapt").
-        if workers.dense or step.mixing.row is None or step.order != "adapt":
-            return False
+        if workers.dense:
+            return False  # A custom component needs all clients at once.
+        if step.mixing.row is None:
+            return False  # The clients do not share one row of aggregation weights.
+        if step.order != "adapt":
+            return False  # The clients average their models from before training.
         if step.round == run.total_steps and run.serves:
             return False  # The server trains a final model from every client's model.
         if step.describe and cohort_size < run.data.clients:
             return False  # The round collects feature statistics, also from unsampled clients.
-        # A round without clients has an aggregate only if a privacy mechanism, the kind of
-        # transform that `_covers_message`, adds noise in it.
+        # Transforms are the privacy, compression and attack components. A round without clients has
+        # an aggregate only if one of them still adds noise in it, as differential privacy does.
+        # Such a transform has the flag `_covers_message`.
         if not cohort_size and not any(transform._covers_message for transform in transforms(run)):
             return False
-        if run.regime.server:
+        if run.regime.server:  # The communication protocol has a real server.
             return True
 
-        # Peers with equal mixing weights can still end up with different models.
+        # The clients are peers that all have the same weights, as on a complete graph. They still
+        # end up with different models if a component acts on each receiver separately.
         has_receive_hook = run.trains and overrides_hook(run.local, "receive")
-        per_receiver = any(transform._per_receiver for transform in transforms(run))
+        transforms_per_receiver = any(transform._per_receiver for transform in transforms(run))
+        # The server hooks are `select`, `broadcast` and `aggregate`, which each peer runs itself.
         has_server_hooks = run.algorithm is not None and run.algorithm._has_server_hooks
-        return not (needs_all_messages(run) or has_receive_hook or per_receiver or has_server_hooks)
+        models_may_differ = (
+            needs_all_messages(run)
+            or has_receive_hook
+            or transforms_per_receiver
+            or has_server_hooks
+        )
+        return not models_may_differ
 
     def select(self) -> list[np.ndarray]:
         """Assign the sampled clients to workers so that each gets a similar number of samples."""
         workers = self.workers
         # An algorithm's `select` hook may replace the sampled clients.
         self.step = selected_step(workers, self.step, self.reports)
-        max_moves = 0  # Precomputed features exist only on the worker that stores the client.
+        # `workers.layout` has the range of client IDs that each worker stores. Starting from this
+        # assignment, `balance` moves up to `max_moves` clients to less busy workers. No client
+        # moves if the run precomputes features, because only the client's own worker has them.
+        max_moves = 0
         if self.step.train and not precomputes_features(workers.run):
             max_moves = MOVED_CHUNKS * workers.chunk * len(workers.layout)
         return scheduling.balance(self.step.cohort.ids, workers.samples, workers.layout, max_moves)
 
     def broadcast(self, cohort: list[np.ndarray]) -> list[Future]:
-        """Create each client's message, unless it is the global model, which every worker has."""
+        """Return an inbox for each worker, which holds the server's messages to its clients.
+
+        `cohort` has the IDs of the clients that each worker trains. Unless an algorithm's
+        `broadcast` hook creates messages, every inbox is None: the clients then need only the
+        global model, which every worker already has.
+        """
         algorithm = self.workers.run.algorithm
         if algorithm is None or not (self.step.train and overrides_hook(algorithm, "broadcast")):
-            return super().broadcast(cohort)  # None for every worker
+            return super().broadcast(cohort)
+        # This starts `create_messages(worker, step, cohort)` on worker 0, and returns a future for
+        # each of its results. A future that is passed to a later call arrives there as its value.
         report, *inboxes = self.workers.pool.call(
             0, create_messages, self.step, cohort, returns=1 + len(cohort)
         )
@@ -134,9 +161,10 @@ class ServerStages(Stages[tuple[list[Future], list[Future]]]):
     def train(
         self, cohort: list[np.ndarray], messages: list[Future]
     ) -> tuple[list[Future], list[Future]]:
-        """Return the workers' uploads, and the new state of clients that other workers store."""
+        """Start training; return futures of the uploads and of the borrowed clients' new state."""
         workers = self.workers
-        # `cohort` has each worker's client IDs. Read the state of those that another worker stores.
+        # `fetch` calls `read` on the other workers that store some of the clients `ids`, so
+        # `borrowed[index]` is the state of the clients that worker `index` borrows.
         borrowed = [workers.fetch("read", ids, recipient=index) for index, ids in enumerate(cohort)]
         is_empty_round = not len(self.step.cohort.ids)
         uploads = []
@@ -163,7 +191,8 @@ class ServerStages(Stages[tuple[list[Future], list[Future]]]):
         uploads, returned = updates
         model, report = self.workers.pool.call(0, update_server, self.step, *uploads, returns=2)
         self.reports.append(report)
-        # Every worker then stores the model, and its own clients among the returned ones.
+        # The inherited `finish` passes this list to every worker, which stores the new model and
+        # takes back the state of the clients that it has lent.
         return [model, *returned]
 
 
@@ -171,8 +200,10 @@ def create_messages(worker: ClientWorker, step: Step, cohort: list[np.ndarray]) 
     """Call an algorithm's `broadcast` for every client; return a report and each worker's inbox."""
     assert worker.algorithm is not None
     report = StageReport()
+    # `state.shared` has the values that all clients share: the global model and the server's state.
     inboxes = worker.algorithm.broadcast(step, cohort, worker.state.shared, report)
-    # The hook may have changed the server's model and state, of which every inbox has a copy.
+    # The hook may have changed them. Every inbox carries the same new values in its field `server`,
+    # and `share` stores these on this worker.
     worker.state.share(inboxes[0].server)
     return report, *inboxes
 
@@ -196,36 +227,48 @@ def train_cohort(
     state = worker.state
     weights = step.mixing.row
     assert weights is not None
-    # `share` sets values for all of the worker's clients: here, those that `broadcast` changed.
+    # Like `create_messages`, store the server's model and state as the `broadcast` hook left them.
     state.share(inbox.server if inbox else {})
     trainer = worker.trainer(step, inbox)
     upload = Upload(device=worker.context.update_device)
     returned: list[Rows] = []
-    # These are the IDs below and above this worker's own range.
-    other_workers_clients = (range(state.clients.start), range(state.clients.stop, weights.size))
+    # A borrowed client's ID is below or above the range that this worker stores, `state.clients`.
+    num_clients = weights.size
+    other_workers_clients = (range(state.clients.start), range(state.clients.stop, num_clients))
 
     def read(ids: np.ndarray) -> Block:
-        """Return the clients' state: their own or borrowed rows, and else the shared values."""
+        """Return the state of the clients `ids`, as named arrays with one row per client.
+
+        A client's private values come from this worker's store or from `borrowed`. Where it has no
+        private value, it gets the shared one.
+        """
         return assemble(state.shared, ids, [state.rows(ids), *borrowed])
 
     def send(ids: np.ndarray, block: Block, result: LocalResult) -> None:
-        """Add the trained clients' messages to the upload, and save the rest of their state."""
+        """Add the trained clients' messages to the upload, and save the rest of their state.
+
+        `block` is the state that `read` returned, and `result.changed` has the tensors that
+        training has changed since.
+        """
         with error_context(f"round {step.round}, aggregation", ids), trainer.report.merging():
+            # This removes the sent tensors from `result.changed`, and leaves the private ones.
             message = result.take_message(block)
+            # If the upload keeps every client's message and the cohort has further groups, this
+            # group's messages move to main memory to make room on the GPU.
             if needs_all_messages(run) and len(ids) < len(step.cohort.ids):
-                message = blocks.arrays(message)  # The GPU holds only one group at a time.
+                message = blocks.arrays(message)
             upload.add(run, ids, message, weights.at(ids))
             if step.train:
                 upload.rows.append(as_rows({blocks.LOSS: result.loss}, ids))
-            # `take_message` has left in `changed` what is not sent. `write` stores the rows of this
-            # worker's own clients, and those of borrowed clients are returned to their workers.
             private = as_rows(blocks.arrays(result.changed), ids)
-            state.write(private)
+            state.write(private)  # The store ignores the rows of borrowed clients.
+            # Those rows are collected instead, to be returned to the workers that store them.
             for clients in other_workers_clients:
                 if rows := select(private, clients):
                     returned.append(rows)
 
-    # For each group of clients, the trainer calls `read`, trains them, and calls `send`.
+    # The trainer divides the cohort into groups that fit in memory, given the size of one client's
+    # state (`row_bytes`). For each group, it calls `read`, trains the clients and calls `send`.
     trainer.train(cohort, state.row_bytes, read, send)
     return upload, returned, trainer.report
 
@@ -235,20 +278,27 @@ def update_server(worker: ClientWorker, step: Step, *uploads: Upload) -> tuple[B
     senders = step.cohort.ids
     report = StageReport()
     with error_context(f"round {step.round}, aggregation", senders), report.merging():
-        before = worker.state.read(np.arange(1))  # Client 0 represents the server.
+        # Aggregation treats the server as a single receiver, which client 0 represents. That
+        # client's state supplies the old global model.
+        before = worker.state.read(np.arange(1))
+        # `assemble` joins what the uploads hold separately for each client into one row per sender.
         received = assemble({}, senders, [rows for upload in uploads for rows in upload.rows])
         # The weights sum to 1 over all workers, so the total of their sums is the mean.
         means = Mean._total([upload.sums for upload in uploads])
-        if not len(senders):  # Poisson sampling drew nobody; the server still adds noise.
+        if not len(senders):
+            # Poisson sampling drew no client, but differential privacy still adds its noise. The
+            # old values of the tensors that clients would have sent take the place of their mean.
             means = {name: before[name] for name in worker.context.sent_entries(step, before)}
             report.losses.append(np.empty(0, np.float32))
-        # The server needs a row for the entries that clients have created in this round.
+        # Clients may send tensors that the server does not have yet. The receiver needs a row of
+        # its own for each tensor that it aggregates, so it takes the first one that has arrived.
         created = {
             name: rows[:1]
             for name, rows in (received | means).items()
             if name not in before and name != blocks.LOSS
         }
-        # `before` and `after` surround the receiver's local training, and a server does none.
+        # An `Exchange` holds the receiver's state before and after its local training. A server
+        # does not train, so the two differ only by the newly created tensors.
         exchange = Exchange(
             receivers=range(1),
             senders=senders,

@@ -1,7 +1,8 @@
 """FedPFT: the server trains a classifier on features drawn from the clients' Gaussian mixtures.
 
-Each client fits one mixture per class and sends them as the tensor `MIXTURES`; `heads.mixtures` has
-the computations. A `Payload` is a dict of tensors with a row per client.
+In `feature_statistics`, each client fits one mixture per class to its features and uploads them.
+After the last round, `finalize` trains the classifier on the server. The module `heads.mixtures`
+has the computations of both steps.
 """
 
 from __future__ import annotations
@@ -17,23 +18,26 @@ from fedscale.part import Clients, RunSettings, Step
 from fedscale.payload import Payload
 
 MIXTURES = "sent.mixtures"
+"""The name of the tensor of mixtures. The prefix "sent." marks it as uploaded but not trained."""
 
 
 class FedPFT(Head):
     """The server trains the head on features sampled from the clients' Gaussian mixtures."""
 
     key: ClassVar[str] = "fedpft"
+    # The run must have a server and a classification task.
     needs: ClassVar[Set[str]] = {"server", "classes"}
 
     def check_labels(self, run: RunSettings, labels: np.ndarray) -> None:
         """Reject a partition in which no client has enough samples to fit a Gaussian mixture."""
         from fedscale.heads.mixtures import CLASS_SIZE_CUTOFF
 
-        # `labels` holds the sample counts, with shape (clients, classes).
-        if labels.max() <= CLASS_SIZE_CUTOFF:
+        sample_counts = labels  # The argument counts the samples, with shape (clients, classes).
+        largest_count = sample_counts.max()
+        if largest_count <= CLASS_SIZE_CUTOFF:
             raise ValueError(
                 f"head.name=fedpft: fitting a Gaussian mixture needs more than {CLASS_SIZE_CUTOFF} "
-                f"samples of one class on some client, but the maximum is {labels.max()}; raise "
+                f"samples of one class on some client, but the maximum is {largest_count}; raise "
                 "data.train_size or lower data.clients"
             )
 
@@ -48,16 +52,20 @@ class FedPFT(Head):
         label_counts = clients.client_stats["labels"]  # (clients, classes)
         classes = label_counts.shape[1]
         feature_dim = clients.model.width
-        sent = []
-        # An empty (features, labels) batch lets a client without samples be concatenated too.
-        empty = np.zeros((0, feature_dim), np.float32), np.zeros(0, np.int64)
+        client_mixtures = []
+        # `np.concatenate` rejects an empty list, so every client starts with a batch of no samples.
+        empty_batch = np.zeros((0, feature_dim), np.float32), np.zeros(0, np.int64)
         for index, client in enumerate(clients.ids):
-            chunks = clients.features(index)  # Batches of features h and labels y
-            batches = [empty, *((h.cpu().numpy(), y.cpu().numpy()) for h, y in chunks)]
-            features, labels = (np.concatenate(part) for part in zip(*batches, strict=True))
+            # `features` yields the client's data in batches of features h and labels y.
+            device_batches = clients.features(index)
+            host_batches = ((h.cpu().numpy(), y.cpu().numpy()) for h, y in device_batches)
+            batches: list[tuple[np.ndarray, np.ndarray]] = [empty_batch, *host_batches]
+            features = np.concatenate([h for h, _ in batches])
+            labels = np.concatenate([y for _, y in batches])
             fitted = mixtures.fit(features, labels, classes, seed=clients.run.seed, client=client)
-            sent.append(torch.from_numpy(fitted))
-        return Payload({MIXTURES: torch.stack(sent)})
+            client_mixtures.append(torch.from_numpy(fitted))
+        # A `Payload` is a dict of tensors with one row per client.
+        return Payload({MIXTURES: torch.stack(client_mixtures)})
 
     def message_bytes(self, name: str, values: torch.Tensor) -> np.ndarray | None:
         """Return the bytes that each client needs to upload its per-class Gaussian mixtures.
@@ -71,13 +79,17 @@ class FedPFT(Head):
         return np.array([float(mixtures.message_bytes(message)) for message in values.numpy()])
 
     def _downloads(self, step: Step, name: str) -> bool | None:
-        """Return whether a server sends clients the tensor `name`; it never sends mixtures."""
+        """Return whether a server sends clients the tensor `name`; it never sends mixtures.
+
+        None selects the default rule, by which clients download the tensors that they upload.
+        """
         return False if name.startswith(MIXTURES) else super()._downloads(step, name)
 
     def finalize(self, everyone: Clients) -> Payload:
         """Train the server's classifier on features drawn from all clients' Gaussian mixtures."""
         from fedscale.heads import mixtures
 
+        # `everyone.payload` has all clients' tensors, including those from `feature_statistics`.
         sent = everyone.payload[MIXTURES].cpu().numpy()
         weight, bias = mixtures.learn(sent, seed=everyone.run.seed)
         # A single row means that every client adopts this classifier.

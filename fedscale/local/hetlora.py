@@ -1,8 +1,9 @@
 """LoRA with a different rank per client, by truncation and zero padding.
 
-An adapter's factors are named `lora.NAME.a` and `lora.NAME.b`, and have a leading client axis. A
-component is one row of A with the matching column of B. `clients.fit` trains the clients, and calls
-`correct` on the gradients at every step.
+An adapter adds the product BA to a weight matrix. Its factor A is named `lora.NAME.a` and has the
+shape (clients, rank, inputs), and B is named `lora.NAME.b` and has the shape (clients, outputs,
+rank). A component is one row of A with the matching column of B. All clients store the full rank,
+but a client of rank r trains only the first r components and keeps the others at zero.
 """
 
 from __future__ import annotations
@@ -49,7 +50,8 @@ class HetLoRA(Local):
         `backbone.rank`.
         """
         super().check(run)
-        # Both would treat the truncation as part of the update.
+        # Privacy and compression act on the difference between the trained and the received
+        # adapters, which would include the components that truncation has set to zero.
         if privacy_or_compression := run.privacy or run.compression:
             raise ValueError(
                 f"{self.as_setting}: per-client LoRA ranks cannot be combined with "
@@ -65,10 +67,12 @@ class HetLoRA(Local):
 
     def _warnings(self, run: RunSettings, dataset: Dataset) -> list[str]:
         """Warn if averaging with zero padding leaves under 1 % of the highest components."""
-        ranks = np.resize(self._ranks, run.data.clients)
+        ranks = np.resize(self._ranks, run.data.clients)  # The list repeats over all clients.
         share = float((ranks == max(self._ranks)).mean())
         is_averaged = getattr(run.regime, "average", "") != "none"
-        remaining = share ** (2 * run.rounds)  # Both LoRA factors shrink in every round.
+        # Only this share of the clients has the highest components, and the others send zeros. Each
+        # round's mean thus multiplies them by `share` in both A and B, and so by its square in BA.
+        remaining = share ** (2 * run.rounds)
         if not is_averaged or remaining >= _COLLAPSED:
             return []
         return [
@@ -88,7 +92,9 @@ class HetLoRA(Local):
             return _truncate(grads, ranks)
 
         ranks = torch.tensor(self._ranks)[np.asarray(clients.ids) % len(self._ranks)]
-        start = _truncate(clients.trained, ranks)
+        start = _truncate(clients.trained, ranks)  # `trained` has the trainable parameters by name.
+        # `fit` runs local training. At every step, it passes the gradients through `correct`, along
+        # with the rows of `ranks` that belong to the clients that are still training.
         return clients.fit(start, correct=truncate_gradients, ranks=ranks).params
 
     def message_bytes(self, name: str, values: torch.Tensor) -> np.ndarray | None:
@@ -100,9 +106,12 @@ class HetLoRA(Local):
             return None
         components = values.movedim(_rank_axis(name), 1).flatten(2)  # (clients, rank, values)
         is_used = (components != 0).any(dim=2)
-        numbers = torch.arange(1, components.shape[1] + 1)
-        ranks = (is_used * numbers).amax(dim=1)  # The number of the last non-zero component.
-        return ranks.numpy() * float(components[0, 0].nbytes)
+        # A client's rank is the position, counted from 1, of its last non-zero component. For
+        # example, the mask [1, 0, 1, 0] times the positions is [1, 0, 3, 0], whose maximum is 3.
+        positions = torch.arange(1, components.shape[1] + 1)
+        ranks = (is_used * positions).amax(dim=1)
+        bytes_per_component = float(components[0, 0].nbytes)
+        return ranks.numpy() * bytes_per_component
 
 
 def _rank_axis(name: str) -> int:
@@ -111,14 +120,21 @@ def _rank_axis(name: str) -> int:
 
 
 def _truncate(entries: Payload, ranks: torch.Tensor) -> Payload:
-    """Return the entries with zeros in the LoRA components beyond each client's rank."""
+    """Return named parameters or gradients with zeros in the components beyond each client's rank.
+
+    `ranks` has one element per client. Tensors other than LoRA factors are returned unchanged.
+    """
     result = Payload(entries)
     for name, value in entries.items():
         if name.startswith("lora."):
             axis = _rank_axis(name)
             ranks = ranks.to(value.device)
-            components = torch.arange(value.shape[axis], device=value.device)
-            components = components.view(-1, *[1] * (value.ndim - axis - 1))
-            within_rank = components < ranks.view(-1, *[1] * (value.ndim - 1))
+            # Trailing axes of size 1 align both vectors with `value`. The component indices get the
+            # shape (rank, 1) for A and (rank,) for B, and the ranks get the shape (clients, 1, 1).
+            # The mask is then (clients, rank, 1) for A and (clients, 1, rank) for B.
+            indices = torch.arange(value.shape[axis], device=value.device)
+            aligned_indices = indices.view(-1, *[1] * (value.ndim - axis - 1))
+            aligned_ranks = ranks.view(-1, *[1] * (value.ndim - 1))
+            within_rank = aligned_indices < aligned_ranks
             result[name] = value * within_rank
     return result

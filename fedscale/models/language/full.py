@@ -1,8 +1,8 @@
 """Wraps language models as modules that return logits, for full, head-only or LoRA training.
 
-In stored token sequences, padding is negative, and some IDs have the large constant `TOKEN_FLAG`
-added. For a causal model the flag marks a token without loss, and for an encoder the second text of
-a pair.
+A stored token carries more than its ID. Padding is stored as a negative number, and a token can be
+flagged by adding `TOKEN_FLAG`, a constant that is larger than every ID. A causal model computes no
+loss for flagged tokens. For an encoder, the flagged tokens form the second text of a pair.
 """
 
 from __future__ import annotations
@@ -18,8 +18,7 @@ from fedscale.tasks.causal_lm import TOKEN_FLAG
 def token_ids(tokens: Tensor) -> Tensor:
     """Convert stored tokens to IDs that an embedding layer accepts.
 
-    This replaces padding with 0 and removes `TOKEN_FLAG`, the offset that marks tokens excluded
-    from the loss or belonging to the second text of a pair.
+    Padding becomes 0, and flags are removed: [7, TOKEN_FLAG + 9, -1] becomes [7, 9, 0].
     """
     return tokens.clamp(min=0) % TOKEN_FLAG
 
@@ -27,8 +26,9 @@ def token_ids(tokens: Tensor) -> Tensor:
 def embed_with_prompts(model: Any, tokens: Tensor, prompts: Tensor) -> Tensor:
     """Embed a batch of token IDs and prepend soft prompts to each sequence.
 
-    `prompts` has shape (groups, prompts, width). The batch is divided into that many equally large
-    consecutive groups, and the sequences of a group share their prompts.
+    `prompts` has the shape (G, P, width) and holds G sets of P prompts. The batch is divided into G
+    consecutive groups of equal size, and the sequences of group g all get `prompts[g]`. The result
+    has the shape (batch, P + length, width).
     """
     words = model.get_input_embeddings()(token_ids(tokens))
     group_size = len(words) // len(prompts)
@@ -41,16 +41,19 @@ def pooled_features(model: Any, tokens: Tensor, prompts: Tensor | None = None) -
     Padding and the optional soft `prompts` are excluded from the average.
     """
     inputs = {"input_ids": token_ids(tokens)}
-    first = 0  # the position of the text's first token
+    text_start = 0
     if prompts is not None:
         inputs = {"inputs_embeds": embed_with_prompts(model, tokens, prompts)}
-        first = prompts.shape[1]
-        tokens = nn.functional.pad(tokens, (first, 0))  # the masks below must cover the prompts
+        text_start = prompts.shape[1]
+        # The masks below are computed from `tokens`, and need a position for each prompt. Prepended
+        # zeros are neither padding nor flagged, so the prompts are attended to, in segment 0.
+        tokens = nn.functional.pad(tokens, (text_start, 0))
     if getattr(model.config, "type_vocab_size", 0) > 1:  # It has segment embeddings, like BERT.
         inputs["token_type_ids"] = (tokens >= TOKEN_FLAG).long()
     hidden = model(**inputs, attention_mask=(tokens >= 0).long()).last_hidden_state
-    valid = (tokens[:, first:, None] >= 0).float()
-    mean: Tensor = (hidden[:, first:].float() * valid).sum(1) / valid.sum(1).clamp(min=1)
+    # `hidden` is (batch, prompts + length, width). The mask `is_text` is (batch, length, 1).
+    is_text = (tokens[:, text_start:, None] >= 0).float()
+    mean: Tensor = (hidden[:, text_start:].float() * is_text).sum(1) / is_text.sum(1).clamp(min=1)
     return mean
 
 
