@@ -1,11 +1,8 @@
-"""Plan a round's mini-batches, and load their samples.
+"""Plan a round's mini-batches for a group of clients that train together, and load their samples.
 
-A `BatchSchedule` yields each step's rows for all clients together, with each client's batch size.
-Rows are indices into a group's `CohortData`. Augmentation also needs the samples' indices in the
-whole training set, which are `clients.rows`.
-
-`clients` is the group that the training hook received. `clients._unrestricted` is the same group
-with the training set, which a run with differential privacy hides from custom hooks.
+`plan_batches` returns a schedule and a loader. For each optimizer step, the schedule yields the
+rows (sample indices) of all clients' mini-batches, concatenated, and the size of each mini-batch.
+The loader turns these into inputs and labels, with random crops and flips if the run uses them.
 """
 
 from __future__ import annotations
@@ -32,7 +29,8 @@ class CohortData:
     """The training samples of a group of clients, and which client holds which samples.
 
     Attributes:
-        inputs: (N, …) samples, preprocessed by the learner.
+        inputs: (N, …) samples, preprocessed for the model. If they are too large to cache, this is
+            an `OnDemand` object, which preprocesses samples when it is indexed.
         labels: (N, …) targets.
         rows: for each client, the indices of its samples in `inputs` and `labels`.
     """
@@ -60,33 +58,42 @@ def plan_batches(
         active: a mask of the clients that train.
         local: the settings of local training, such as the batch size.
         streams: each client's random generator for shuffling.
-        clients: the group, or None for training without pooling, step limits and augmentation.
+        clients: the group as the training hook received it, with the run's settings and the plan of
+            the round (`clients.step`). With None, every client simply trains on its own samples.
     """
     if clients is None:
         return BatchSchedule(data.rows, active, local, streams), partial(_load_batch, data, None)
 
+    # In the centralized baseline, one client trains on the samples of all clients, so the pooled
+    # data replaces the group's. Pooling needs the whole training set, which differential privacy
+    # hides from `clients` but not from `clients._unrestricted`.
     is_centralized_baseline = "pooled data" in clients.run.regime.offers
-    pooled_indices = None  # If the data is pooled, these replace `clients.rows`.
+    pooled_indices = None
     if is_centralized_baseline and active.any():
         data, pooled_indices = _pool_data(clients._unrestricted, active)
 
-    rows = data.rows
-    limits = None  # the most optimizer steps that each client may take
+    # If clients mix their models after every mini-batch, this function is called once per
+    # mini-batch, and `batch` counts these calls from 1. Otherwise, `batch` is 0.
     mixes_after_each_batch = clients.step._position.batch > 0
-    if mixes_after_each_batch and active.any():  # The schedule then has only the next mini-batch.
-        rows = _current_batches(clients, data)
+    scheduled_rows = data.rows
+    limits = None  # the most optimizer steps that each client may take
+    if mixes_after_each_batch and active.any():
+        scheduled_rows = _current_batches(clients, data)
         limits = np.ones(len(active), int)
     elif clients.step.step_limits is not None:  # Stragglers stop early, for example.
         limits = clients.step.step_limits.at(clients.ids)
-    schedule = BatchSchedule(rows, active, local, streams, limits=limits)
+    schedule = BatchSchedule(scheduled_rows, active, local, streams, limits=limits)
 
     augmenter = None
     if local.random_crop or local.random_flip:
+        # The augmenter may have to crop the dataset's raw images. Besides each client's rows in
+        # `data`, it therefore gets the indices of the same samples in the whole training set.
+        training_set_indices = clients.rows if pooled_indices is None else pooled_indices
         augmenter = Augmenter(
             clients,
             positions=data.rows,
-            samples=pooled_indices or clients.rows,
-            order=schedule.order,
+            samples=training_set_indices,
+            order=schedule.order,  # the order of the clients within a step's concatenated batches
             load_inputs=partial(load_rows, data.inputs),
         )
     return schedule, partial(_load_batch, data, augmenter)
@@ -94,9 +101,10 @@ def plan_batches(
 
 def _current_batches(clients: Clients, data: CohortData) -> list[np.ndarray]:
     """Return the rows of the one mini-batch that each client takes before the next mixing."""
-    # `_batch_orders` caches each client's shuffled order. The cast is needed because only the
-    # concrete `Clients` class declares it, and this module cannot import that class.
+    # `_batch_orders` caches each client's shuffled order. The cast is needed because `Clients` is a
+    # protocol here, and only its implementation, which this module cannot import, has that field.
     orders = cast(Any, clients._unrestricted)._batch_orders
+    # `current_batch` returns positions among the client's own samples, from 0 to `size` − 1.
     return [
         rows[current_batch(clients.run, clients.step, client, size=len(rows), orders=orders)]
         for client, rows in zip(clients.ids, data.rows, strict=True)
@@ -106,24 +114,29 @@ def _current_batches(clients: Clients, data: CohortData) -> list[np.ndarray]:
 def _load_batch(
     data: CohortData, augmenter: Augmenter | None, rows: np.ndarray, counts: Sequence[int]
 ) -> tuple[Tensor, Tensor]:
+    """Return the inputs and labels of one step; `counts` has each client's number of the `rows`."""
     labels = as_targets(load_rows(data.labels, rows))
     if augmenter is None:
         return load_rows(data.inputs, rows), labels
     inputs = augmenter(rows, counts)
+    # `targets` crops and flips segmentation masks like their images, and keeps other labels.
     return inputs, augmenter.targets(labels)
 
 
 def _pool_data(clients: Clients, active: np.ndarray) -> tuple[CohortData, list[np.ndarray]]:
     """Give all clients' samples to the one client that trains in the centralized baseline.
 
-    Return the pooled data and each client's indices into the training set.
+    The other clients get no samples. Return the pooled data, and each client's indices into the
+    whole training set.
     """
     split = clients.dataset.train
-    pooled = np.sort(clients.partition.indices)
-    indices_by_client = [pooled if trains else pooled[:0] for trains in active]  # all or none
+    pooled = np.sort(clients.partition.indices)  # the training samples of all clients of the run
+    no_samples = pooled[:0]
+    indices_by_client = [pooled if trains else no_samples for trains in active]
     labels = torch.as_tensor(clients.run.task.targets(split, clients.dataset)[pooled])
+    # Row i of the new data is the sample `pooled[i]`, so the training client has all rows.
     rows = [np.arange(len(indices)) for indices in indices_by_client]
-    inputs = OnDemand(split, pooled, clients.model.inputs)  # It preprocesses samples on access.
+    inputs = OnDemand(split, pooled, clients.model.inputs)  # `model.inputs` preprocesses samples.
     return CohortData(inputs, labels, rows), indices_by_client
 
 

@@ -1,11 +1,9 @@
 """The objects through which component hooks access the clients' models and data.
 
-Training hooks receive a `Clients` object, and aggregation hooks a `Near`.
-
-A `Payload` is a dict of tensors with a row per client. Names that start with `KEPT` are state that
-stays on the client, `BUFFERS` marks model buffers, and `ROWS` the true lengths of zero-padded
-entries. `under(prefix)` adds a name prefix, `inside(prefix)` selects by it and removes it, and `at`
-selects clients. `step` is the plan of the round, and a `place` is a client's position in `ids`.
+A component, such as a local update rule or an aggregation rule, processes a group of clients at
+once. Its training hooks receive that group as a `Clients` object. Its aggregation hooks receive a
+`Near`, which also has the models that the group has received. The classes of the same names in
+`fedscale.part` declare the public interface, and this file implements it.
 """
 
 from __future__ import annotations
@@ -32,28 +30,40 @@ from fedscale.part import Part, RunSettings, Step, overrides_hook
 from fedscale.payload import BUFFERS, KEPT, ROWS, ClientStats, Payload, mean_merge
 
 MOMENTS = f"{KEPT}moments"
-"""Prefix of the saved optimizer state, as in `kept.moments.0.*` for a step's first `fit` call."""
+"""The name prefix of the optimizer state that clients save for the next round.
+
+Each `fit` call of a round has its own state: `kept.moments.0.*` for the first call, and so on. Like
+all tensors whose names start with `KEPT`, this state never leaves its client.
+"""
 
 
-@with_earlier_names
+@with_earlier_names  # Members that have been renamed remain available under their earlier names.
 @dataclass
 class Clients(protocols.Clients):
     """The models and data of a group of C clients, which hooks receive as `clients`.
 
-    `part.Clients` documents the public interface. `data` is a `TrainingData`: `data.rows` has each
-    client's indices into `data.inputs` and `data.labels`, and `data.stored` has the same samples in
-    the form that the learner (`model`) takes.
+    The methods call a client's position in `ids` its `place`.
 
     Attributes:
-        part: the component whose hook is running, which seeds `rng`.
-        notes: the values passed to `log`, by result column.
+        run: the run's configuration.
+        part: the component whose hook is running.
+        step: the plan of the current round, which says who trains and who sends to whom.
+        ids: the IDs of the C clients.
+        payload: their parameters and other state, as a dict of tensors of shape (C, …).
+        client_stats: statistics of all clients of the run, such as their numbers of samples.
+        model: the learner, which runs the model for many clients at once.
+        data: the group's training samples, `data.inputs` and `data.labels`. `data.rows[place]` has
+            a client's indices into these two.
+        dataset: the whole dataset, without preprocessing.
+        rows: each client's indices into the training split of `dataset`.
+        notes: the values passed to `log`, by the name of their metric.
         fits: the results of this step's `fit` calls, in order.
-        busy: the ID of the client being processed, for error messages; -1 means all.
-        trains: whether `fit` may be called.
+        busy: the ID of the client being processed, which error messages name; -1 means all.
+        trains: whether the running hook is `train`, the only one that may call `fit`.
         noticed: detects state that custom components keep in attributes, which is not checkpointed.
-        chunked: whether these are a subset of the worker's clients instead of all of them.
+        chunked: whether the group is only a subset of the clients of its worker process.
         buffers: the model buffers that this step's training updated.
-        partition: the training sample indices of every client in the run.
+        partition: the indices into the training split for every client in the run.
         max_samples: the number of training samples of the largest client in the run.
     """
 
@@ -76,27 +86,31 @@ class Clients(protocols.Clients):
     buffers: Payload = field(default_factory=Payload)
     partition: Partition = field(default_factory=lambda: Partition.of([]))
     max_samples: int = 0
-    # In a private run, custom hooks get a copy that hides other clients' data; this is its source.
+    # With differential privacy, a custom hook gets a copy of the group that hides other clients'
+    # data. In such a copy, this field is the group from which it was made.
     _original: Clients | None = field(default=None, kw_only=True, repr=False)
-    # Each client's current order of samples, which `batching.current_batch` caches.
+    # If clients mix their models after every mini-batch, `batching.current_batch` caches here the
+    # shuffled order of each client's samples.
     _batch_orders: dict[int, tuple[int, np.ndarray]] = field(
         default_factory=dict, kw_only=True, repr=False
     )
 
     def __post_init__(self) -> None:
         """Wrap the stored samples, so that hooks read them preprocessed."""
+        # Workers may store images as bytes. `data.inputs` resizes and normalizes them for a hook,
+        # whereas the learner does so itself, and therefore gets the original `data.stored`.
         if isinstance(self.data, cohort.CohortData):
             self.data = TrainingData(self.data, self.model)
 
     @property
     def _unrestricted(self) -> Clients:
-        """This group with the data that a private run hides from custom hooks."""
+        """This group, including the data that differential privacy hides from custom hooks."""
         return self._original or self
 
     @property
     def _is_custom(self) -> bool:
         """Whether the running hook belongs to a component that the user wrote."""
-        return self.part.origin is not None
+        return self.part.origin is not None  # Built-in components have no `origin`.
 
     def one(self, place: int) -> Clients:
         """Return a copy of this client group that contains only the client `ids[place]`."""
@@ -105,7 +119,7 @@ class Clients(protocols.Clients):
         return replace(
             self,
             ids=self.ids[selected],
-            payload=self.payload.at(selected),
+            payload=self.payload.at(selected),  # `at` indexes the first axis of every tensor.
             data=data,
             rows=self.rows[selected],
             notes={},
@@ -120,16 +134,18 @@ class Clients(protocols.Clients):
     @property
     def active(self) -> np.ndarray:
         """A boolean mask over this group's clients that is True for those sampled in this round."""
-        return self.step.cohort.at(self.ids)
+        return self.step.cohort.at(self.ids)  # `step.cohort` is that mask for the whole run.
 
     @property
     def participation_weight(self) -> Tensor:
         """Per-client factors that turn an aggregated change into a mean over the whole population.
 
         For example, if a server averages 10 of 100 clients equally, their factor is 0.1. SCAFFOLD
-        scales the change of its global control variate by it. In general, the factor is the
-        reciprocal of the client's column sum in the mixing matrix.
+        scales the change of its global control variate by it.
         """
+        # A client's column sum in the mixing matrix is the total weight that all receivers give to
+        # its model. In the example, 100 receivers each give it 1/10, so the sum is 10. The factor
+        # is the reciprocal of this sum, or 0 for a client whose model is not used.
         sums = self.step.mixing.column_sums.at(self.ids)
         reciprocals = np.divide(1, sums, out=np.zeros(len(sums)), where=sums > 0)
         return torch.from_numpy(reciprocals)
@@ -145,7 +161,15 @@ class Clients(protocols.Clients):
     ) -> cohort.Fit:
         """Train each client on its own data and return the new parameters and training losses.
 
-        The public interface, `fedscale.part.Clients.fit`, documents the arguments.
+        Args:
+            start: the parameters to train, with their initial values. By default, these are the
+                clients' current parameters, except those in `fixed`.
+            correct: maps (gradients, params, **aligned) to the gradients for the optimizer.
+            fixed: parameters that stay frozen at the given values. Those that are in neither
+                `start` nor `fixed` stay frozen at the clients' current values.
+            loss: a custom loss, which maps (outputs, labels, **models) to per-sample losses.
+            models: the parameters of frozen models, whose outputs `loss` receives by name.
+            aligned: further keyword arguments of `correct`, each with one row per client.
         """
         if not self.trains:
             raise ValueError(
@@ -153,8 +177,6 @@ class Clients(protocols.Clients):
                 "method, store it as client state by returning its tensors from train() with the "
                 "name prefix 'kept.'"
             )
-        # The parameters in `start` are trained from the given values, and those in `fixed` are held
-        # at theirs. Any others are held at the clients' current values.
         fixed = fixed or {}
         if start is None:
             start = Payload(
@@ -167,17 +189,21 @@ class Clients(protocols.Clients):
                 "is in fixed=; pass at least one of these parameters in start=: "
                 f"{', '.join(self.trained)}"
             )
-        # The forward pass also needs the buffers and the lengths of padded entries.
+
+        # The forward pass also needs two kinds of tensors that are not trained. Names that start
+        # with `BUFFERS` are buffers, such as BatchNorm statistics. Those that start with `ROWS`
+        # give the true lengths of zero-padded parameters, such as each client's number of prompts.
         untrained = {
             name: value for name, value in self.payload.items() if name.startswith((ROWS, BUFFERS))
         }
-        # A personal model has its own buffers, which replace those of the shared model.
+        # If `start` is the clients' personal model, its own buffers replace the shared model's.
         if self.personalizes and personal.is_personal(start, self.payload):
             untrained |= personal.current_buffers(self.payload)
+
+        # `cohort.train` runs the local epochs. It updates only the tensors listed in `names`.
         fitted = cohort.train(
             self.model,
-            # On the right of `|`, a tensor replaces one of the same name.
-            self.trained | fixed | start | untrained,
+            self.trained | fixed | start | untrained,  # Of equal names, the rightmost one wins.
             self.data.stored,
             self.run.local,
             self.run.optimizer,
@@ -193,7 +219,8 @@ class Clients(protocols.Clients):
             context=self,
         )
         self.fits.append(fitted)
-        # The engine reads `fits` on the CPU. The hook gets the values on the parameters' device.
+        # The losses and step counts in `fits` stay on the CPU, where the engine reads them. The
+        # hook gets them on the parameters' device, so that it can compute with both.
         device = self.model.device
         return replace(
             fitted,
@@ -205,6 +232,7 @@ class Clients(protocols.Clients):
     @property
     def personalizes(self) -> bool:
         """Whether each client is evaluated with a separate personal model, as in Ditto."""
+        # The local update rule (`run.local`) supplies such a model by overriding this hook.
         return overrides_hook(self.run.local, "eval_parameters")
 
     def _carried_moments(self, start: Payload) -> Payload | None:
@@ -212,21 +240,26 @@ class Clients(protocols.Clients):
 
         Clients that have never trained get a newly initialized state.
         """
-        prefix = f"{MOMENTS}.{len(self.fits)}"  # `len(self.fits)` is the number of this `fit` call.
+        call_number = len(self.fits)  # The current `fit` call has not been appended yet.
+        prefix = f"{MOMENTS}.{call_number}"
         if f"{prefix}.steps" not in self.payload:
             return None
-        moments = self.payload.inside(prefix)
-        never_trained = moments["steps"] == 0
+        moments = self.payload.inside(prefix)  # the tensors with this prefix, named without it
+        never_trained = moments["steps"] == 0  # "steps" counts each client's optimizer steps.
         if never_trained.any():
-            for name, value in self.run.optimizer.init(start, self).items():
-                mask = never_trained.view(-1, *[1] * (value.ndim - 1))
-                moments[name] = torch.where(mask, value.to(moments[name]), moments[name])
+            initial_state = self.run.optimizer.init(start, self)
+            for name, initial in initial_state.items():
+                mask = never_trained.view(-1, *[1] * (initial.ndim - 1))  # (C, 1, …, 1)
+                moments[name] = torch.where(mask, initial.to(moments[name]), moments[name])
         return moments
 
     def _custom_loss(
         self, loss: Loss | None, models: Mapping[str, Payload], untrained: Mapping[str, Tensor]
     ) -> CustomLoss | None:
-        """Check `fit`'s reference models, and fill in the tensors that they leave out."""
+        """Check and combine the `loss` and `models` of `fit`; return None if there is no loss.
+
+        A model may leave out tensors, which are then taken from the clients' current model.
+        """
         if loss is None:
             if models:
                 names = ", ".join(models)
@@ -255,11 +288,14 @@ class Clients(protocols.Clients):
         labels = self.data.labels
         device = self.model.device
         payload = Payload({name: value.to(device) for name, value in self.payload.items()})
+        # `OnDemand` inputs are too large to cache and are loaded when they are indexed, so they are
+        # read in batches. Cached inputs are read all at once.
         batch_size = ON_DEMAND_BATCH if isinstance(inputs, OnDemand) else len(index)
         for rows in index.split(batch_size):
             targets = labels[rows.to(labels.device)]
+            # The learner may split the batch further. It yields each slice with its features.
             batches = self.model.features(payload, inputs[rows.to(inputs.device)], place)
-            for chunk, features in batches:  # The learner may split the batch into slices.
+            for chunk, features in batches:
                 yield features, targets[chunk].to(features.device)
 
     @torch.no_grad()
@@ -276,26 +312,28 @@ class Clients(protocols.Clients):
         labels = self.data.labels
         replacements = payload or Payload()
         self._check_replacements(replacements)
+        # A replacement is converted to the dtype and device of the tensor that it replaces.
         state = {
             name: replacements.get(name, current).to(current)
             for name, current in self.payload.items()
         }
-        models = Payload({name: value.to(labels.device) for name, value in state.items()})
+        all_params = Payload({name: value.to(labels.device) for name, value in state.items()})
 
         totals = torch.zeros(len(self.ids), dtype=torch.float64)
         counts = torch.zeros_like(totals)
         for place, samples in enumerate(self.data.rows):
             if len(samples) == 0:
                 continue
-            model = models.at(slice(place, place + 1))
+            params = all_params.at(slice(place, place + 1))
             for rows in torch.from_numpy(samples).split(ON_DEMAND_BATCH):
                 x = inputs[rows.to(inputs.device)]
                 y = labels[rows.to(labels.device)]
-                # A batch is weighted by its samples, or by its tokens in next-token prediction.
+                # A batch is weighted by its number of target tokens in next-token prediction. For
+                # other tasks, `token_counts` is None, and the weight is the number of samples.
                 token_counts = self.run.task.targets_per_sample(y)
                 count = len(y) if token_counts is None else int(token_counts.sum())
                 if count:
-                    _, mean_loss = self.model.evaluate(model, x.to(y.device), y)
+                    _, mean_loss = self.model.evaluate(params, x.to(y.device), y)
                     totals[place] += count * float(mean_loss)
                     counts[place] += count
         return totals / counts.clamp(min=1)
@@ -324,11 +362,12 @@ class Clients(protocols.Clients):
         """
         moments = Payload()
         for number, fit in enumerate(self.fits):
-            moments |= fit.moments.under(f"{MOMENTS}.{number}")
+            moments |= fit.moments.under(f"{MOMENTS}.{number}")  # `under` adds the prefix.
         return moments
 
     def rng(self, client: int) -> np.random.Generator:
         """Return a random generator seeded by the run's seed, component, round and client ID."""
+        # `seed_round` is the round's number, made distinct for each step if a round has several.
         return seeds.component_stream(
             self.run.seed, type(self.part).__name__, self.step.seed_round, client
         )
@@ -350,7 +389,7 @@ class Clients(protocols.Clients):
                 f"clients.log(): the metric {column} has the shape {numbers.shape}; pass one "
                 "number per client in clients.ids"
             )
-        if self.trains:  # In a training hook, only the sampled clients' values count.
+        if self.trains:  # Only the sampled clients count in training, and the mean ignores NaN.
             numbers = np.where(self.active, numbers, np.nan)
         self.notes[column] = numbers
 
@@ -360,21 +399,31 @@ class Clients(protocols.Clients):
 class Near(Clients, protocols.Near):
     """A group of clients and the models they received: the `neighbourhood` of aggregation hooks.
 
-    `part.Near` documents the public interface.
+    The group's C clients are the receivers, and the models come from S senders.
     """
 
     before: Payload = field(default_factory=Payload)
+    """(C, …), the receivers' parameters and state before this round's training."""
     received: Payload = field(default_factory=Payload)
+    """(S, …), the tensors that the senders have sent."""
     weights: Tensor = field(default_factory=lambda: torch.empty(0))
+    """(C, S), the mixing weight that each receiver gives to each sender; 0 if they have no link."""
     senders: Tensor = field(default_factory=lambda: torch.empty(0))
+    """(S,), the senders' client IDs."""
     on_server: bool = False
-    """Whether the single receiver stands for a server, whose result all clients adopt."""
+    """Whether the group is a single receiver that acts as the server for all clients."""
     reported: Tensor | None = None
-    """The senders' training losses (S,), with NaN for those that did not train."""
+    """(S,), the senders' training losses, with NaN for those that did not train."""
     asked: set[str] = field(default_factory=set)
-    """The extra scalars, such as the loss, that hooks have read; they count as traffic."""
+    """The names of the senders' extra numbers, such as "loss", that a hook has read.
+
+    The engine adds these numbers to the recorded size of every message.
+    """
     _has_consensus_step: bool = False
-    """Whether `received` already includes the consensus step of compressed gossip."""
+    """Whether `received` already includes the consensus step of gossip with compression.
+
+    Only `updates.compression` sets and reads this flag, so that it does not apply the step twice.
+    """
 
     @property
     def loss(self) -> Tensor:
@@ -408,7 +457,9 @@ class Near(Clients, protocols.Near):
         The result holds the row indices in `received` of the senders with a non-zero mixing weight.
         """
         indices = self.weights[place].nonzero()[:, 0]
-        if self.step.alike:  # With equal weights, all clients also see the same order.
+        # `alike` means that all clients aggregate with the same weights, as they do with a server.
+        # They then also get the senders in the same order.
+        if self.step.alike:
             return indices
         # Otherwise, the client's own model comes first.
         is_self = self.senders[indices] == self.ids[place]
@@ -417,25 +468,30 @@ class Near(Clients, protocols.Near):
     def mean(self, values: Payload | None = None, by: Tensor | None = None) -> Payload:
         """Return each client's average of the received parameters, using its mixing weights.
 
-        Pass `values`, with one row per sender, to average other tensors. `by` multiplies the
-        weights, which are then normalized again.
+        Args:
+            values: other tensors to average instead, with one row per sender.
+            by: factors, (S,) or (C, S), that multiply the weights before they are normalized again.
         """
         entries = self.received.trained if values is None else values
         weights = self.weights if by is None else self._weighted(by)
+        # `mean_merge` multiplies the weights (C, S) with a tensor (S, …), which gives (C, …).
         return Payload({name: mean_merge(weights, value) for name, value in entries.items()})
 
     def _weighted(self, by: Tensor) -> Tensor:
-        """Scale and normalize the mixing weights. A row that would be all zero stays as it was."""
+        """Return the mixing weights multiplied by `by`, with each row normalized to a sum of 1.
+
+        A receiver whose products are all zero keeps its original weights.
+        """
         # Ignore the factors of senders without weight, because 0 · inf is NaN.
         weights = torch.where(self.weights != 0, self.weights * by, 0.0)
         wrong = ~(weights.isfinite() & (weights >= 0))
         if wrong.any():
-            place, sender_place = wrong.nonzero()[0].tolist()
+            place, sender_index = wrong.nonzero()[0].tolist()
             self.busy = self.ids[place]
-            sender = int(self.senders[sender_place])
+            sender = int(self.senders[sender_index])
             raise ValueError(
                 f"neighbourhood.mean(): the weight of client {sender} is "
-                f"{weights[place, sender_place]:g}; pass only finite, non-negative factors in by="
+                f"{weights[place, sender_index]:g}; pass only finite, non-negative factors in by="
             )
         sums = weights.sum(1, keepdim=True)
         return torch.where(sums > 0, weights / sums, self.weights)
@@ -448,11 +504,11 @@ class Near(Clients, protocols.Near):
         """
         trained = self.received.trained
         merged: dict[str, list[Tensor]] = {name: [] for name in trained}
-        for client, sources in self._neighbourhoods():
-            # A peer that has received only its own model keeps it.
-            alone = not self.on_server and self.senders[sources].tolist() == [client]
+        for client, indices in self._neighbourhoods():
+            # In gossip, a client that has received only its own model keeps it, without `merge`.
+            alone = not self.on_server and self.senders[indices].tolist() == [client]
             for name, values in trained.items():
-                value = values[sources[0]] if alone else merge(values[sources])
+                value = values[indices[0]] if alone else merge(values[indices])
                 if not isinstance(value, Tensor):
                     function_name = getattr(merge, "__name__", "merge")
                     raise TypeError(
@@ -470,13 +526,16 @@ class Near(Clients, protocols.Near):
         trained = self.received.trained
         flat = torch.cat([value.flatten(1) for value in trained.values()], 1)
         chosen = []
-        for _, sources in self._neighbourhoods():
-            choice = int(pick(flat[sources]))
-            chosen.append(sources[choice])
+        for _, indices in self._neighbourhoods():
+            choice = int(pick(flat[indices]))
+            chosen.append(indices[choice])
         return trained.at(torch.stack(chosen))
 
     def _neighbourhoods(self) -> Iterator[tuple[int, Tensor]]:
-        """Yield each client's ID and its rows of `received`. Errors meanwhile name that client."""
+        """Yield each client's ID and its `sender_indices`.
+
+        While the caller processes a client, `busy` is that client, so an error message names it.
+        """
         for place, client in enumerate(self.ids):
             self.busy = client
             yield client, self.sender_indices(place)

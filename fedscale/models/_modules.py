@@ -23,18 +23,25 @@ from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.payload import BUFFERS, PROMPT_COUNTS
 
 OUTPUT_LAYER = "_is_output_layer"
-"""An attribute that is True on a model's output layer, or False on a model without one."""
+"""The name of an attribute with which a factory marks the modules that it builds.
+
+The factory sets it to True on the output layer. If there is no output layer, it sets it to False on
+the whole model.
+"""
 _SAMPLED_VALUES = 8
-"""Values compared per frozen tensor. Comparing all of them would cost as much as a step."""
+"""How many values of each frozen tensor `check_frozen` compares. All would take too long."""
 
 
 class ModuleFactory:
     """Builds single-client modules, and converts between their state dicts and payload entries.
 
+    Each kind of learner has a subclass, which implements `build`.
+
     Attributes:
-        keys: maps the name of each payload entry (parameters and buffers) to its state dict key.
-        frozen: the state dict keys of the tensors that all modules share and that are never sent.
-            A tied trainable weight has further keys, which are in neither collection.
+        keys: maps the name of each payload entry (parameters and buffers) to its state dict key. A
+            tied weight has several keys in the state dict, of which this mapping holds only one.
+        frozen: the state dict keys of the tensors that are not in the payload. All modules share
+            these tensors, and they are never sent.
     """
 
     def __init__(self, learner: Any, keys: Mapping[str, str]) -> None:
@@ -44,12 +51,16 @@ class ModuleFactory:
         with preserve_rng_state(learner.device):
             state = self.build().state_dict(keep_vars=True)
         state = {key: value for key, value in state.items() if isinstance(value, Tensor)}
-        # Tensors are matched by identity, so that all keys of a tied weight get its payload name.
+
+        # `_names` is the inverse of `keys`: it maps a state dict key to its payload name. Tensors
+        # are matched by identity, so that every key of a tied weight maps to the same name.
         name_by_id = {id(state[key]): name for name, key in self.keys.items()}
-        self._names = {  # state dict key → payload name
+        self._names = {
             key: name_by_id[id(value)] for key, value in state.items() if id(value) in name_by_id
         }
         self._dtypes = {key: state[key].dtype for key in self._names}
+
+        # The remaining tensors are frozen. `check_frozen` compares them with this fingerprint.
         self._shared = {
             key: value.detach() for key, value in state.items() if key not in self._names
         }
@@ -70,7 +81,7 @@ class ModuleFactory:
 
     @property
     def copyable(self) -> bool:
-        """Whether a deep copy of a template equals a new one."""
+        """Whether a deep copy of `template()` is as good as another call of that method."""
         return True
 
     def to_state(self, entries: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -80,20 +91,24 @@ class ModuleFactory:
             for key, name in self._names.items()
             if name in entries
         }
-        # Remove the padding beyond the client's number of prompts.
+
+        # In prompt tuning, clients may have different numbers of prompts. The payload then pads
+        # them to a common length, and its entry `PROMPT_COUNTS` holds the client's true number.
         if PROMPT_COUNTS in entries and "prompts" in state:
             state["prompts"] = state["prompts"][: int(entries[PROMPT_COUNTS])]
-        # With `merge.name=products`, a LoRA layer also has a residual: a full-size weight update
-        # that aggregation leaves. It is not in `keys`, so its key is derived from that of the
-        # layer's matrix B. For a layer `fc`:
-        #     payload name                    state dict key
-        #     lora.fc.weight.b                fc.lora_B
-        #     sent.buffers.lora.fc.weight     fc.lora_residual
-        # The name starts with `sent.buffers.alike.` if all clients have the same residual.
+
+        # With `merge.name=products`, aggregation adds a full-size weight update, the residual, to
+        # each LoRA layer. Residuals are not in `keys`, so the loop finds a residual's key through
+        # the matrix B of the same layer. For a layer `fc`, the names and keys are:
+        #                 payload name                   state dict key
+        #     matrix B    lora.fc.weight.b               fc.lora_B
+        #     residual    sent.buffers.lora.fc.weight    fc.lora_residual
+        # A residual that is equal for all clients is named `sent.buffers.alike.lora.fc.weight`.
         for name, value in entries.items():
-            prefix = name.removeprefix(f"{BUFFERS}.").removeprefix("alike.")
-            if key := self.keys.get(f"{prefix}.b"):
-                state[key.removesuffix("B") + "residual"] = value
+            lora_name = name.removeprefix(f"{BUFFERS}.").removeprefix("alike.")
+            key_of_b = self.keys.get(f"{lora_name}.b")  # None if the entry is not a residual
+            if key_of_b:
+                state[key_of_b.removesuffix("B") + "residual"] = value
         return state
 
     def to_entries(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -103,7 +118,7 @@ class ModuleFactory:
         }
 
     def inputs(self, stored: Tensor) -> Any:
-        """Convert rows of `Learner.inputs` to the model's input, on the device."""
+        """Convert a batch of samples, as the learner stores them, to the model's input."""
         return stored.to(self.learner.device)
 
     def call(self, model: nn.Module, x: Any) -> Any:
@@ -111,12 +126,13 @@ class ModuleFactory:
         return call_model(model, x)
 
     def logits(self, outputs: Any) -> Tensor:
-        """Convert what the model returned to the outputs that the task's methods take."""
+        """Convert what the model returned to float32 logits with one row per sample."""
         logits: Tensor = outputs.flatten(1).float()
         return logits
 
     def loss(self, outputs: Any, y: Tensor) -> Tensor:
         """Return the mean training loss of a batch, given what the model returned."""
+        # The task, such as classification, defines the loss. `total` sums it over the batch.
         loss: Tensor = self.learner.task.total(self.logits(outputs), y) / len(y)
         return loss
 
@@ -133,6 +149,7 @@ class ModuleFactory:
         samples = []
         for value in self._shared.values():
             if value.numel():
+                # The index (0, …, 0) selects the first element of every axis except the last.
                 first_row = value[(0,) * (value.ndim - 1)].reshape(-1)
                 samples.append(first_row[:_SAMPLED_VALUES].float().nan_to_num())
         return torch.cat(samples) if samples else torch.empty(0)
@@ -160,30 +177,39 @@ def share_tensors(
 ) -> None:
     """Make `module` use the memory of `source` for each tensor of the same name and shape.
 
-    The parameters and buffers named in `trainable` are left as they are. With `copy`, tensors
-    in ordinary attributes are copied, because the model may change them.
+    Args:
+        module: the module to change. Each parameter that it shares becomes a `FrozenParameter`.
+        source: the module that owns the memory.
+        trainable: the names of the parameters and buffers that `module` keeps for itself.
+        copy: whether to copy, instead of share, the tensors that are neither parameters nor
+            buffers but plain attributes. This is needed if the model may change them.
     """
-    layers = dict(source.named_modules())
-    own = dict(module.named_parameters()) | dict(module.named_buffers())
-    skipped = {id(own[name]) for name in trainable if name in own}
+    source_layers = dict(source.named_modules())
+    own_tensors = dict(module.named_parameters()) | dict(module.named_buffers())
+    trainable_ids = {id(own_tensors[name]) for name in trainable if name in own_tensors}
     for path, layer in module.named_modules():
-        members = vars(layer) | layer._buffers | layer._parameters
+        plain_attributes = vars(layer)  # PyTorch stores parameters and buffers separately.
+        members = plain_attributes | layer._buffers | layer._parameters
         for name, value in members.items():
-            if not isinstance(value, Tensor) or id(value) in skipped:
+            if not isinstance(value, Tensor) or id(value) in trainable_ids:
                 continue
-            shared = getattr(layers.get(path), name, None)
-            if not isinstance(shared, Tensor) or shared.shape != value.shape:
+            counterpart = getattr(source_layers.get(path), name, None)
+            if not isinstance(counterpart, Tensor) or counterpart.shape != value.shape:
                 continue
-            shared = shared.detach()
-            if copy and name in vars(layer):
-                shared = shared.clone()
+            replacement = counterpart.detach()
+            if copy and name in plain_attributes:
+                replacement = replacement.clone()
             if isinstance(value, nn.Parameter):
-                shared = FrozenParameter(shared, requires_grad=False)
-            setattr(layer, name, shared)
+                replacement = FrozenParameter(replacement, requires_grad=False)
+            setattr(layer, name, replacement)
 
 
 def check_arguments(arguments: Collection[str], known: Collection[str], model: str) -> None:
-    """Raise a ValueError if an argument of `new_model` is not among the `known` ones."""
+    """Raise a ValueError if one of the `arguments` is not among the `known` ones.
+
+    The arguments are those that a method has passed to `new_model()` to get a new module, and
+    `model` is the name of the model in the message.
+    """
     if unknown := sorted({*arguments} - {*known}):
         remedy = f"use {', '.join(known)}" if known else "call new_model() without arguments"
         raise ValueError(f"new_model({unknown[0]}=...): {model} has no such argument; {remedy}")
@@ -214,6 +240,7 @@ def use_autocast(module: nn.Module, device: torch.device) -> None:
     def to_float32(value: Tensor) -> Tensor:
         return value.float() if value.dtype == torch.bfloat16 else value
 
+    # The constructor registers hooks on the module, which keep the new object alive.
     ForwardContext(module, lambda *_: torch.autocast(device.type, torch.bfloat16))
     module.register_forward_hook(lambda _m, _i, out: tree_map_only(Tensor, to_float32, out))
 
@@ -252,6 +279,8 @@ def features(model: nn.Module, x: Any) -> tuple[Tensor, Any]:
         inputs = [*args, *kwargs.values()]
         last_input = inputs[0] if inputs else None
 
+    # If no output layer is marked, every layer gets the hook. Each call overwrites `last_input`,
+    # so the input of the layer that runs last remains.
     layers = _declared_output_layers(model) or _layers(model)
     with ExitStack() as hooks:
         for layer in layers:
@@ -305,9 +334,9 @@ def body_and_head(model: nn.Module) -> tuple[dict[str, Tensor], dict[str, Tensor
         >>> [list(part) for part in fs.body_and_head(model)]
         [['0.weight', '0.bias'], ['1.weight', '1.bias']]
     """
-    inside = {id(value) for value in output_layer(model).state_dict(keep_vars=True).values()}
+    head_ids = {id(value) for value in output_layer(model).state_dict(keep_vars=True).values()}
     state = model.state_dict(keep_vars=True)
-    body = {key: value for key, value in state.items() if id(value) not in inside}
+    body = {key: value for key, value in state.items() if id(value) not in head_ids}
     head = {key: value for key, value in state.items() if key not in body}
     for part, place in ((body, "before"), (head, "in")):
         if not any(value.requires_grad for value in part.values()):
@@ -346,7 +375,11 @@ def _layers(model: nn.Module) -> list[nn.Module]:
 
 
 def _declared_output_layers(model: nn.Module) -> list[nn.Module]:
-    """Return the layers that a factory marked with `OUTPUT_LAYER`; other models have none."""
+    """Return the layers that a `ModuleFactory` has marked as output layers.
+
+    A model that no factory has built gives []. Raise a ValueError if the factory has marked the
+    model as having no output layer.
+    """
     if vars(model).get(OUTPUT_LAYER) is False:
         raise _no_output_layer(model)
     return [module for module in model.modules() if vars(module).get(OUTPUT_LAYER)]

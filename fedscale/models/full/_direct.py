@@ -1,19 +1,16 @@
 """Train clients on a CPU without vmap, whose cost per step exceeds its gain for most models.
 
-If a model trains only linear layers, one forward pass takes the batches of many clients, and each
-layer applies every client's weights to that client's samples. Other large models, and all but the
-smallest convolutional networks, run one client at a time. The choice depends only on the model,
-which `_inspection` must have accepted.
+There are two variants, and `DirectPasses.choose` picks one from the model alone:
 
-`learner` is the `Stacked` object that trains many clients' copies of a model, and its `network`
-holds the shared module. A `payload` maps names to tensors with one row per client;
-`payload.trained` selects the trainable parameters, and `payload.at` some of the clients. In a step,
-`inputs` and `labels` concatenate the clients' mini-batches, `counts` has their sizes, and `chunk`
-limits the samples per forward pass. A `BatchSlice` is the part of one client's mini-batch that goes
-into one pass.
+- Together: if a model trains only linear layers, one forward pass takes the batches of many
+  clients, and each layer applies every client's weights to that client's samples.
+- Alone: other large models, and all but the smallest convolutional networks, run one client at a
+  time.
 
-`Kernels` replaces PyTorch's operators. For a linear layer it records `Factors`, the input and
-output from which `add_gradients` computes the weight's gradient directly into its destination.
+Both run the model inside `Kernels`, a context that replaces some of PyTorch's operators. The
+gradient of a linear layer's weight is the product of two factors: the gradient of the layer's
+output, and its input. `Kernels` hides the weight from autograd and records these `Factors`, so that
+`add_gradients` can add their product directly to its destination without a temporary tensor.
 """
 
 from __future__ import annotations
@@ -35,23 +32,35 @@ from fedscale.models.passes import BatchSlice
 from fedscale.payload import DRAWS, Payload
 
 MIN_WEIGHTS_TOGETHER = 2**12
-"""Linear models with fewer weights train as quickly with vmap."""
+"""The fewest weights for which clients run together. Smaller models train as quickly with vmap."""
 MIN_WEIGHTS_ALONE = 2**19
-"""From this many weights, one client's step is long enough that batching clients gains nothing."""
+"""The fewest weights for which clients run alone, because batching them would gain nothing."""
 MIN_ACTIVATIONS_ALONE = 2**14
-"""From this many activations per sample, grouped convolutions are slower than separate ones."""
+"""The fewest activations per sample for which a convolutional network runs alone.
+
+vmap turns the clients' convolutions into one grouped convolution, which is slower from this size.
+"""
 MIN_ACTIVATIONS_ALONE_IN_COLOUR = 2**12
-"""The same for colour images: oneDNN has no fast weight gradient for groups of three channels."""
+"""The same limit for colour images. It is lower because oneDNN, PyTorch's convolution library on a
+CPU, has no fast weight gradient for groups of three channels."""
 CACHE_BYTES = 2**22
-"""Clients whose weights have this size take their steps together, and stay in the CPU's cache."""
+"""The total size of the clients' weights that `sgd_steps` expects to stay in the CPU's cache."""
 WINDOW_BYTES = 2**24
-"""The size of the mini-batches that are loaded in advance for that purpose."""
+"""The total size of the mini-batches that `sgd_steps` loads in advance."""
 FREE_PADDING = 32
-"""Padding a batch to this size costs less than another pass."""
+"""Padding a batch to this many samples costs less than another forward pass."""
 
 
 class _Pass(NamedTuple):
-    """A finished forward pass of adjacent clients, with each one's share of its mean loss."""
+    """A finished forward pass of one client or of several adjacent ones.
+
+    Attributes:
+        clients: the clients' positions among those of the step.
+        params: their trainable parameters, as the leaves of autograd's graph.
+        factors: what `Kernels` has recorded, with one item for each use of a weight that it hid.
+        losses: each client's sum of the losses in this pass, divided by the size of its whole
+            mini-batch. If the mini-batch takes several passes, these add up to its mean loss.
+    """
 
     clients: slice
     params: dict[str, Tensor]
@@ -60,26 +69,36 @@ class _Pass(NamedTuple):
 
 
 class DirectPasses:
-    """Computes gradients with `Kernels`.
+    """Computes the gradients of many clients, each with its own weights and mini-batch.
+
+    The clients' tensors come as a `payload`: a dict of parameters and buffers, each with one row
+    per client. `payload.trained` selects the parameters, and `payload.at(clients)` selects rows.
 
     Attributes:
+        learner: the `Stacked` object that trains the clients and delegates the passes to this one.
         together: whether clients share a forward pass.
         channels_last: whether convolutions use the channels-last memory format.
+        network: holds the one `module` that all clients run, and calls it with given weights.
+        default_buffers: that module's own buffers, by their paths in it.
     """
 
     def __init__(self, learner: Any, together: bool, channels_last: bool = False) -> None:
-        """Train the model of `learner`, which is a `Stacked`."""
         self.learner = learner
         self.together = together
         self.channels_last = channels_last
         self.network: Network = learner.network
+        # `network.buffers` maps the payload name of each buffer to its path in the module.
         self.default_buffers = {
             path: self.network.module.get_buffer(path) for path in self.network.buffers.values()
         }
 
     @classmethod
     def choose(cls, learner: Any, findings: Findings) -> DirectPasses | None:
-        """Return the variant that is faster than vmap for an inspected model, if there is one."""
+        """Return the variant that is faster than vmap for the learner's model, if there is one.
+
+        `findings` comes from an inspection of the model, which has shown that it is safe to run in
+        this way. `findings.only_linear` says that only `nn.Linear` layers use trained parameters.
+        """
         network: Network = learner.network
         if learner.device.type != "cpu" or network._uses_lora_or_bfloat16:
             return None
@@ -98,21 +117,28 @@ class DirectPasses:
     ) -> Tensor:
         """Take plain SGD steps in place, and return the sum of each client's losses.
 
-        `batches` yields (inputs, labels, counts) per step, and `rates` has the learning rate of
-        each parameter to update.
+        The steps are divided into windows, and the clients into blocks. A block takes all steps of
+        a window before the next block starts, so that its weights stay in the CPU's cache.
+
+        Args:
+            payload: the clients' parameters and buffers, sorted by decreasing number of steps.
+            batches: (inputs, labels, counts) for each step, as `add_gradients` takes them. Clients
+                that have finished are missing from the end of `counts`.
+            rates: the learning rate of each parameter to update.
+            chunk: the largest number of samples in one pass.
         """
         clients = len(next(iter(payload.values())))
         scales = {name: -rate for name, rate in rates.items()}
-        # The steps are divided into windows, and the clients into blocks. A block takes all steps
-        # of a window before the next block starts, so that its weights stay in the CPU's cache.
         if self.together:
             client_bytes = sum(value[0].nbytes for value in payload.trained.values())
             block_size = max(1, CACHE_BYTES // client_bytes)
+        elif passes._threads == 1:  # This is the size of the thread pool for backward passes.
+            block_size = 1
         else:  # Several threads need several clients to work on. The results are the same.
-            block_size = 1 if passes._threads == 1 else clients
+            block_size = clients
         losses = torch.zeros(clients, device=self.learner.device)
         for window in _windows(batches):
-            # Clients that finish are dropped from the end, so the first step has the most.
+            # The window's first step includes every client that takes part in the window.
             _, _, first_counts = window[0]
             for first in range(0, len(first_counts), block_size):
                 block = slice(first, first + block_size)
@@ -121,7 +147,7 @@ class DirectPasses:
                     block_counts = counts[block]
                     if not block_counts:  # These clients have finished.
                         break
-                    start = sum(counts[:first])
+                    start = sum(counts[:first])  # The samples of the earlier clients come first.
                     samples = slice(start, start + sum(block_counts))
                     # Adding −lr times the gradients to the parameters themselves is an SGD step.
                     loss = self.add_gradients(
@@ -150,7 +176,8 @@ class DirectPasses:
 
         Args:
             totals: the destinations, by parameter name and with one row per client. They may be
-                the parameters themselves if no batch needs more than one pass.
+                the parameters themselves if no batch needs more than one pass; otherwise, a later
+                pass would see the update of an earlier one.
             scales: the factor of each parameter's gradient; other parameters are skipped.
             payload: the clients' parameters and buffers.
             inputs, labels: the clients' mini-batches, concatenated.
@@ -161,54 +188,68 @@ class DirectPasses:
         losses = torch.zeros(len(counts), device=device)
         groups = self._groups(counts, chunk)
         forward = (self._forward(payload, inputs, labels, counts, group) for group in groups)
+        # `learner.random` says whether the model draws random numbers, as dropout does.
         with preserve_rng_state(device, needed=self.learner.random):
-            # The forward passes run here, and their backward passes may run in other threads.
+            # `parallel_map` runs the forward passes in this thread as it needs them. It may run
+            # `_backward` in other threads, for up to two passes ahead of the one that it yields.
             for done, grads in passes.parallel_map(_backward, forward, device, ahead=2):
-                # With `.data`, autograd does not take this for a change to other clients' rows.
+                # Those other passes may still use other rows of the same tensors. Writing through
+                # `.data` keeps autograd from reporting an in-place change of their weights.
                 rows = {name: totals[name].data[done.clients] for name in scales}
+
                 # `grads` starts with one gradient per parameter. It is None for a weight that only
                 # `Kernels` has used, because autograd does not see those uses.
                 for name, grad in zip(done.params, grads, strict=False):
                     if grad is not None and name in rows:
                         rows[name].add_(grad, alpha=scales[name])
-                # The remaining gradients are those of the layers' outputs, one per `Factors`. With
-                # `x` (clients, samples, in) and `grad` (clients, samples, out), the weight's
-                # gradient is gradᵀ · x, which is added in place to `matrix` (clients, out, in).
+
+                # The rest of `grads` has, for each item of `factors`, the gradient of the layer's
+                # output. With the layer's input `x` (clients, samples, in) and that gradient
+                # (clients, samples, out), the weight's gradient is gradᵀ · x (clients, out, in).
                 for (name, x, _), grad in zip(done.factors, grads[len(done.params) :], strict=True):
                     if grad is not None and name in rows:
                         matrix = rows[name].view(len(x), -1, x.shape[-1])
                         matrix.baddbmm_(grad.mT, x, alpha=scales[name])
                 losses[done.clients] += done.losses.detach()
-        if DRAWS in payload:  # Advance each client's dropout seed.
+        if DRAWS in payload:  # This entry has each client's dropout seed for the next step.
             payload[DRAWS] += 1
         return losses
 
     def _groups(self, counts: Sequence[int], chunk: int) -> Iterator[list[BatchSlice]]:
-        """Split the batches into passes over adjacent clients, whose weights need no copying.
+        """Divide the clients' mini-batches among forward passes, and yield the group of each pass.
 
-        With `together` and `chunk=64`, batches of 32, 32 and 80 samples give three passes: one for
-        the first two clients, and two of 64 and 16 samples for the third.
+        A mini-batch is cut into slices of at most `chunk` samples. With `together`, the slices of
+        adjacent clients may form one group, in which they are padded to the same size. The clients
+        must be adjacent so that their weights are a view of the payload, which needs no copy.
+
+        For example, with `together` and `chunk=64`, batches of 32, 32 and 80 samples give three
+        passes: one for the first two clients, and two of 64 and 16 samples for the third.
         """
         group: list[BatchSlice] = []
-        width = 0  # The size to which the group's batches are padded.
-        start = 0  # The position of the client's first sample in the concatenated batches.
+        group_width = 0  # the size of the group's largest slice, to which the others are padded
+        batch_start = 0  # the position of the client's first sample in the concatenated batches
         for client, count in enumerate(counts):
-            part_size = count if self.learner.uncut_batches else chunk
-            # `before` is the number of the client's samples in its earlier passes.
-            for before in range(0, count, part_size):
-                size = min(part_size, count - before)
-                new_width = max(size, width)
+            max_size = count if self.learner.uncut_batches else chunk
+            # `before` is the number of the client's samples in its earlier slices.
+            for before in range(0, count, max_size):
+                size = min(max_size, count - before)
+                joined_width = max(size, group_width)  # the width if this slice joins the group
+                # Only a client's first slice may join a group, which has one slice per client.
                 may_share = self.together and before == 0
-                fits = (len(group) + 1) * new_width <= chunk
-                # Beyond `FREE_PADDING`, less than half of a padded batch may be padding.
-                pads_little = new_width <= FREE_PADDING or 2 * min(size, width) > new_width
+                fits = (len(group) + 1) * joined_width <= chunk
+                # Beyond `FREE_PADDING`, the smaller of the two widths must exceed half the larger.
+                pads_little = (
+                    joined_width <= FREE_PADDING or 2 * min(size, group_width) > joined_width
+                )
                 if group and not (may_share and fits and pads_little):
                     yield group
                     group = []
-                    new_width = size
-                group.append(BatchSlice(client, start + before, start + before + size, before))
-                width = new_width
-            start += count
+                    group_width = size
+                else:
+                    group_width = joined_width
+                start = batch_start + before
+                group.append(BatchSlice(client, start, start + size, before))
+            batch_start += count
         if group:
             yield group
 
@@ -225,41 +266,51 @@ class DirectPasses:
         network = self.network
         first = group[0].client
         clients = slice(first, first + len(group))
-        # A client that runs alone has no client axis.
+        # Clients that run together keep the client axis, and an integer index removes it otherwise.
         client_index = clients if self.together else first
         params = {
             name: value.detach()[client_index].contiguous().requires_grad_()
             for name, value in payload.trained.items()
         }
-        # Clients with buffers never share a pass, so the first client's are the only ones.
-        # `network.buffers` maps their payload names to their paths in the module.
+
+        # A model with buffers always runs alone, so only the buffers of client `first` are needed.
+        # `stored` has views of them in the payload, by their paths in the module.
         stored = {
             path: payload[name].data[first]
             for name, path in network.buffers.items()
             if name in payload
         }
-        # Where the dtype matches, `to` makes no copy, and the pass updates the payload in place.
+        # The module gets each buffer in its own dtype. If that is the payload's dtype, `to` returns
+        # the view itself, so the pass updates the payload in place. For a buffer that the payload
+        # lacks, the module gets a temporary copy of its default.
         buffers = {
             path: stored[path].to(default.dtype) if path in stored else default.clone()
             for path, default in self.default_buffers.items()
         }
-        x, y = _batch(inputs, labels, group)
+
+        x, y = _batch(inputs, labels, group)  # (clients · batch, …) and (clients, batch, …)
         x = learner.ready(x)  # Resize and normalize images.
+        # These are the seeds of the clients' dropout masks, or [] if the model has no dropout.
         keys = learner._dropout_keys(payload, group)
+        # With a batch of one sample, `set_mode` makes BatchNorm use its running statistics.
         network.set_mode(training=True, batch=y.shape[1])
         with torch.enable_grad():
             logits, factors = self._logits(params, buffers, x, keys)
-            logits = logits.unflatten(0, y.shape[:2])
+            logits = logits.unflatten(0, y.shape[:2])  # (clients, batch, …)
             losses = self._losses(logits, y, group, counts[clients])
+
+        # A buffer of another dtype, such as BatchNorm's integer counter, was a copy of the stored
+        # one, so its new value must be written back.
         for path, value in stored.items():
-            if buffers[path] is not value:  # It has another dtype, such as BatchNorm's counter.
+            if buffers[path] is not value:
                 value.copy_(buffers[path])
         return _Pass(clients, params, factors, losses)
 
     def _losses(
         self, logits: Tensor, labels: Tensor, group: list[BatchSlice], counts: Sequence[int]
     ) -> Tensor:
-        """Return each client's share of its mean loss over a batch of `counts` samples."""
+        """Return each client's summed loss in this pass, divided by its batch size in `counts`."""
+        # The true sizes of the slices let `network.losses` leave out the padding.
         sums = self.network.losses(logits, labels, [batch.size for batch in group])
         return sums / passes.to_device(counts, self.learner.device)
 
@@ -268,19 +319,19 @@ class DirectPasses:
     ) -> tuple[Tensor, list[Factors]]:
         """Run the module with `Kernels`; return its outputs and the recorded factors."""
         kernels = Kernels(params, self.channels_last)
-        # `keys` has each client's dropout seed, and is empty if the model draws no masks. `place`
-        # is a client's index under vmap; None means that `x` concatenates equally large batches.
+        # `ClientDropout` draws each client's masks from its seed in `keys`. `place=None` tells it
+        # that the model runs without vmap, on the clients' concatenated, equally large batches.
         with ClientDropout(keys, place=None) if keys else nullcontext():
             outputs = self.network.call(params, buffers, x, kernels)
         return outputs.logits, kernels.factors
 
 
 def _convolves_faster_alone(network: Network) -> bool:
-    """Return whether a model has convolutions that are slower with clients as groups."""
+    """Return whether a model has convolutions that run faster client by client than with vmap."""
     channels = {layer.in_channels for layer in network.convolutions}
     if not channels:
         return False
-    activations = network.values  # per sample
+    activations = network.values  # the number of activations per sample
     if 3 in channels:
         return activations >= MIN_ACTIVATIONS_ALONE_IN_COLOUR
     return activations >= MIN_ACTIVATIONS_ALONE
@@ -304,7 +355,8 @@ def _windows(batches: Iterator[Batch]) -> Iterator[list[Batch]]:
 
 def _batch(inputs: Tensor, labels: Tensor, group: list[BatchSlice]) -> tuple[Tensor, Tensor]:
     """Return a pass's inputs (clients · batch, …) and labels (clients, batch, …)."""
-    if any(batch.size != group[0].size for batch in group):
+    needs_padding = any(batch.size != group[0].size for batch in group)
+    if needs_padding:
         x, y = passes.gather_padded(inputs, labels, group)
         return x.flatten(0, 1), y
     rows = slice(group[0].start, group[-1].stop)
@@ -312,8 +364,13 @@ def _batch(inputs: Tensor, labels: Tensor, group: list[BatchSlice]) -> tuple[Ten
 
 
 def _backward(done: _Pass) -> tuple[_Pass, Sequence[Tensor | None]]:
-    """Return a pass with the gradients of its parameters, followed by those of its factors."""
+    """Run a backward pass; return the forward pass `done` and its gradients.
+
+    The gradients of its parameters come first, and then those of the outputs in its `factors`.
+    """
     wanted: Any = [*done.params.values(), *(factors.outputs for factors in done.factors)]
-    with torch.enable_grad():  # Passing `grad_outputs` instead would import SymPy.
+    # Each client's loss depends only on its own weights, so the sum gives all clients' gradients.
+    # Passing ones as `grad_outputs` would do the same, but PyTorch then imports SymPy.
+    with torch.enable_grad():
         total = done.losses.sum()
     return done, torch.autograd.grad(total, wanted, allow_unused=True)

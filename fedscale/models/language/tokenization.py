@@ -1,11 +1,12 @@
 """Tokenizes text datasets for classification or next-token prediction.
 
-The tokens of plain texts are cached on disk; `chat` tokenizes instruction data.
+`tokenize_dataset` tokenizes all texts of a dataset, and caches the result on disk. From those
+tokens, `classification_dataset` or `next_token_dataset` builds a dataset whose samples are rows of
+token IDs. `pair_dataset` does both steps for sentence pairs. Instruction data is tokenized by the
+module `chat` instead.
 
-A `Split` is a training or test set. Its field `images` holds the samples of any type: for text,
-`images[0]` is a `Texts` object, which stores the concatenated bytes (`content`) and the end offset
-of each text (`ends`). Both splits share that object, and `rows` gives their positions in it. A
-natural client is a client ID that comes with the dataset, such as an author.
+The training set and the test set of a dataset are each a `Split`. Despite its name, a split's field
+`images` holds samples of any type, here as a tuple with one item: the texts or the token array.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class SequenceSplit(Split):
 
     Attributes:
         examples: the labels and clients of the examples, which is what a run partitions.
-        sequences: the sequences of each example; a skipped example has none.
+        sequences: `sequences[i]` has the indices of the sequences of example i, which may be none.
         questions: the prompts from which answers are generated.
     """
 
@@ -83,21 +84,27 @@ class SequenceSplit(Split):
         index = np.array(sources, np.int64)
         # `at` selects samples, here with each example repeated once per sequence.
         split = _split_from_sequences(examples.at(index), sequences, length)
+        # The sources [0, 0, 2] give the sizes [2, 0, 1], and so the groups [0, 1], [] and [2].
         sizes = np.bincount(index, minlength=len(examples))
         groups = Partition.from_sizes(np.arange(len(index)), sizes)
-        return SequenceSplit(**vars(split), examples=replace(examples, images=()), sequences=groups)
+        without_texts = replace(examples, images=())
+        return SequenceSplit(**vars(split), examples=without_texts, sequences=groups)
 
     def partition(self, scheme: Callable[[Split], Partition]) -> Partition:
         """Partition the examples, and give each client the token sequences of its examples."""
-        partition = scheme(self.examples)
-        groups = self.sequences[partition.indices]
-        # A `Partition` gives group g the items `indices[offsets[g] : offsets[g + 1]]`. `groups`
-        # lists the examples client by client, so only the offsets at client boundaries are kept.
-        return Partition(groups.indices, groups.offsets[partition.offsets])
+        # A `Partition` stores its groups like a CSR matrix: group g has the items
+        # `indices[offsets[g] : offsets[g + 1]]`. Indexing it with an array selects those groups.
+        examples_by_client = scheme(self.examples)
+        # This has one group of sequences per example, with the examples ordered client by client.
+        sequences_by_example = self.sequences[examples_by_client.indices]
+        # Keeping only the offsets at which a new client starts merges each client's groups.
+        client_offsets = sequences_by_example.offsets[examples_by_client.offsets]
+        return Partition(sequences_by_example.indices, client_offsets)
 
 
 def _check_sizes(texts: Any) -> None:
     """Raise a ValueError if one of the `Texts` is too long to be tokenized."""
+    # `Texts` stores the concatenated bytes (`content`) and the end offset of each text (`ends`).
     check_example_sizes(np.diff(texts.ends, prepend=0))
 
 
@@ -118,7 +125,8 @@ def encode_pairs(
         truncated += sum(len(ids) > length for ids in tokenizer(batch)["input_ids"])
         encoded = tokenizer(batch, truncation=True, max_length=length, return_token_type_ids=True)
         for ids, segments in zip(encoded["input_ids"], encoded["token_type_ids"], strict=True):
-            # Adding `TOKEN_FLAG` marks the second text's tokens, so one array holds both inputs.
+            # `TOKEN_FLAG` exceeds every token ID. Adding it to the tokens of the second text
+            # lets one array hold both the token IDs and the token type IDs.
             rows.append(np.array(ids, np.int64) + TOKEN_FLAG * (np.array(segments) == 1))
     tokens = TokenizedTexts(np.concatenate(rows), np.cumsum([len(row) for row in rows]))
     return pad_and_truncate(tokens, length, separator_id(tokenizer)), truncated
@@ -129,11 +137,21 @@ def pair_dataset(data: Dataset, tokenizer: Any, length: int) -> tuple[Dataset, s
 
     Return the tokenized dataset and a message for the user about truncated pairs.
     """
-    texts: Any = data.train.images[0]
+    # Each text is a JSON list of messages, which `as_pair` turns into two sentences.
+    texts: Any = data.train.images[0]  # These are the texts of both splits.
     tokens, truncated = encode_pairs(tokenizer, [*map(as_pair, texts)], length)
     check_known_tokens(tokens, tokenizer)
     note = f"backbone.length={length} truncates {truncated:,} of {len(tokens):,} sentence pairs"
-    return replace(data._with_splits(images=(tokens,)), vocabulary=len(tokenizer)), note
+    return _with_tokens(data, tokens, tokenizer), note
+
+
+def _with_tokens(data: Dataset, tokens: np.ndarray, tokenizer: Any) -> Dataset:
+    """Return a dataset in which `tokens`, with one row per text, replaces the texts.
+
+    The training and test splits share one store of samples, and each lists its own `rows` in it.
+    Both therefore get the whole array.
+    """
+    return replace(data._with_splits(images=(tokens,)), vocabulary=len(tokenizer))
 
 
 def classification_dataset(
@@ -155,7 +173,7 @@ def classification_dataset(
         note += f"; {truncated:,} of {len(sizes):,} are truncated to {length} (backbone.length)"
     special_ids = {*tokenizer.all_special_ids}
     tokens = pad_and_truncate(found, length, separator_id(tokenizer), special_ids)
-    return replace(data._with_splits(images=(tokens,)), vocabulary=len(tokenizer)), note
+    return _with_tokens(data, tokens, tokenizer), note
 
 
 def pad_and_truncate(
@@ -166,8 +184,8 @@ def pad_and_truncate(
     Args:
         found: the tokenized texts.
         length: the maximum number of tokens per text.
-        end: the token that represents an empty text.
-        marks: special tokens that are kept at the end of a truncated text.
+        end: the separator token, which becomes the only token of an empty text.
+        marks: special tokens, such as [SEP]. A text that ends with one keeps it when truncated.
     """
     sizes = np.diff(found.ends, prepend=0)
     longest = int(min(length, sizes.max(initial=1)))
@@ -201,12 +219,15 @@ def next_token_dataset(
         end: the EOS token ID.
         vocabulary: the vocabulary size.
         length: the sequence length.
-        pack: whether to concatenate the texts of each natural client and class first.
+        pack: whether to concatenate texts first, if they have the same class and client. This
+            means a client that the dataset itself defines, such as an author.
         bos: the tokens that begin every sequence.
 
     Raises:
         ValueError: there is too little text, or the examples are not plain texts.
     """
+    # Examples that were built from several table columns, such as a prompt and a response, have the
+    # names of those columns here. Plain texts have none.
     if columns := example_columns(data.preprocessing):
         raise ValueError(
             "the model reads single texts, but each example has the columns "
@@ -225,7 +246,7 @@ def next_token_dataset(
                 "there is too little text; the training and test sets each need at least two "
                 "tokens, so add more text to the dataset"
             )
-        if pack:  # A sequence takes the class and client of its group.
+        if pack:  # A sequence takes the class and client of the first text of its group.
             splits.append(_split_from_sequences(split.at(np.array(sources)), sequences, length))
         else:  # The split remembers the texts, so that partitioning keeps each one whole.
             splits.append(SequenceSplit.of(split, sequences, sources, length))
@@ -246,8 +267,12 @@ def _sequences_of_groups(
 ) -> tuple[list[np.ndarray], list[int]]:
     """Join the texts of each group, with `eos` after each, and cut the result into sequences.
 
-    A group lists indices in `split`. Also return, for each sequence, the first index of its group.
+    A group is an array of indices into `split`.
+
+    Returns:
+        The sequences, and for each one its source, which is the index of its group's first text.
     """
+    # `tokenized` has the texts of both splits, and `rows` has the positions of this split's texts.
     rows = np.arange(len(split)) if split.rows is None else split.rows
     sequences = []
     sources = []
@@ -264,11 +289,14 @@ def _cut_into_sequences(
 ) -> Iterator[np.ndarray]:
     """Cut a stream of tokens into sequences of at most `length` that each begin with `bos`."""
     prefix = np.array(bos, np.int64)
-    step = length - len(bos)
+    step = length - len(bos)  # the number of the stream's tokens in a full sequence
     begins_with_bos = np.array_equal(stream[: len(bos)], prefix)
-    first = len(bos) if begins_with_bos else 0
-    # A sequence needs two tokens, including the prefix, to have a prediction target.
-    for start in range(first, len(stream) + len(bos) - 1, step):
+    first_start = len(bos) if begins_with_bos else 0  # The prefix must not appear twice.
+    # A sequence needs two tokens to have a prediction target, and the prefix counts towards them.
+    # A shorter remainder of the stream is dropped.
+    min_remainder = 2 - len(bos)
+    last_start = len(stream) - min_remainder
+    for start in range(first_start, last_start + 1, step):
         yield np.concatenate([prefix, stream[start : start + step]])
 
 
@@ -278,14 +306,19 @@ def _packing_groups(split: Split) -> list[np.ndarray]:
     Only texts in the same group may be concatenated into one sequence.
     """
     clients = np.zeros(len(split), np.int64) if split.clients is None else split.clients
-    _, groups = np.unique(np.stack([clients, split.labels], 1), axis=0, return_inverse=True)
-    groups = groups.ravel()
-    group_ends = np.cumsum(np.bincount(groups))
-    return np.split(np.argsort(groups, kind="stable"), group_ends[:-1])
+    # Each distinct (client, label) pair is a group. For example, the group numbers [1, 0, 1] sort
+    # the texts as [1, 0, 2], which is then cut into [1] and [0, 2].
+    _, inverse = np.unique(np.stack([clients, split.labels], 1), axis=0, return_inverse=True)
+    group_numbers = inverse.ravel()
+    group_ends = np.cumsum(np.bincount(group_numbers))
+    return np.split(np.argsort(group_numbers, kind="stable"), group_ends[:-1])
 
 
 def _split_from_sequences(sources: Split, sequences: Sequence[np.ndarray], length: int) -> Split:
-    """Pad sequences into a split; each gets the label, domain and client of its source sample."""
+    """Return a split whose samples are the `sequences`, padded to `length`.
+
+    `sources` has one sample per sequence, which gives it its label, domain and client.
+    """
     tokens: Any = np.full((len(sequences), length), PADDING_ID, np.int64)
     for row, sequence in enumerate(sequences):
         tokens[row, : len(sequence)] = sequence
@@ -325,27 +358,37 @@ def tokenize_dataset(data: Dataset, tokenizer: Any, marked: bool, cache: Path) -
     Raises:
         ValueError: too many tokens are unknown to the tokenizer.
     """
-    texts: Any = data.train.images[0]
+    texts: Any = data.train.images[0]  # These are the texts of both splits.
+    # The cache key needs a serialized tokenizer, which only the backend of a fast one provides.
     backend = getattr(tokenizer, "backend_tokenizer", None)
-    path = None
-    if backend is not None:  # Only a fast tokenizer can be serialized for the cache key.
-        key = hashlib.sha256(backend.to_str().encode() + bytes([marked]))
-        key.update(np.ascontiguousarray(texts.content).data)
-        key.update(texts.ends.tobytes())
-        path = cache / f"{key.hexdigest()[:32]}.npz"
-    tokenized = None if path is None else _read_cache(path)
-    if tokenized is None:
+    if backend is None:
         tokenized = tokenize_texts(texts, tokenizer, marked)
-        if path is not None:
-            _write_cache(path, tokenized)
+    else:
+        tokenized = _tokenize_with_cache(texts, tokenizer, marked, cache, backend)
     check_known_tokens(tokenized.ids, tokenizer)
+    return tokenized
+
+
+def _tokenize_with_cache(
+    texts: Texts, tokenizer: Any, marked: bool, cache: Path, backend: Any
+) -> TokenizedTexts:
+    """Return the cached tokens of the texts, or tokenize the texts and cache the result."""
+    key = hashlib.sha256(backend.to_str().encode() + bytes([marked]))
+    key.update(np.ascontiguousarray(texts.content).data)
+    key.update(texts.ends.tobytes())
+    path = cache / f"{key.hexdigest()[:32]}.npz"
+    cached = _read_cache(path)
+    if cached is not None:
+        return cached
+    tokenized = tokenize_texts(texts, tokenizer, marked)
+    _write_cache(path, tokenized)
     return tokenized
 
 
 def check_known_tokens(tokens: np.ndarray, tokenizer: Any) -> None:
     """Raise a ValueError if too many of the tokens are unknown to the tokenizer."""
     unknown = tokenizer.unk_token_id
-    ids = tokens[tokens >= 0]
+    ids = tokens[tokens >= 0]  # without the padding
     # Byte-level tokenizers, such as GPT-2's, have no unknown token and report EOS instead.
     if unknown is not None and unknown != tokenizer.eos_token_id and len(ids):
         # In sentence pairs, the IDs of the second text are offset by `TOKEN_FLAG`.
@@ -362,18 +405,20 @@ def tokenize_texts(texts: Texts, tokenizer: Any, marked: bool) -> TokenizedTexts
 
     def read() -> Iterator[np.ndarray]:
         os.environ.setdefault("TOKENIZERS_PARALLELISM", "true")  # avoids a warning about forking
-        # A new batch starts after `BATCH_SIZE` texts or `MAX_EXAMPLE_BYTES` bytes.
-        batch_numbers = np.arange(len(texts)) // BATCH_SIZE + texts.ends // MAX_EXAMPLE_BYTES
-        batch_starts = np.flatnonzero(np.diff(batch_numbers)) + 1
+        # One counter increases every `BATCH_SIZE` texts, and the other every `MAX_EXAMPLE_BYTES`
+        # bytes. A new batch starts wherever either increases, which is where their sum changes.
+        by_count = np.arange(len(texts)) // BATCH_SIZE
+        by_bytes = texts.ends // MAX_EXAMPLE_BYTES
+        batch_starts = np.flatnonzero(np.diff(by_count + by_bytes)) + 1
         for rows in np.split(np.arange(len(texts)), batch_starts):
             batch = [texts[row] for row in rows]
             for ids in tokenizer(batch, add_special_tokens=marked)["input_ids"]:
                 yield np.array(ids, np.int32)
 
     _check_sizes(texts)
-    rows = [*read()]
-    ends = np.cumsum([len(row) for row in rows], dtype=np.int64)
-    return TokenizedTexts(np.concatenate(rows), ends)
+    ids_per_text = [*read()]
+    ends = np.cumsum([len(ids) for ids in ids_per_text], dtype=np.int64)
+    return TokenizedTexts(np.concatenate(ids_per_text), ends)
 
 
 def _read_cache(path: Path) -> TokenizedTexts | None:

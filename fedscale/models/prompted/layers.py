@@ -27,6 +27,7 @@ class UnsupportedLayerError(ValueError):
     """The model has a layer that the optimized prompt-tuning implementation does not support."""
 
     def __init__(self, message: str = "", feature: str = "") -> None:
+        """Store the unsupported `feature`, which the slower implementation names in a note."""
         super().__init__(message)
         self.feature = feature
 
@@ -35,8 +36,9 @@ class Layers(NamedTuple):
     """A vision transformer's layers, divided into those before and after prompts are inserted.
 
     Attributes:
-        embed: maps normalized images (B, 3, S, S) to tokens (B, T, d), CLS first, with the
-            backbone's original modules. It does not depend on the prompts.
+        embed: maps normalized images (batch, 3, height, width) to tokens (batch, tokens, channels),
+            with the CLS token first. It uses the backbone's original modules, and does not depend
+            on the prompts.
         norm_pre: the norm at the end of `embed`, if any, which is also applied to prompts.
         blocks: the remaining blocks except the last.
         last: the last block.
@@ -87,6 +89,7 @@ def layer_scale(block: nn.Module, number: int) -> Any:
 
 
 def _layer_scale_weight(block: nn.Module, number: int) -> Tensor | None:
+    """Return the per-channel factors of a block's LayerScale, or None if it has none."""
     return getattr(layer_scale(block, number), "gamma", None)
 
 
@@ -109,7 +112,7 @@ def _fold_scale(linear: nn.Linear, scale: Tensor | None) -> tuple[Tensor, Tensor
 
 
 def _query_scale(attn: Any) -> Tensor:
-    """Return a scale for each output of the qkv layer that applies 1/√(head size) to the query."""
+    """Return a factor per output of the qkv layer: 1/√(head size) for the query, and else 1."""
     scale = torch.ones_like(attn.qkv.weight[:, 0])
     scale[: len(scale) // 3] = attn.scale  # The first third of the outputs is the query.
     return scale
@@ -131,28 +134,39 @@ def _convert_block(block: Any, dtype: torch.dtype, device: torch.device) -> Froz
 def _convert_last_block(block: Any, dtype: torch.dtype, device: torch.device) -> FrozenLastBlock:
     """Convert the last block, of which only the output for the CLS token is needed.
 
-    With a single query, no keys or values have to be computed. Per head, `probe` = KᵀQ maps the CLS
-    token to a vector whose products with the tokens are the attention scores, and `gather` = PV
-    maps the attention-weighted mean of the tokens to the output, where P is the output projection.
+    With a single query, no keys or values have to be computed. Let Q, K and V be one head's query,
+    key and value weights, and P its columns of the output projection. Let xₜ be the normalized
+    tokens, of which x₀ is the CLS token. Without biases:
+
+    - The attention score of token t is (K xₜ)ᵀ (Q x₀) = xₜᵀ (KᵀQ x₀). The linear layer `probe` has
+      the weight KᵀQ, and is applied only to x₀.
+    - With the attention weights aₜ, the head's output is P Σₜ aₜ V xₜ = PV (Σₜ aₜ xₜ). The linear
+      layer `gather` has the weight PV, and is applied only to that weighted mean of the tokens.
     """
     attn = block.attn
     heads = attn.num_heads
-    # Indices: h is the head, e the channel within a head, and d, i and j the model's channels.
+    # In the shapes and in `einsum`, h runs over the heads, e over the channels within a head, and
+    # d, i and j over the model's channels.
     qkv_weight, qkv_bias = _fold_scale(attn.qkv, _query_scale(attn))
     Q, K, V = (part.unflatten(0, (heads, -1)) for part in qkv_weight.double().chunk(3))  # (h, e, d)
     proj_weight, proj_bias = _fold_scale(attn.proj, _layer_scale_weight(block, 1))
     P = proj_weight.double().unflatten(1, (heads, -1))  # (d, h, e)
-    probe = torch.einsum("hei,hej->hij", K, Q)
-    gather = torch.einsum("dhe,hei->dhi", P, V)
+    probe = torch.einsum("hei,hej->hij", K, Q)  # KᵀQ for each head
+    gather = torch.einsum("dhe,hei->dhi", P, V)  # PV for each head
+
     probe_bias = None
     gather_bias = None if proj_bias is None else proj_bias.double()
     if qkv_bias is not None:
-        # The key bias shifts all scores equally, so the softmax ignores it.
+        # The key bias adds the same number to the scores of all tokens, so the softmax ignores it.
         query_bias, _, value_bias = qkv_bias.double().view(3, heads, -1)
+        # A query bias b turns KᵀQ x₀ into KᵀQ x₀ + Kᵀb.
         probe_bias = torch.einsum("hei,he->hi", K, query_bias).flatten()
-        # The attention weights sum to 1, so the value bias becomes a constant output.
+        # The attention weights sum to 1, so a value bias b adds the constant Pb for each head.
         constant = torch.einsum("dhe,he->d", P, value_bias)
         gather_bias = constant if gather_bias is None else gather_bias + constant
+
+    # Flattened, `probe` is (h·d, d) and maps the CLS token to one vector per head. `gather` is
+    # (d, h·d): it takes the heads' concatenated means, and so also sums over the heads.
     return FrozenLastBlock(
         norm=convert_norm(block.norm1, dtype, device),
         probe=FrozenLinear(probe.flatten(0, 1), probe_bias, dtype=dtype, device=device),
