@@ -56,12 +56,13 @@ class CFL(fs.Algorithm):
 
     def initialize(self, server: fs.Server) -> None:
         """Start with one cluster, the root of the tree."""
-        # `nodes` lists the tree, `node_of` maps a client's ID to its node's index (by default the
-        # root), and `scale` is the largest update norm so far. A node is a dict with these keys:
-        #   "model": its state dict.
-        #   "latest": in a leaf under client sampling, each client's latest (weight, update).
-        #   "directions": after a split, the unit update of each client that took part in it.
-        #   "children": after a split, the index of the new node of each of those clients.
+        # The paper's update of a client is called its delta here. It is the trained model minus the
+        # received model, as one vector. An `fs.Update` is the message with the trained model.
+        #
+        # The server's state has three items:
+        #   "nodes": the list of the tree's nodes. Each is a dict with its state dict as "model".
+        #   "node_of": maps a client's ID to the index of its node; other clients are at the root.
+        #   "scale": the largest norm of a delta so far, to which ε₁ and ε₂ are relative.
         server.state.update(nodes=[{"model": server.model.state_dict()}], node_of={}, scale=0.0)
 
     def broadcast(self, server: fs.Server, client_id: int) -> dict[str, Any]:
@@ -71,85 +72,121 @@ class CFL(fs.Algorithm):
 
     def aggregate(self, server: fs.Server, updates: list[fs.Update]) -> None:
         """Average within each cluster, and split those that have converged but still disagree."""
-        state = server.state
-        nodes = state["nodes"]
-        node_of = state["node_of"]
+        nodes = server.state["nodes"]
+        node_of = server.state["node_of"]
         keys = [key for key, value in server.model.named_parameters() if value.requires_grad]
 
-        def flat_change(update: fs.Update, start: dict[str, Tensor]) -> Tensor:
+        def delta_of(update: fs.Update, start: dict[str, Tensor]) -> Tensor:
             return torch.cat([(update["model"][key] - start[key]).flatten() for key in keys])
 
-        members_of: dict[int, list[fs.Update]] = {}
+        members_of: dict[int, list[fs.Update]] = {}  # this round's updates, by node index
         for update in updates:
             members_of.setdefault(node_of.get(update.client_id, 0), []).append(update)
 
         for index, members in members_of.items():
             node = nodes[index]
-            deltas = torch.stack([flat_change(update, node["model"]) for update in members])
-            if "children" in node:
+            deltas = torch.stack([delta_of(update, node["model"]) for update in members])
+            if _is_leaf(node):
+                self._update_cluster(server, node, members, deltas, len(updates))
+            else:  # The node was split in a round from which these clients were absent.
                 _join_nearest_child(node, members, deltas, node_of)
-                continue
-            # A round's weights sum to 1. Scaled to a mean of 1, they are comparable across rounds.
-            latest = {
-                update.client_id: (update.weight * len(updates), delta)
-                for update, delta in zip(members, deltas, strict=True)
-            }
-            samples_clients = "all clients" not in server.config.regime.offers
-            if samples_clients:  # The latest updates of absent clients count too.
-                remembered = node.get("latest", {}).items()
-                absent = [(client, entry) for client, entry in remembered if client not in latest]
-                latest = dict(absent[-REMEMBERED:]) | latest
-                node["latest"] = latest
-            self.split(state, node, latest, members)
-            if "children" not in node:  # The cluster was not split.
-                node["model"] = _average_models(members)
 
-        clusters = sum("children" not in node for node in nodes)
+        clusters = sum(_is_leaf(node) for node in nodes)
         server.log("num_clusters", clusters)
         if server.round == server.config.total_steps:
             _warn_about_missed_groups(server, clusters)
 
+    def _update_cluster(
+        self,
+        server: fs.Server,
+        node: dict[str, Any],
+        members: list[fs.Update],
+        deltas: Tensor,
+        updates_in_round: int,
+    ) -> None:
+        """Split the leaf `node`, or else set its model to the average of its members' models.
+
+        `members` are this round's updates of the cluster, and `deltas` has one row for each.
+        """
+        # `latest` maps a client's ID to its (weight, delta). The weights of a round sum to 1, so
+        # they shrink as more clients take part. Scaling them to a mean of 1 removes that effect.
+        latest = {
+            update.client_id: (update.weight * updates_in_round, delta)
+            for update, delta in zip(members, deltas, strict=True)
+        }
+        # A protocol offers "all clients" if every client takes part in every round.
+        uses_client_sampling = "all clients" not in server.config.regime.offers
+        if uses_client_sampling:
+            # The node remembers the entries of earlier rounds, from the oldest to the newest. The
+            # newest entries of absent clients count too.
+            remembered = node.get("latest", {}).items()
+            absent = [(client, entry) for client, entry in remembered if client not in latest]
+            latest = dict(absent[-REMEMBERED:]) | latest
+            node["latest"] = latest
+        self.split(server.state, node, latest, members)
+        if _is_leaf(node):  # The criteria for a split were not met.
+            node["model"] = _average_models(members)
+
     def split(self, state: Any, node: Any, latest: Any, members: list[fs.Update]) -> None:
-        """Give `node` two children if the `latest` (weight, update) by client meet the criteria."""
+        """Give the leaf `node` two children if it meets the criteria ε₁, ε₂ and γ.
+
+        Args:
+            state: the server's state. Its "scale" is updated whether or not the node is split.
+            node: the cluster's node.
+            latest: maps the ID of each client that counts for the split to its (weight, delta).
+            members: this round's updates of the cluster, whose models the children average.
+        """
         ids = list(latest)
         weights = [weight for weight, _ in latest.values()]
-        deltas = torch.stack([delta for _, delta in latest.values()])
+        deltas = torch.stack([delta for _, delta in latest.values()])  # (clients, parameters)
         max_norm = float(deltas.norm(dim=1).max())
-        mean_norm = float((deltas.new_tensor(weights) @ deltas).norm()) / sum(weights)
+        norm_of_mean = float((deltas.new_tensor(weights) @ deltas).norm()) / sum(weights)
         scale = max(state["scale"], max_norm)
         state["scale"] = scale
-        cluster_still_moves = mean_norm >= self.eps1 * scale
+        cluster_still_moves = norm_of_mean >= self.eps1 * scale
         all_clients_converged = max_norm <= self.eps2 * scale
         if len(ids) < 3 or cluster_still_moves or all_clients_converged:
             return
 
+        # The paper chooses the two sides that minimize α, the largest cosine similarity between
+        # clients on different sides. Single-linkage clustering of the unit deltas finds them: they
+        # are the two subtrees below the root of its dendrogram.
         directions = F.normalize(deltas)
-        # Single linkage minimizes the largest similarity α across the split. The distance between
-        # unit vectors is 2√((1 − α) / 2), and `tree.dist` is that between the two sides.
-        tree = to_tree(linkage(F.pdist(directions.cpu()).numpy(), "single"))
-        if tree.dist / 2 <= self.gamma:
+        dendrogram = to_tree(linkage(F.pdist(directions.cpu()).numpy(), "single"))
+        # `dist` is the smallest distance between the sides. Unit vectors with the similarity α are
+        # √(2 − 2α) apart, so half of `dist` is √((1 − α) / 2), which must exceed γ.
+        if dendrogram.dist / 2 <= self.gamma:
             return
 
         present = {update.client_id: update for update in members}
-        # `pre_order` lists a subtree's leaves, which are rows of `directions`.
-        for side in tree.left, tree.right:
+        for side in dendrogram.left, dendrogram.right:
+            # `pre_order` lists the subtree's leaves as row indices of `directions`.
             side_ids = [ids[row] for row in side.pre_order()]
             child_index = len(state["nodes"])
             state["node_of"] |= dict.fromkeys(side_ids, child_index)
-            half = [present[client] for client in side_ids if client in present]
-            state["nodes"].append({"model": _average_models(half) if half else node["model"]})
+            side_updates = [present[client] for client in side_ids if client in present]
+            # A side whose clients are all absent from this round starts from the parent's model.
+            child_model = _average_models(side_updates) if side_updates else node["model"]
+            state["nodes"].append({"model": child_model})
+
+        # To place the clients that have missed the split, the node keeps two items per client that
+        # took part in it: the client's unit delta, and the index of the child that it has joined.
         node.pop("latest", None)
         node["directions"] = directions
         node["children"] = [state["node_of"][client] for client in ids]
 
 
+def _is_leaf(node: dict[str, Any]) -> bool:
+    return "children" not in node
+
+
 def _join_nearest_child(
     node: dict[str, Any], members: list[fs.Update], deltas: Tensor, node_of: dict[int, int]
 ) -> None:
-    """Move each client that missed the split of `node` to the side with the most similar update."""
-    nearest = (deltas @ node["directions"].T).argmax(1).tolist()
-    for update, row in zip(members, nearest, strict=True):
-        node_of[update.client_id] = node["children"][row]
+    """Move each client that missed the split of `node` to the side with the most similar delta."""
+    similarities = deltas @ node["directions"].T  # (members, clients that took part in the split)
+    for update, nearest in zip(members, similarities.argmax(1).tolist(), strict=True):
+        node_of[update.client_id] = node["children"][nearest]
 
 
 def _average_models(updates: list[fs.Update]) -> dict[str, Tensor]:
@@ -159,7 +196,9 @@ def _average_models(updates: list[fs.Update]) -> dict[str, Tensor]:
 
 def _warn_about_missed_groups(server: fs.Server, clusters: int) -> None:
     """Warn if the data has more groups, by rotation or label permutation, than were found."""
-    # `data.client_groups` simulates groups with rotated images or shifted labels.
+    # A run can divide its clients into `data.client_groups` groups. Group g rotates its images by
+    # g times `data.rotation` degrees and, with `data.permute_labels`, adds g to its labels. Groups
+    # with the same angle and the same label shift have the same distribution, and count once.
     data = server.config.data
     groups = set()
     for group in range(data.client_groups):

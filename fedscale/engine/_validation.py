@@ -1,8 +1,7 @@
-"""Score the clients' models on the samples that early stopping holds out.
+"""Score the clients' models on the validation samples that early stopping holds out.
 
 The ordinary `Evaluator` does the work, on a copy of the run's context in which these samples take
-the place of the test samples. It passes each group of clients `ids` to `report`, with their
-distinct `models` and each client's index among them (`which`).
+the place of the test samples. A worker creates a `Validator` for a round and calls `monitored`.
 """
 
 from __future__ import annotations
@@ -29,57 +28,88 @@ from fedscale.records.state import ClientStore
 class Validator(Evaluator):
     """An evaluator for which the validation samples replace the global and local test sets.
 
-    A personal model is scored on its own client's samples, and so is every model under
-    `data.local_test`. Any other model is scored on the samples of all clients.
+    Each client is scored on its own validation samples if the models are personal or the run has
+    local test sets (`data.local_test`). Otherwise, it is scored on the samples of all clients.
     """
 
     def __init__(
         self, context: RunContext, store: ClientStore, round: int, algorithm: AlgorithmRunner | None
     ) -> None:
+        """Prepare to score the clients' models, which `store` holds, after the given round."""
         run = context.run
         context = _without_test_samples(context)
         dataset = context.problem.dataset
-        is_local = run.personalized or run.data.client_splits.local_test
+        pooled = dataset.test  # In this context, these are the validation samples of all clients.
+        uses_own_samples = run.personalized or run.data.client_splits.local_test
+
+        # The cache lasts for the whole run, so `context.inputs` preprocesses the samples only once.
         if "validation inputs" not in context.cache:
-            # Local scores load their own inputs, so one sample is enough to choose a batch size.
-            count = 1 if is_local else len(dataset.test)
-            context.cache["validation inputs"] = context.inputs(dataset.test, np.arange(count))
+            # If clients are scored on their own samples, `held_out` below loads those. `Evaluator`
+            # then needs only one pooled sample, from which it chooses a batch size.
+            count = 1 if uses_own_samples else len(pooled)
+            context.cache["validation inputs"] = context.inputs(pooled, np.arange(count))
         inputs = context.cache["validation inputs"]
-        labels = torch.as_tensor(run.task.targets(dataset.test, dataset))
+        labels = torch.as_tensor(run.task.targets(pooled, dataset))
         reader = ModelReader(context, store)
+        # `uses_all_samples` turns off the random subset of `data.eval_size` samples.
         super().__init__(reader, inputs, labels, round, algorithm, uses_all_samples=True)
-        self.held_out = HeldOutEvaluator(context, labels) if is_local else None
-        self._metrics_hook = None  # An algorithm's own metrics are recorded only for the test set.
+
+        # If `held_out` is set, `Evaluator` lets it score each client on that client's own samples.
+        self.held_out = HeldOutEvaluator(context, labels) if uses_own_samples else None
+        # This keeps `Evaluator` from calling an algorithm's `metrics`, which is only for test sets.
+        self._metrics_hook = None
 
     def report(
         self, ids: np.ndarray, models: Models, which: np.ndarray, payload: Callable[[], Payload]
     ) -> dict[str, Any]:
-        """Return the scores, losses and custom metrics of clients `ids`."""
+        """Return the scores, losses and custom metrics of one group of clients.
+
+        `Evaluator.clients` calls this method for each group. The override leaves out what only the
+        test results need, such as generated text.
+
+        Args:
+            ids: the IDs of the group's clients.
+            models: their distinct models.
+            which: each client's index in `models`.
+            payload: unused; the base class generates text with the parameters that it returns.
+        """
         return self._scores(ids, models, which)
 
     def monitored(self, ids: np.ndarray) -> np.ndarray:
-        """Return each client's monitored value and its weight in the mean, as (2, clients)."""
+        """Return the metric that early stopping monitors for the clients `ids`, as (2, clients).
+
+        The first row has each client's value, and the second its weight in the mean over clients.
+        """
         assert self.run.early_stopping is not None
         name = self.run.early_stopping.monitor
-        columns = [np.empty((2, 0))]
-        reports, _ = self.clients(ids)
+        parts = [np.empty((2, 0))]  # The empty array is the result if there are no clients.
+        reports, _ = self.clients(ids)  # the result of `report` for each group of clients
         for report in reports:
-            # A report has all other metrics under "notes".
+            # A report has the metrics other than "score" and "loss" in its dictionary "notes".
             values = report[name] if name in ("score", "loss") else report["notes"][name]
+            # Clients that are scored on their own samples are weighted by their number of samples
+            # or tokens. Otherwise, the report has no "weight", and all clients count equally.
             weights = report.get("weight", np.ones(len(values)))
-            columns.append(np.stack([values, weights]))
-        return np.concatenate(columns, axis=1)
+            parts.append(np.stack([values, weights]))
+        return np.concatenate(parts, axis=1)
 
 
 def _without_test_samples(context: RunContext) -> RunContext:
     """Return a copy of `context` that has validation samples wherever it had test samples."""
+    # `held_out` has each client's local test set, and `validation` its validation set. Both are
+    # indices into the training split.
     partition = copy.copy(cast(ClientPartition, context.partition))
-    partition.held_out = partition.validation  # each client's rows of the training set
+    partition.held_out = partition.validation
+    # The validation samples of all clients together replace the global test set.
     dataset = context.problem.dataset
     pooled = dataset.train.at(np.sort(partition.validation.indices))
+
     result = copy.copy(context)
     result.partition = partition
     result.problem = replace(context.problem, dataset=replace(dataset, test=pooled))
+    # `held_out_samples` caches each client's preprocessed local test set. The validation sets need
+    # a cache of their own, which is kept in `context.cache` so that it outlives this copy.
     result.held_out_samples = context.cache.setdefault("validation samples", {})
-    result.warnings = set()  # They would describe the test sets.
+    # Warnings from validation are discarded, because their texts speak of test sets.
+    result.warnings = set()
     return result

@@ -1,9 +1,7 @@
 """The base class of methods that are written in ordinary PyTorch, one client at a time.
 
 Its public methods are the hooks that a subclass overrides and the engine calls. The private ones
-tell the engine what a subclass defines, and validate it. `Part`, the base of all components, is a
-pydantic model whose fields are the component's settings. In a run's configuration (`run`), `regime`
-is the communication protocol and `merge` the aggregation rule.
+tell the engine what a subclass defines, validate the subclass, and find the built-in algorithms.
 """
 
 from __future__ import annotations
@@ -24,6 +22,8 @@ if TYPE_CHECKING:
     from fedscale.algorithms._runtime.parties import Client, Server, Update
 
 
+# `Part`, the base class of all of a run's components, is a pydantic model whose fields are the
+# component's settings. The metaclass lets a subclass declare one without a type, as in `mu = 0.1`.
 class Algorithm(Part, metaclass=declarations.AlgorithmClass):
     """A federated method in ordinary PyTorch. Every hook's default is FedAvg's.
 
@@ -92,7 +92,8 @@ class Algorithm(Part, metaclass=declarations.AlgorithmClass):
         The update's "model" is a complete or partial state dict. Clients without samples are not
         called.
         """
-        # This is `client.model`, with any tensors that a subclass has replaced in the message.
+        # `client.model` already has the received weights. A subclass may change the message before
+        # it calls this method, so `_model_from` loads such changes and then returns `client.model`.
         client.train(client._model_from(message))
         return {"model": client.model.state_dict()}
 
@@ -102,7 +103,7 @@ class Algorithm(Part, metaclass=declarations.AlgorithmClass):
         The default applies the run's aggregation rule and server optimizer to the "model" items. A
         tensor that a client leaves out counts as unchanged.
         """
-        # The engine attaches the run's aggregation to the server only for a call of this hook.
+        # The engine sets `server._aggregate` to the default aggregation while it calls this hook.
         if server._aggregate is None:
             raise ValueError("super().aggregate() can only be called from aggregate()")
         server._aggregate(updates)
@@ -123,7 +124,10 @@ class Algorithm(Part, metaclass=declarations.AlgorithmClass):
         return {}
 
     def _not_downloaded(self, client: Client) -> Collection[str]:
-        """Return the state dict keys that `client` has itself, which a server need not send."""
+        """Return the state dict keys of the layers that `client` keeps, such as FedPer's head.
+
+        The engine leaves these tensors out when it counts the bytes that the client downloads.
+        """
         return ()
 
     @property
@@ -135,65 +139,83 @@ class Algorithm(Part, metaclass=declarations.AlgorithmClass):
     @property
     def _selects(self) -> bool:
         """Whether the class defines the `select` hook."""
+        # A class from before this hook existed may have an unrelated helper method named `select`.
+        # Unlike `overrides_hook`, `has_hook` tells such a helper from the hook.
         return declarations.has_hook(type(self), "select")
 
     @property
     def _evaluates_separately(self) -> bool:
         """Whether each client is scored with its own model, not with the global one."""
+        # A client is evaluated with the model in its message, which a custom `broadcast` may vary.
         own_message = overrides_hook(self, "broadcast") and not self.evaluates_global
         return own_message or overrides_hook(self, "eval_model")
 
     def _warnings(self, run: RunSettings, dataset: Any) -> list[str]:
+        """Return the warnings about likely mistakes that the engine stores with the run."""
         texts = []
+        # With `personalized`, a subclass declares that each client has its own model. That is not
+        # so if the protocol (`regime`) has a server and no hook gives the clients other models. The
+        # exception is an aggregation rule (`merge`) that leaves the classifier heads local.
         is_global = self.personalized and run.regime.server and not self._evaluates_separately
-        if is_global and run.merge.head == "mixed":  # Otherwise, the heads are personal.
+        if is_global and run.merge.head == "mixed":  # The heads are aggregated too.
             texts.append(
                 "the algorithm is personalized, but the global model is scored; define eval_model()"
             )
+        # Client sampling may, for example, leave a client's private layers untrained.
         texts += sampling.sampling_warnings(run)
         for name in checks.unread_settings(self):
             texts.append(
                 f"algorithm.{name} has no effect, because {type(self).__name__} never reads it; "
                 f"use self.{name} in a hook"
             )
+        # The last warnings are about declarations without an effect, such as an unused `preset`.
         return texts + declarations.warnings(type(self), run)
 
     def _check_run(self, run: RunSettings) -> None:
-        """Reject the components that this algorithm cannot work with, whatever `check` does."""
+        """Reject the run's other components if this algorithm cannot work with them.
+
+        This is separate from the public hook `check`, so that it still runs if that is overridden.
+        """
         checks.check_run(self, run)
 
     @classmethod
     def _check_class(cls) -> None:
-        """Reject misspelled hooks and hooks with the wrong arguments."""
+        """Reject misspelled hooks and hooks with the wrong arguments, when a class is loaded."""
         checks.check_hooks(cls, Algorithm)
 
     @classmethod
     def _lazy_names(cls) -> list[str]:
-        """Return the built-in algorithms, which load PyTorch and are therefore imported on use."""
+        """Return the names of the built-in algorithms, which are those of their modules.
+
+        The modules are imported only on use, because they load PyTorch.
+        """
         modules = pkgutil.iter_modules(algorithms.__path__)
         return [module.name for module in modules if not module.name.startswith("_")]
 
     @classmethod
     def class_for(cls, found: Any) -> type[Part] | None:
         """Return the built-in algorithm with the name `found`, or None if there is none."""
+        # The configuration calls this to resolve a value of the setting `algorithm.name`.
         if isinstance(found, str) and found in cls._lazy_names():
             return cls._import(found)
         return None
 
     @classmethod
     def _import(cls, name: str) -> type[Algorithm]:
-        """Import the built-in algorithm with this name."""
+        """Import the module `name`, and return its algorithm, whose `key` is the same name."""
         module = import_module(f"{algorithms.__name__}.{name}")
         classes = (member for member in vars(module).values() if isinstance(member, type))
         return next(kind for kind in classes if issubclass(kind, Algorithm) and kind.key == name)
 
     def __setattr__(self, name: str, value: Any) -> None:
+        # All clients share one algorithm object, so a hook must not keep its state in attributes.
         if name.startswith("_") or name in type(self).model_fields:
             return super().__setattr__(name, value)
         raise TypeError(f"self.{name} cannot be set: {checks.STATE_ADVICE}")
 
 
-# Programs from before `select` and `metrics` were hooks may have settings with these names.
-# `LaterHook` hides the two methods from pydantic, which would warn about such a setting.
+# The `LATER_HOOKS`, `select` and `metrics`, did not exist in earlier releases, so a user's subclass
+# may have a setting with one of these names. pydantic would warn that it shadows the method. Each
+# of the two is therefore wrapped in a descriptor that works as usual, but is invisible to pydantic.
 for _name in declarations.LATER_HOOKS:
     setattr(Algorithm, _name, declarations.LaterHook(vars(Algorithm)[_name]))

@@ -1,17 +1,12 @@
-"""Mix the models of a worker's live nodes on its device, or call their `aggregate`.
+"""Aggregate the models that a worker's gossip nodes have received in one exchange of messages.
 
-A live node is a gossip client whose tensors stay on the device between a round's exchanges of
-messages. Every model is one flat vector (`FlatModel`), and the nodes' weights are the rows of the
-matrix `live.weights`. `live.scratch(n)` is the n-th reusable buffer for such a vector, and
-`live.store.clients` is the range of this worker's node IDs.
+A round of gossip may have several exchanges. Between them, the nodes (clients) are "live": their
+models stay on the worker's device, each as one flat vector, which is called a `FlatModel`.
 
-By default, `_average` gives each node the weighted mean of its senders' models. If the `Algorithm`
-overrides `aggregate`, `_call_all_hooks` calls that hook once per node instead, with the node's own
-`Server` object and copies of the updates that reach it. A hook that calls `super().aggregate()`
-ends up in `_apply_default`.
-
-A model's tensors have two sets of names: the engine's (`entries`) and the module's state dict keys.
-`factory.to_entries` and `factory.to_state` convert between them.
+By default, `_average` gives each node the weighted mean of its senders' models. If the user's
+`Algorithm` overrides the hook `aggregate`, `_call_all_hooks` calls that hook once per node instead.
+Each node then acts as its own server, and the hook gets copies of the updates that reach the node.
+A hook that calls `super().aggregate()` ends up in `_apply_default`.
 """
 
 from __future__ import annotations
@@ -47,31 +42,43 @@ from fedscale.steps.step import Step
 Senders = list[tuple[int, float]]
 """The sorted IDs and the mixing weights of the nodes from which one node receives."""
 _HookCall = tuple[Server, int, bool]
-"""After a call of `aggregate`: the node's server, its ID, and whether the hook has kept a state."""
+"""A finished call of `aggregate`: (the node's server, its ID, whether it now holds a state)."""
 
-# One call of `aggregate` uses these scratch buffers, in this order: the mean, the copies of the
-# senders' models, and the models that `_apply_default` has to assemble.
+# `LiveNodes.scratch(n)` returns the n-th of a list of reusable, model-sized buffers. In one call of
+# `aggregate`, buffer 0 holds the mean, and the following ones hold the copies of the senders'
+# models. After those come the models that `_apply_default` assembles from changed updates.
 _MEAN_BUFFER = 0
 _FIRST_COPY_BUFFER = 1
 
 
 class LiveMixing:
-    """The aggregation of one exchange; `messages` has those of all senders, by ID."""
+    """The aggregation of one exchange for all nodes of a worker."""
 
     def __init__(
         self, live: LiveNodes, step: Step, messages: Mapping[int, Message], report: StageReport
     ) -> None:
+        """Prepare the aggregation.
+
+        Args:
+            live: the worker's nodes. Their models are the rows of the matrix `live.weights`, and
+                `live.nodes[id].weights` is the `FlatModel` of one row.
+            step: the plan of this exchange, which has the mixing matrix.
+            messages: what each node has sent, by its ID. A message's `model` is always complete,
+                but only the tensors listed in its `names` count as sent.
+            report: collects the logs and costs for the round's results.
+        """
         self.live = live
-        self.runner = live.runner
-        self.models = live.runner.models
+        self.runner = live.runner  # It calls the hooks of the run's `Algorithm`.
+        self.models = live.runner.models  # It checks and converts the state dicts that hooks use.
         self.step = step
         self.messages = messages
         self.report = report
+        # `live.store.clients` is the range of the IDs of this worker's nodes.
         self.senders = _senders_by_receiver(step.mixing, live.store.clients)
         self._unpacked: dict[int, dict[Any, Any]] = {}
-        """The items of the messages besides their models, by sender."""
+        """A cache of each sender's `Message.items`, unpacked into a dict."""
         self._copies: dict[int, FlatModel] = {}
-        """The current receiver's copies of the models, by sender."""
+        """The copies of the senders' models that the current call of `aggregate` has, by sender."""
 
     def run(self) -> None:
         """Give every node its new weights."""
@@ -86,6 +93,7 @@ class LiveMixing:
         messages = self.messages
         # With many senders per node, one matrix product is faster than adding their vectors.
         if max(map(len, self.senders.values())) > MAX_ROW_SENDERS:
+            # `matrix` is (this worker's nodes, senders), and `models` is (senders, parameters).
             ids = np.array(sorted(messages))
             matrix = torch.from_numpy(self.step.mixing.submatrix(live.store.clients, ids))
             models = torch.stack([messages[sender].model.vector for sender in ids.tolist()])
@@ -99,73 +107,97 @@ class LiveMixing:
     def _restore_unsent_tensors(self) -> None:
         """Give each node its own value of the tensors that none of its senders has sent."""
         messages = self.messages
-        tensor_count = len(self.live.layout.names)
+        tensor_count = len(self.live.layout.names)  # the number of tensors in a whole model
         for receiver, senders in self.senders.items():
-            if all(len(messages[sender].names) < tensor_count for sender, _ in senders):
-                sent = {name for sender, _ in senders for name in messages[sender].names}
-                own = messages[receiver].model.entries
-                unsent = {name: value for name, value in own.items() if name not in sent}
-                self.live.nodes[receiver].weights.write(unsent)
+            are_all_partial = all(
+                len(messages[sender].names) < tensor_count for sender, _ in senders
+            )
+            if not are_all_partial:  # One whole model is enough to cover every tensor.
+                continue
+            sent = {name for sender, _ in senders for name in messages[sender].names}
+            # Averaging has overwritten the node's weights, but its own message still has them.
+            # `entries` gives the tensors of a flat model by name.
+            own = messages[receiver].model.entries
+            unsent = {name: value for name, value in own.items() if name not in sent}
+            self.live.nodes[receiver].weights.write(unsent)
 
     def _call_all_hooks(self) -> None:
         """Call `aggregate` for each node that receives an update, and record what it reports."""
         live = self.live
         hooks = self.runner.hooks
         calls: list[_HookCall] = []
-        with hooks.session():
+        # Nodes may mix after every mini-batch, and `batch` then counts from 1. Otherwise, it is 0.
+        is_first_batch = self.step._position.batch <= 1
+        with hooks.session():  # The session restores the global random generators at its end.
             seeds = live.seeds("aggregate", self.step)
             for node, seed in zip(live.nodes.values(), seeds, strict=True):
                 if updates := self._updates(node):
-                    # Comparing models waits for a GPU, so only the first node does it, and only in
-                    # the first mini-batch. `batch` is 0 unless nodes mix after every mini-batch.
-                    warns_if_unchanged = not calls and self.step._position.batch <= 1
+                    # A hook that leaves the model unchanged gets a warning. The comparison waits
+                    # for the GPU, so only the first call in the first mini-batch makes it.
+                    warns_if_unchanged = not calls and is_first_batch
                     calls.append(self._call_hook(node, updates, seed, warns_if_unchanged))
-            hooks.check_shared_values("aggregate")  # No hook may change the algorithm object.
+            # This raises an error if a hook has changed the algorithm object or a frozen weight.
+            hooks.check_shared_values("aggregate")
 
-        # The losses and logs of all hook calls are copied from the GPU with a single wait.
+        # A server's `_activity` has the losses and logged values of its hook call. Those of all
+        # calls are copied from the GPU together, and are then added to the report.
         fetch_numbers([server._activity for server, _, _ in calls])
         for server, node_id, has_state in calls:
             self.runner.record_server(server, node_id, self.report, has_state)
-        # The sum is the faster test, but it can overflow although all weights are finite.
+        # A finite sum shows quickly that all weights are finite. Any other sum may be an overflow,
+        # so the weights are then tested one by one.
         if not math.isfinite(live.weights.sum()) and not live.weights.isfinite().all():
             raise hooks.not_finite("aggregate", self.step.round)
 
     def _updates(self, node: Node) -> list[Update]:
-        """Return new copies of the updates that reach a node."""
+        """Return new copies of the updates that reach a node.
+
+        An update is the dict that a sender's `client_update` has returned. Its message stores the
+        sent tensors in `message.model` and the rest in `message.items`, so the two are joined here.
+        """
         arrivals = []
         self._copies = {}
         for sender, weight in self.senders[node.id]:
             message = self.messages[sender]
-            items = self._delivered_items(sender, node.id) if message.is_update else None
+            if not message.is_update:  # The sender has not trained in this exchange.
+                continue
+            items = self._delivered_items(sender, node.id)
             if items is None:
                 continue
             if "model" in items:
+                frozen_keys = items["model"]
                 copy = self.live.scratch(_FIRST_COPY_BUFFER + len(self._copies))
                 self._copies[sender] = copy
                 # `hand_out` fills the buffer, and returns the sent tensors as a state dict.
                 state = copy.hand_out(message.model, message.names)
-                if frozen_keys := items["model"]:
+                if frozen_keys:  # All nodes share the frozen weights, so these are not copied.
                     state = self.models.with_frozen(state, frozen_keys)
                 items["model"] = state
             arrivals.append(Arrival(sender, weight, items))
+        # `as_updates` normalizes the weights to a sum of 1, and puts the node's own update first.
         return as_updates(self.runner, arrivals, node.id)
 
     def _delivered_items(self, sender: int, receiver: int) -> dict[Any, Any] | None:
-        """Return a copy of the update's items that reach a receiver, or None if none does.
+        """Copy the items of a sender's update that reach a receiver; return None if none do.
 
-        The item "model" only names the frozen weights; the other tensors are in `Message.model`.
+        In the result, "model" is a placeholder that `_updates` completes. It has only the keys of
+        the frozen weights that the update's state dict included.
         """
+        # Items are stored in a packed form, whose `copy` copies all tensors except the frozen ones.
         packed = self.messages[sender].items
         if packed is None:  # The update has nothing but a model.
             return {"model": {}}
         frozen = self.models.frozen
         if sender not in self._unpacked:
             self._unpacked[sender] = packed.unpack(frozen)
-        if RECEIVERS in self._unpacked[sender]:  # `fs.To` addresses items to some receivers.
-            part = delivered(self._unpacked[sender], receiver, sender == receiver)
-            if part is None:
+        all_items = self._unpacked[sender]
+        # With `fs.To`, a hook can address items to chosen receivers. The update then lists them
+        # under the key `RECEIVERS`, and `delivered` selects the items for this receiver.
+        if RECEIVERS in all_items:
+            selected = delivered(all_items, receiver, is_sender=sender == receiver)
+            if selected is None:
                 return None
-            packed = pack(part, "update", frozen)
+            packed = pack(selected, "update", frozen)  # Error messages would call it "update".
         items: dict[Any, Any] = packed.copy().unpack(frozen)
         return items
 
@@ -177,39 +209,48 @@ class LiveMixing:
         runner = self.runner
         server = live.server(node, self.step, "aggregate")
         has_models = any(update.get("model") for update in updates)
-        # Mixing weights by sender: the graph's, and those of each call of `super().aggregate()`.
+        # The hook may change the updates' weights. `graph_weights` has the original ones by sender,
+        # and `applied_weights` gets those of each call of `super().aggregate()`.
         graph_weights = weights_of(updates)
         applied_weights: list[dict[int, float]] = []
 
         def default_aggregate(chosen: list[Update]) -> None:
+            # `model_updates` keeps the updates that have a "model", and sorts them by sender.
             self._apply_default(node, server, model_updates(chosen))
             applied_weights.append(weights_of(chosen))
 
-        # `super().aggregate()` calls `_aggregate`, and `_moments` is the state of the optimizers
-        # that the hook has created in earlier calls.
-        moments = node.kept[NODE_OPTIMIZERS]
-        vars(server).update(_aggregate=default_aggregate, _moments=moments.value())
+        # 1. Call the hook. `super().aggregate()` calls `server._aggregate`. If the hook creates
+        # optimizers, they continue from `server._moments`, the state that earlier calls have left.
+        optimizer_state = node.kept[NODE_OPTIMIZERS]
+        vars(server).update(_aggregate=default_aggregate, _moments=optimizer_state.value())
         runner.hooks.call_among_many("aggregate", server, seed, updates)
 
-        # Report whether the hook has mixed with other weights than the graph's. Of several
-        # exchanges, those without models need not mix at all.
-        if has_models or self.step._position.exchanges == 1:
+        # 2. Record whether the hook has mixed with other weights than the graph's. The results then
+        # omit the graph's mixing rate. In a round with several exchanges, one that carries no
+        # models need not mix at all, so it is not judged.
+        is_only_exchange = self.step._position.exchanges == 1
+        if has_models or is_only_exchange:
             self.report.has_own_weights |= replaces_weights(runner, graph_weights, applied_weights)
 
+        # 3. Store what the hook has put in `server.state`, and the state of its optimizers.
         has_state = live.keep_server_state("aggregate", server)
-        live.keep_moments("aggregate", server, moments)
+        live.keep_moments("aggregate", server, optimizer_state)
 
-        # The hook has worked on `server.model`, so `node.weights` still holds the old model.
+        # 4. Copy `server.model`, on which the hook has worked, to `node.weights`. Until then, those
+        # still hold the old model, which the check for an unchanged model needs.
         before = node.weights.vector.clone() if warns_if_unchanged and has_models else None
-        if "model" in vars(server):  # This cached property exists only if the hook has used it.
+        has_used_model = "model" in vars(server)  # `server.model` is a cached property.
+        if has_used_model:
             node.weights.write(live.server_entries(node, "aggregate", server))
+
+        # 5. Warn if the hook has stored its result neither in the model nor in the state.
         if before is not None and not has_state and self._ignored_its_senders(node, before):
             runner.context.warnings.add(advice.UNCHANGED_SERVER)
-        del vars(server)["_aggregate"]  # It forms a reference cycle.
+        del vars(server)["_aggregate"]  # It refers to `server`, and so forms a reference cycle.
         return server, node.id, has_state
 
     def _ignored_its_senders(self, node: Node, before: torch.Tensor) -> bool:
-        """Return whether a node has kept its model, although it has received other ones."""
+        """Return whether a node's model is still `before`, although it has received other ones."""
         if not node.weights.vector.equal(before):
             return False
         messages = (self.messages[sender] for sender, _ in self.senders[node.id])
@@ -218,21 +259,32 @@ class LiveMixing:
 
     def _apply_default(self, node: Node, server: Server, updates: list[Update]) -> None:
         """Load the weighted mean of the updates' models into `server.model`."""
+        # Flat models have other names for the tensors than a state dict has. `factory.to_entries`
+        # converts a state dict to those names, and `factory.to_state` converts it back.
         factory = self.models.factory
-        # These are the module's own tensors, unless the hook has changed its structure.
+
+        # 1. Get the node's own tensors. Usually, `server.model` is still `node.module`, whose
+        # tensors are known. If the hook has replaced or restructured it, `module_tensors` is None,
+        # and the slower way through the state dict is needed.
         module_tensors = node.module.entries(server.model)
-        own = module_tensors or factory.to_entries(
-            self.runner.hooks.server_state_dict("aggregate", server)
-        )
+        if module_tensors:
+            own = module_tensors
+        else:
+            own = factory.to_entries(self.runner.hooks.server_state_dict("aggregate", server))
+
+        # 2. Express each update as a flat model with a normalized weight.
         total_weight = sum([float(update.weight) for update in updates])
         terms: list[tuple[FlatModel, float]] = []
         names: set[str] = set()  # the tensors that at least one update contains
         for update in updates:
             model = self._copies.get(update.client_id)
             if model is not None and model.holds(update["model"]):
-                names.update(own)  # The update is still the whole copy that `_updates` has made.
-            else:  # The model is partial, or the hook has replaced some of its tensors.
-                state = self.models.checked(update["model"], 'update["model"]', {})
+                # The update still consists of views of the whole copy that `_updates` has made.
+                names.update(own)
+            else:
+                # The update is partial, or the hook has replaced some of its tensors. It is checked
+                # against the model's keys and shapes, and is assembled in an unused buffer.
+                state = self.models.checked(update["model"], name='update["model"]', like={})
                 sent = factory.to_entries(state)
                 names.update(sent)
                 model = self.live.scratch(_FIRST_COPY_BUFFER + len(self._copies) + len(terms))
@@ -242,6 +294,7 @@ class LiveMixing:
         if not names:
             return
 
+        # 3. Compute the mean, and load those of its tensors that some update contains.
         mean = self.live.scratch(_MEAN_BUFFER)
         mean.set_to_sum(terms)
         if module_tensors:
@@ -253,10 +306,13 @@ class LiveMixing:
 
 
 def _senders_by_receiver(mixing: Mixing, receivers: range) -> dict[int, Senders]:
+    """Return the non-zero entries of each receiver's row of the mixing matrix."""
     if mixing.row is not None:  # All receivers share this one row of the mixing matrix.
         senders = list(zip(mixing.row.ids.tolist(), mixing.row.values.tolist(), strict=True))
         return dict.fromkeys(receivers, senders)
     # Converting all rows of the CSR matrix at once is faster than slicing it for each receiver.
+    # For example, receivers with the `indptr` values [5, 7, 10] occupy the span 5:10 of the CSR
+    # arrays. Their offsets are [0, 2, 5], so they get `links[0:2]` and `links[2:5]`.
     matrix = mixing.matrix
     starts = matrix.indptr[receivers.start : receivers.stop + 1]
     span = slice(starts[0], starts[-1])
