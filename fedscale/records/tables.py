@@ -1,8 +1,8 @@
 """Read Parquet result files with schema validation, and write them atomically.
 
-`table` is the name of a result table, such as "runs" or "rounds", and `SCHEMAS[table]` holds its
-built-in columns. A `RunFile` is a file's `path` and its `run_id`, which is "" for a file of several
-runs.
+A sweep's results form several result tables, such as "runs" and "rounds", each of which is stored
+in many Parquet files. `SCHEMAS` maps the name of a result table to its built-in columns. A file may
+also have further columns, such as a user's metrics.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from fedscale.records.listing import ALL_COLUMNS, DamagedFileError, RunFile
 from fedscale.records.schemas import SCHEMAS, all_columns, unify_schemas
 
 READERS = {"local": 4}
-"""Concurrent reads by filesystem type. Object stores use 16 to hide their latency."""
+"""The number of concurrent reads by filesystem type. Other types use 16 to hide their latency."""
 
 
 def read(
@@ -33,8 +33,8 @@ def read(
 
     Args:
         system: The filesystem of the files.
-        table: A name in `SCHEMAS`.
-        paths: The files to read.
+        table: The name of the result table.
+        paths: The files to read, each with its `path` and the `run_id` that it should contain.
         columns: The columns to read; all by default.
 
     Raises:
@@ -48,36 +48,52 @@ def read(
 def read_file(
     system: fs.FileSystem, table: str, file: RunFile, columns: Sequence[str] = ()
 ) -> pa.Table:
-    """Read one result file, filling optional columns that it lacks with nulls."""
+    """Read one result file, filling optional columns that it lacks with nulls.
+
+    The arguments and errors are those of `read`.
+    """
     schema = SCHEMAS[table]
     if columns:
         schema = pa.schema([schema.field(name) for name in columns])
     try:
         with system.open_input_file(file.path) as source:
             parquet = pq.ParquetFile(source, page_checksum_verification=True)
-            stored = set(parquet.schema_arrow.names)
-            selected = [name for name in columns if name in stored] if columns else None
+            stored_names = set(parquet.schema_arrow.names)
+            names_to_read = None  # pyarrow then reads all columns.
+            if columns:
+                names_to_read = [name for name in columns if name in stored_names]
             # Threads slow down the many files that hold only a few rounds.
-            data = parquet.read(selected, use_threads=parquet.metadata.num_rows > 10_000)
-        missing = [f.name for f in schema if f.name not in stored and not f.nullable]
-        if missing or (file.run_id and set(data["run_id"].to_pylist()) - {file.run_id}):
+            data = parquet.read(names_to_read, use_threads=parquet.metadata.num_rows > 10_000)
+
+        required_names = {column.name for column in schema if not column.nullable}
+        lacks_columns = not required_names <= stored_names
+        if lacks_columns or _holds_other_runs(file, data):
             raise StoreError(
                 f"{file.path}: this file lacks columns of the {table} result table or holds "
                 "another run's results; move it out of the sweep's folder"
             )
-        rows = {
-            column.name: _cast(data[column.name], column)
-            if column.name in stored
-            else pa.nulls(len(data), column.type)
-            for column in schema
-        }
-        rows |= {name: data[name] for name in data.column_names if name not in rows}
+
+        # The result has the built-in columns first, followed by the file's further columns.
+        arrays: dict[str, pa.ChunkedArray | pa.Array] = {}
+        for column in schema:
+            if column.name in stored_names:
+                arrays[column.name] = _cast(data[column.name], column)
+            else:
+                arrays[column.name] = pa.nulls(len(data), column.type)
+        arrays |= {name: data[name] for name in data.column_names if name not in arrays}
     except (pa.ArrowException, OSError) as error:
         raise DamagedFileError(
             f"{file.path}: this is not a complete Parquet file ({files.one_line(error)}); restore "
             "it from a backup, or delete it and rerun the sweep"
         ) from None
-    return pa.table(rows)
+    return pa.table(arrays)
+
+
+def _holds_other_runs(file: RunFile, data: pa.Table) -> bool:
+    """Return whether a file that belongs to one run has rows of another run in its `data`."""
+    if not file.run_id:  # The ID is "" for a file that is meant to hold several runs.
+        return False
+    return bool(set(data["run_id"].to_pylist()) - {file.run_id})
 
 
 def _cast(values: pa.ChunkedArray, column: pa.Field) -> pa.ChunkedArray:
@@ -86,7 +102,8 @@ def _cast(values: pa.ChunkedArray, column: pa.Field) -> pa.ChunkedArray:
     An optional column that holds float64 values is left unchanged: it may be a user's metric,
     stored before fedscale added a built-in column of the same name.
     """
-    if column.nullable and values.type == pa.float64() and values.null_count < len(values):
+    holds_floats = values.type == pa.float64() and values.null_count < len(values)
+    if column.nullable and holds_floats:
         return values
     return values if values.type == column.type else values.cast(column.type)
 
@@ -101,15 +118,15 @@ def concatenate_tables(tables: Sequence[pa.Table]) -> pa.Table:
     """Concatenate tables, keeping every column and casting conflicting types to a common one."""
     if all(table.schema == tables[0].schema for table in tables):
         return pa.concat_tables(tables).replace_schema_metadata().unify_dictionaries()
-    columns = unify_schemas([table.schema for table in tables])
-    unified = [
-        table.cast(
-            pa.schema([field.with_type(columns.field(field.name).type) for field in table.schema]),
-            safe=False,  # Large integers may be rounded to floats; `config` keeps the exact value.
-        )
-        for table in tables
-    ]
-    return pa.concat_tables(unified, promote_options="default").unify_dictionaries()
+    common = unify_schemas([table.schema for table in tables])  # all columns, each with one type
+    converted = []
+    for table in tables:
+        fields = [field.with_type(common.field(field.name).type) for field in table.schema]
+        # An unsafe cast may round a large integer to a float. For a run's setting, the exact value
+        # remains in the column `config`, which holds the whole configuration as JSON.
+        converted.append(table.cast(pa.schema(fields), safe=False))
+    # With `promote_options`, a table gets nulls in the columns that it lacks.
+    return pa.concat_tables(converted, promote_options="default").unify_dictionaries()
 
 
 def with_run_id(rows: pa.Table, run_ids: pa.Array) -> pa.Table:
@@ -129,21 +146,25 @@ def write(system: fs.FileSystem, path: str, rows: pa.Table) -> None:
     files.put(system, path, sink.getvalue().to_pybytes())
 
 
+# The decorator adds the columns of runs that are still stored in the format of an older release.
 @backward_compatible("records.write_columns")
 def write_columns(system: fs.FileSystem, folder: str, table: str, columns: pa.Schema) -> None:
-    """Add `columns` to a sweep's `all-columns.parquet` files.
+    """Record the `columns` of a result table in a sweep's `all-columns.parquet` files.
 
     These files have no rows. They give external Parquet readers the full schema, since individual
-    result files may lack some columns.
+    result files may lack some columns. The file in the sweep's `folder` covers all result tables.
+    A result table with more than the built-in columns also gets a file in its own subfolder.
     """
-    with files.file_lock(system, f"{folder}/_columns"):  # Standalone runs pack concurrently.
-        # A table needs its own file only if it has more than the built-in columns.
+    # The lock is needed because separately started runs may write to the same folder at once.
+    with files.file_lock(system, f"{folder}/_columns"):
         if columns.names != SCHEMAS[table].names:
             _add_columns(system, f"{folder}/{table}/{ALL_COLUMNS}", columns)
+        # `all_columns` adds the built-in columns of the result tables other than "runs".
         _add_columns(system, f"{folder}/{ALL_COLUMNS}", all_columns(columns))
 
 
 def _add_columns(system: fs.FileSystem, path: str, columns: pa.Schema) -> None:
+    """Create or extend the file without rows at `path`, so that its schema includes `columns`."""
     columns = pa.schema([field.with_nullable(nullable=True) for field in columns])
     if (stored := files.get(system, path)) is not None:
         with suppress(pa.ArrowException, OSError):  # A damaged file is overwritten.

@@ -1,9 +1,11 @@
 """Detect scores that were still rising at the last round, and tell that apart from noise.
 
-Reports flag such configurations, because more rounds could change their ranking. The test fits a
-line to the late scores against log₂ of the round, so its slope is the gain from doubling the
-rounds. `rounds` and `runs` are the tables from `fedscale.load`, with one row per round and per run.
-Their dotted columns, such as `local.lr`, hold the run's settings.
+Reports flag such configurations, because more rounds could change their ranking. The test looks at
+a window of late evaluations. It fits a line to their scores against log₂ of the round, so that the
+slope is the gain from doubling the number of rounds.
+
+`rising_rows` applies the test, `is_rising`, to every configuration of a sweep. The tables `rounds`
+and `runs` come from `fedscale.load`, and have one row per round and per run.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from scipy.special import stdtrit
 from fedscale.report import _finals, _objective, legends, scores, tables
 
 MIN_GAIN = 0.01
-"""The gain from twice the rounds, extrapolated in the logarithm of the round, that is reported."""
+"""The smallest slope that is reported; 0.01 is one point of accuracy for twice the rounds."""
 FALSE_ALARMS = 0.002
 """The significance level of the test that the slope is positive."""
 _MIN_EVALUATIONS = 4
@@ -32,37 +34,41 @@ Curve = tuple[NDArray[np.float64], NDArray[np.float64]]
 
 def curves(rounds: pd.DataFrame, values: pd.Series) -> dict[str, Curve]:
     """Return each completed run's curve by run ID, given a score for each row of `rounds`."""
-    # More rounds would not help a run whose best round was not its last.
-    has_peaked = rounds["run_id"].isin(rounds.loc[_finals.is_after_best(rounds), "run_id"])
-    known = values.notna() & (rounds["status"] == "completed") & ~has_peaked
-    x = rounds.loc[known, "round"].to_numpy(float)
-    y = values[known].to_numpy(float)
-    positions = rounds[known].groupby("run_id", observed=True).indices
+    # `is_after_best` marks the rows that follow the best round that early stopping has chosen. More
+    # rounds would not help a run that has such rows, so it gets no curve.
+    peaked_runs = rounds.loc[_finals.is_after_best(rounds), "run_id"]
+    has_peaked = rounds["run_id"].isin(peaked_runs)
+    is_used = values.notna() & (rounds["status"] == "completed") & ~has_peaked
+    x = rounds.loc[is_used, "round"].to_numpy(float)
+    y = values[is_used].to_numpy(float)
+    positions = rounds[is_used].groupby("run_id", observed=True).indices
     return {str(run_id): (x[rows], y[rows]) for run_id, rows in positions.items()}
 
 
 def is_rising(seeds: Sequence[Curve]) -> bool:
-    """Return whether a configuration's score still rises at the end, given each seed's curve.
-
-    The window is the last quarter of training, extended to four evaluations within the last half.
-    Every seed must rise in it, by a significant mean slope that is worth `MIN_GAIN` and has not
-    levelled off. Neighbouring evaluations are averaged first, because their noise is correlated.
-    """
+    """Return whether a configuration's score still rises at the end, given each seed's curve."""
     if not seeds or min(len(x) for x, _ in seeds) < _MIN_EVALUATIONS:
         return False
     window = _late_rounds(seeds)
     if window is None:
         return False
-    # `values` is (seeds, evaluations). Seeds with identical scores count once.
-    values = np.unique([y[np.isin(x, window)] for x, y in seeds], axis=0)
+    # `late_scores` is (seeds, evaluations in the window). Seeds with identical scores count once.
+    late_scores = np.unique([y[np.isin(x, window)] for x, y in seeds], axis=0)
+
+    # The noise of neighbouring evaluations is correlated, so they are averaged in blocks.
     blocks = np.array_split(np.arange(len(window)), min(_MAX_BLOCKS, len(window)))
     time = np.array([np.log2(window[block]).mean() for block in blocks])
-    values = np.column_stack([values[:, block].mean(axis=1) for block in blocks])
-    return _has_significant_slope(time - time.mean(), values - values.mean(axis=1, keepdims=True))
+    block_scores = np.column_stack([late_scores[:, block].mean(axis=1) for block in blocks])
+    centred_scores = block_scores - block_scores.mean(axis=1, keepdims=True)
+    return _has_significant_slope(time - time.mean(), centred_scores)
 
 
 def _late_rounds(seeds: Sequence[Curve]) -> NDArray[np.float64] | None:
-    """Return the window's rounds that all seeds have evaluated, or None if there are too few."""
+    """Return the rounds of the window, among those in which all seeds were evaluated.
+
+    The window is the last quarter of training. It starts earlier if it would otherwise have fewer
+    than `_MIN_EVALUATIONS`. The result is None if even the last half of training has too few.
+    """
     rounds, _ = seeds[0]
     for x, _ in seeds[1:]:
         rounds = np.intersect1d(rounds, x)
@@ -70,29 +76,46 @@ def _late_rounds(seeds: Sequence[Curve]) -> NDArray[np.float64] | None:
         return None
     last_round = rounds[-1]
     latest_start = rounds[-_MIN_EVALUATIONS]  # A later start would leave too few evaluations.
-    if latest_start < max(1, last_round / 2):  # The window must lie in the last half of training.
+    if latest_start < max(1, last_round / 2):
         return None
-    return rounds[rounds >= min(0.75 * last_round, latest_start)]
+    start = min(0.75 * last_round, latest_start)
+    return rounds[rounds >= start]
 
 
 def _has_significant_slope(time: NDArray[np.float64], values: NDArray[np.float64]) -> bool:
-    """Test the least-squares slope of `values[seed, block]` over `time`. Both are centred."""
-    slopes = values @ time / (time @ time)
+    """Return whether the scores rise by enough, without levelling off, and by more than noise.
+
+    Args:
+        time: (blocks,), log₂ of the round, with a mean of 0.
+        values: (seeds, blocks), the scores, with a mean of 0 for each seed.
+    """
+    # 1. Every seed must rise, and the mean slope must reach `MIN_GAIN`. For centred data, the
+    # least-squares slope is Σ t·y / Σ t².
+    time_squares = time @ time
+    slopes = values @ time / time_squares
     slope = slopes.mean()
     if slope < MIN_GAIN or slopes.min() <= 0:
         return False
+
+    # 2. The mean curve has levelled off if its second half has less than a third of that slope.
     second_half = slice((len(time) - 1) // 2, None)
     late_slope = np.polyfit(time[second_half], values.mean(axis=0)[second_half], deg=1)[0]
-    if late_slope < slope / 3:  # With under a third of its slope left, the curve has levelled off.
+    if late_slope < slope / 3:
         return False
-    # The fit has one mean per seed and one common slope.
-    degrees_of_freedom = values.size - len(values) - 1
-    variance = ((values - slope * time) ** 2).sum() / degrees_of_freedom / (time @ time)
-    if len(slopes) > 1:  # Seeds may disagree by more than their residuals explain.
-        variance = max(variance, slopes.var(ddof=1))
-    standard_error = np.sqrt(variance / len(slopes))
-    # This is a one-sided t-test; `stdtrit` is the quantile function of Student's t distribution.
-    return bool(slope > stdtrit(degrees_of_freedom, 1 - FALSE_ALARMS) * standard_error)
+
+    # 3. The slope must pass a one-sided t-test. The fit has estimated one mean per seed and one
+    # common slope, and each of these costs a degree of freedom.
+    num_seeds = len(values)
+    degrees_of_freedom = values.size - num_seeds - 1
+    noise_variance = ((values - slope * time) ** 2).sum() / degrees_of_freedom
+    # Noise of the variance σ² gives one seed's slope the variance σ² / Σ t². If the seeds' slopes
+    # differ by more than that, their observed variance is used instead.
+    slope_variance = noise_variance / time_squares
+    if num_seeds > 1:
+        slope_variance = max(slope_variance, slopes.var(ddof=1))
+    standard_error = np.sqrt(slope_variance / num_seeds)
+    critical_value = stdtrit(degrees_of_freedom, 1 - FALSE_ALARMS)  # a quantile of Student's t
+    return bool(slope > critical_value * standard_error)
 
 
 def rising_rows(rounds: pd.DataFrame, runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
@@ -103,7 +126,8 @@ def rising_rows(rounds: pd.DataFrame, runs: pd.DataFrame, keys: Sequence[str]) -
     curve_by_id = curves(rounds, _scores_to_test(rounds))
     if max((len(x) for x, _ in curve_by_id.values()), default=0) < _MIN_EVALUATIONS:
         return []
-    # `by_run` has one row per run. Its `name` and the varied settings identify a row of the table.
+    # `by_run` has one row per run, whose `name` is its method or its label as a baseline. The runs
+    # with the same name and the same varied settings are the seeds of one row of the summary table.
     by_run, varied_keys = tables.compared_runs(rounds, keys, runs)
     setting_keys = tables.setting_keys(varied_keys)  # without "method"
     run_ids_by_row = by_run.groupby(["name", *setting_keys], dropna=False)["run_id"]
@@ -120,16 +144,19 @@ def _scores_to_test(rounds: pd.DataFrame) -> pd.Series:
     For example, a sweep may rank its runs by `accuracy_own_mean` instead of `accuracy_mean`.
     """
     task_scores = scores.round_scores(rounds)
-    # The objective is the column by which the sweep ranks its runs; `sign` is 1 if it is maximized.
+    # The objective has the `column` by which the sweep ranks its runs, and the `sign` 1 if that is
+    # maximized. It is None if the sweep ranks them by the task's score.
     objective = _objective.current(rounds)
-    variants = scores.columns_of(scores.primary_metrics(rounds)[0])
-    if objective and objective.sign > 0 and objective.column in {*variants} & {*rounds}:
+    metric = scores.primary_metrics(rounds)[0]  # such as accuracy
+    variants = scores.columns_of(metric)  # such as "accuracy_min" and "accuracy_own_mean"
+    recorded_variants = {*variants} & {*rounds.columns}
+    if objective and objective.sign > 0 and objective.column in recorded_variants:
         return rounds[objective.column].astype(float)
     return task_scores
 
 
 def _row_title(name: object, settings: Mapping[str, object]) -> str:
-    """Return a text such as "fedavg (local.lr=0.1)"."""
+    """Return a text such as "fedavg (local.lr=0.1)", without the settings that the row lacks."""
     title = tables.format_value(name)
     texts = {key: tables.format_value(value) for key, value in settings.items()}
     details = ", ".join(f"{legends.name(key)}={text}" for key, text in texts.items() if text)

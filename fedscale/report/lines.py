@@ -1,9 +1,11 @@
 """Group runs into plot lines and choose their colours, styles and legend entries.
 
-`records` is any table from `fedscale.load`, whose dotted columns hold the runs' settings. A
-reference is a run that the sweep declares as a baseline; only references have a `label`. A case is
-a named scenario of the sweep. `legends.name` and `legends.color` apply the names and colours that
-the user has chosen. `format_value` gives "" for a setting that a run lacks, and `format_cell` "–".
+The functions take `records`, a table from `fedscale.load` in which every row also has the settings
+of its run, in columns such as `local.lr`. Besides the swept runs, a sweep may have references,
+which are baselines with a `label` of their own.
+
+The user can rename and recolour lines with `--label` and `--color`. `legends.name(text)` and
+`legends.color(names, default)` return that choice, or else the text or the default colour.
 """
 
 from __future__ import annotations
@@ -40,27 +42,37 @@ def lines(records: pd.DataFrame, key: str, apart: str = "") -> list[tuple[str, s
     other_keys = _other_keys(records, key, apart)
     plot_lines = []
     groups = records.groupby([key, *other_keys], sort=False, dropna=False, observed=True)
-    for color, ((value, *other_values), rows) in zip(cycle(COLORS), groups, strict=False):
-        texts = zip(other_keys, map(format_value, other_values), strict=True)
-        settings = [f"{name}={text}" for name, text in texts if text]
-        legend = ", ".join([format_cell(value), *settings])
-        aliases = (legend, format_cell(value), str(value))  # The user may colour it by any of them.
-        plot_lines.append((legends.color(aliases, color), legends.name(legend), rows))
+    for default_color, (values, rows) in zip(cycle(COLORS), groups, strict=False):
+        value, *other_values = values
+        # A legend entry looks like "0.1, graph.name=ring". For a setting that the line's runs lack,
+        # `format_cell` gives "–", and `format_value` gives "".
+        parts = [format_cell(value)]
+        for other_key, other_value in zip(other_keys, other_values, strict=True):
+            if text := format_value(other_value):
+                parts.append(f"{other_key}={text}")
+        legend = ", ".join(parts)
+        aliases = (legend, format_cell(value), str(value))  # `--color` may use any of these names.
+        plot_lines.append((legends.color(aliases, default_color), legends.name(legend), rows))
     return plot_lines
 
 
 def _other_keys(records: pd.DataFrame, key: str, apart: str = "") -> list[str]:
-    """Return what distinguishes the configurations in `records` besides `key` and `apart`."""
+    """Return the columns besides `key` and `apart` in which the runs' configurations differ."""
+    # `varying_keys` finds the swept settings. They include "case" if the sweep has cases, which are
+    # named scenarios with settings of their own, but never "method".
     varying = varying_keys(records)
     if records["method"].nunique() > 1:
         varying.insert(0, "method")
     other_keys = [name for name in varying if name not in (key, apart, "case")]
-    if "case" in varying:
-        # A case's name is shown only if the settings do not already tell the cases apart.
-        shown = list(filter(None, dict.fromkeys([key, apart, *other_keys])))
-        cases = records.groupby(shown, dropna=False, observed=True)["case"].nunique()
-        if cases.max() > 1:
-            other_keys.append("case")
+    if "case" not in varying:
+        return other_keys
+
+    # The name of the case is needed only if two cases agree in all the columns that are shown.
+    distinct_keys = dict.fromkeys([key, apart, *other_keys])
+    shown = [name for name in distinct_keys if name]  # `apart` may be "".
+    cases_per_line = records.groupby(shown, dropna=False, observed=True)["case"].nunique()
+    if cases_per_line.max() > 1:
+        other_keys.append("case")
     return other_keys
 
 
@@ -68,7 +80,8 @@ def line_styles(told_apart: pd.DataFrame) -> list[tuple[Any, str]]:
     """Choose a (colour, dash style) pair for each line of a plot.
 
     `told_apart` has one row per line, with the settings that distinguish the lines. If several
-    settings vary, the one with the fewest values determines the dash style.
+    settings vary, the one with the fewest values determines the dash style, provided that there are
+    enough styles. Otherwise, the lines get their colours in turn.
     """
     counts = {name: told_apart[name].nunique(dropna=False) for name in told_apart}
     varying = [name for name, count in counts.items() if count > 1]
@@ -106,8 +119,8 @@ def records_of(
 ) -> pd.DataFrame:
     """Select the result rows of one plot line: those whose columns `names` equal `values`.
 
-    If `reference` is true, select among the references, and otherwise among the swept runs. The
-    special column "name" is a reference's label or a swept run's method.
+    If `reference` is true, select among the references, and otherwise among the swept runs. One of
+    the `names` may be "name", which stands for a reference's label or a swept run's method.
     """
     is_reference = records["label"] != ""
     chosen = is_reference == reference
@@ -115,13 +128,18 @@ def records_of(
     for key, value in zip(names, values, strict=True):
         column = records[name_column if key == "name" else key]
         if key == "name" and reference:
-            # References that share a label are named "label (method)", as `with_method` gives it.
+            # If references with different methods share a label, their lines are named
+            # "label (method)". `with_method` returns that text for every row.
             chosen &= (column == value) | (with_method(records) == value)
-        elif pd.notna(value):
+            continue
+        if pd.notna(value):
             chosen &= column == value
-        elif column[chosen].isna().any():
-            # A null value selects the runs that lack the setting. If no run lacks it, the line is
-            # a reference that does not vary in this setting, and all its rows are kept.
+            continue
+        # The line has no value for this setting, for one of two reasons. If some of the chosen runs
+        # lack the setting, the line consists of those. Otherwise, it is a reference that does not
+        # vary in this setting, and all its rows are kept.
+        some_lack_setting = column[chosen].isna().any()
+        if some_lack_setting:
             chosen &= column.isna()
     return records[chosen]
 
@@ -129,16 +147,18 @@ def records_of(
 def legend_text(values: Sequence[Any], keys: Sequence[str], runs: Sequence[int]) -> str:
     """Return a legend entry such as `dfrost, graph.name=ring (3 runs)`.
 
-    `values` are the line's values of the settings `keys`, where the key "name" is its method or
-    label. `runs` holds its run counts, which are shown as a range if they differ.
+    Args:
+        values: The line's value for each of the `keys`.
+        keys: Settings, or "name" for the line's method or label, which is shown without a key.
+        runs: The number of runs at each point of the line. A range is shown if they differ.
     """
     parts = []
     for key, value in zip(keys, values, strict=True):
-        text = format_value(value)
+        text = format_value(value)  # It is "" if the line's runs lack the setting.
         repeats_name = key == "method" and "name" in keys
         if text and not repeats_name:
             parts.append(text if key == "name" else f"{legends.name(key)}={text}")
-    line = legends.name(", ".join(parts))
+    line = legends.name(", ".join(parts))  # The user may also have renamed the entry as a whole.
     low = min(runs)
     high = max(runs)
     count = f"{low}" if low == high else f"{low}–{high}"
@@ -148,8 +168,10 @@ def legend_text(values: Sequence[Any], keys: Sequence[str], runs: Sequence[int])
 def names_of(label: str, values: Sequence[Any]) -> list[str]:
     """Return the names by which to look up a plot line's colour in the user's `--color` options.
 
-    These are the line's legend label without the run count, and its setting values.
+    `label` is the result of `legend_text` for the line's `values`. The names are that text without
+    its run count, then each value as it is stored, and then each value as the legend shows it.
     """
-    unformatted = [str(value) for value in values if format_value(value)]
     without_run_count = label.rpartition(" (")[0]
-    return [without_run_count, *unformatted, *(format_value(value) for value in values)]
+    as_stored = [str(value) for value in values if format_value(value)]  # without missing values
+    as_shown = [format_value(value) for value in values]
+    return [without_run_count, *as_stored, *as_shown]

@@ -1,8 +1,8 @@
 """Check a leaderboard's tuning: does a second search find better values on validation data?
 
-`stored` holds the leaderboard's results. Its `selections` describe each method's original search,
-in which "best" lists the best validation score after each trial. `final` is the plan of the test
-runs, from which `TuningPlan.of` derives one search per method.
+A leaderboard stores the results of several tuned methods on one benchmark, as a `Baselines` object.
+`checked_methods` chooses up to three of those methods. `run` tunes them again with another seed of
+the hyperparameter sampler, and returns by how much each validation score has improved.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ ROWS = 3
 
 def _validation_score(stored: Baselines, method: str) -> float:
     """Return the best validation score of a method's stored search."""
+    # `selections` describes each method's search. Its "best" lists the best score after each trial.
     score: float = stored.selections[method]["best"][-1]
     return score
 
@@ -43,30 +44,37 @@ def checked_methods(stored: Baselines) -> list[str]:
 
 
 def run(final: Plan, stored: Baselines) -> tuple[int, dict[str, float]]:
-    """Repeat the searches of `final`, without test runs; return the exit status and the gains.
+    """Tune the methods again; return the exit status and each method's gain in validation score.
 
     Only the sampler's seed changes. The trials keep their partition and initial weights, so that a
-    gain over the `stored` search comes from the hyperparameters alone.
+    gain comes from the hyperparameters alone.
+
+    Args:
+        final: The plan of the methods' final runs on the test set. The searches are derived from
+            it, but these runs are not started.
+        stored: The leaderboard, which has the results of the first searches.
     """
     from fedscale.sweep import tune_runner, tuning_stage
 
-    plan = TuningPlan.of(final)
+    plan = TuningPlan.of(final)  # It has one search per method.
     # `_repetition` is added to the sampler's seed, so 1 makes it propose other values.
     plan.searches = [replace(search, _repetition=1) for search in plan.searches]
-    # The attempt lets the searches continue if Slurm requeues the job.
+    # An `Attempt` records this execution of a Slurm job, so that the searches can continue if the
+    # job is requeued. Outside Slurm, it does nothing.
     plan.attempt = Attempt.of(plan.folder, plan.request, final.run_ids)
     console = Console(soft_wrap=True, markup=False, emoji=False)
-    stop = StopHandler(console)
-    session = ExitStack()  # It will hold the connection to Ray.
+    stop = StopHandler(console)  # `stop.requested` tells whether a signal has stopped the searches.
+    ray_session = ExitStack()  # The trials' runner adds its connection to Ray to this stack.
 
     def trial_stages() -> Stages:
-        """Yield the searches' remaining trials on validation data, as a stage for Ray Tune."""
-        yield from tuning_stage._validate(plan, final, console, stop, session)
+        """Yield the trials that have not run yet as one stage, which is a batch for Ray Tune."""
+        yield from tuning_stage._validate(plan, final, console, stop, ray_session)
 
     try:
-        with stop.immediate(), session:  # SIGTERM raises KeyboardInterrupt too.
+        # Within `immediate()`, SIGTERM raises KeyboardInterrupt, as Ctrl-C does.
+        with stop.immediate(), ray_session:
             plan.attempt.begin()
-            tune_runner._run_all(trial_stages(), stop)
+            tune_runner._run_all(trial_stages(), stop)  # The results go into `plan.searches`.
     except KeyboardInterrupt:
         stop.requested = True
     # `_is_finished` also prints the searches' failures.
@@ -74,17 +82,20 @@ def run(final: Plan, stored: Baselines) -> tuple[int, dict[str, float]]:
         console.print("the second search is incomplete; repeat the command to resume it")
         status = STOPPED if stop.requested else FAILED
         return status, {}
+    # A search's `point` is the point of the sweep's grid that it tunes.
     gains = {search.point.method: _gain(search, stored) for search in plan.searches}
     return 0, gains
 
 
 def _gain(search: Search, stored: Baselines) -> float:
     """Return by how much a finished search's validation score beats that of the stored search."""
-    selected = search.select()  # The second item describes the search, as in `stored.selections`.
-    if selected is None:  # A search whose trials all diverge has found nothing better.
+    # `select` returns the winning configuration and a description of the search, or None if every
+    # trial has failed. Such a search has found nothing better.
+    selected = search.select()
+    if selected is None:
         return 0.0
     _, selection = selected
-    best = selection.best[-1]
+    best = selection.best[-1]  # the best score after the last trial
     assert best is not None  # The search has a winner.
-    sign = 1 if stored.mode == "max" else -1
+    sign = 1 if stored.mode == "max" else -1  # A gain is positive also for a minimized metric.
     return sign * (best - _validation_score(stored, search.point.method))

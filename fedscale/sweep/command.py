@@ -1,7 +1,7 @@
 """The `fedscale sweep` command: compare methods over a grid, or run a built-in sweep.
 
-`words` are the KEY=VALUES arguments, and `flags` the values of the options that all sweeps share.
-The module `shipped` finds the scripts of the built-in sweeps.
+The command builds a `Sweep` from its arguments, or loads one of the sweep scripts that come with
+the package. It then runs the sweep or, with `--save`, writes it as a script.
 """
 
 from __future__ import annotations
@@ -81,10 +81,14 @@ def sweep_(
     """Run the sweep given on the command line, or save it as a script."""
     from fedscale.sweep.plan import Plan
 
+    # `words` are the KEY=VALUES arguments, and `flags` holds the values of the `shared_options`.
     if not methods:
         print("give methods (fedscale sweep dfrost,dpsgd_pt rounds=6) or one of these sweeps:")
         print(shipped.format_list())
         return 0
+
+    # The first argument is either the name of a built-in sweep or a list of methods. `find` returns
+    # the path of the sweep's script in the first case, and None in the second.
     if builtin_script := shipped.find(methods):
         if name:
             raise ConfigError(
@@ -92,31 +96,40 @@ def sweep_(
                 "and use --results if you want its results in another folder"
             )
         sweep = shipped.load(builtin_script)
-        fixed_settings = list(words)
+        # The script's seeds and kind of search apply unless the user has typed these options.
         defaults = {"seeds": sweep.seeds, "search": "optuna" if sweep.search else "grid"}
-        flags |= {flag: value for flag, value in defaults.items() if not _is_typed(flag)}
-    else:
-        sweep, fixed_settings = parse_sweep(
-            methods, words, name=name, tune=flags["tune"] or 0, benchmark=flags["benchmark"]
-        )
-        # A name that the user gave does not get the benchmark's name appended.
-        sweep._keeps_name = bool(name)
-        if flags["baselines"] and not _is_typed("seeds"):
-            flags["seeds"] = sweep._stored_seeds(flags["benchmark"])
+        flags |= {option: value for option, value in defaults.items() if not _is_typed(option)}
+        if save is None:
+            return sweep.from_flags(list(words), **flags)  # This runs it and gives the exit status.
+        _copy_script(builtin_script, save, words)
+        _print_next_command(save, options_to_repeat=_UNSAVED_OPTIONS + _SAVED_OPTIONS)
+        return 0
+
+    # Words with several values or a range become the sweep's axes. The words with a single value
+    # are returned as `fixed_settings`, which apply to all runs.
+    sweep, fixed_settings = parse_sweep(
+        methods, words, name=name, tune=flags["tune"] or 0, benchmark=flags["benchmark"]
+    )
+    # `Sweep` may append a benchmark's name to its own. This prevents that if the user gave --name.
+    sweep._keeps_name = bool(name)
+    # --baselines adds the benchmark's stored results, so the new runs default to the same seeds.
+    if flags["baselines"] and not _is_typed("seeds"):
+        flags["seeds"] = sweep._stored_seeds(flags["benchmark"])
     if save is None:
         return sweep.from_flags(fixed_settings, **flags)
-
-    if builtin_script:
-        _copy_script(builtin_script, save, words)
-        repeated_options = _UNSAVED_OPTIONS + _SAVED_OPTIONS
-    else:
-        plan = Plan.make(sweep, sweep.request(fixed_settings, **flags))
-        script.write(script.render_script(plan), save)
-        repeated_options = _UNSAVED_OPTIONS
-    print(f"wrote: {save}")
-    command = shlex.join(["python", os.path.expanduser(save), *_typed_options(repeated_options)])
-    print(f"next:  {qualify_commands(command)}")
+    # A plan lists the runs that the sweep has with these settings and options.
+    plan = Plan.make(sweep, sweep.request(fixed_settings, **flags))
+    script.write(script.render_script(plan), save)
+    _print_next_command(save, options_to_repeat=_UNSAVED_OPTIONS)
     return 0
+
+
+def _print_next_command(save: str, options_to_repeat: Sequence[str]) -> None:
+    """Print the command that runs the saved script, with the typed options that it lacks."""
+    print(f"wrote: {save}")
+    command = shlex.join(["python", os.path.expanduser(save), *_typed_options(options_to_repeat)])
+    # `qualify_commands` turns "python" into its path if the virtual environment is not activated.
+    print(f"next:  {qualify_commands(command)}")
 
 
 def _copy_script(source: Path, save: str, settings: Sequence[str]) -> None:
@@ -142,26 +155,32 @@ def _typed_options(names: Sequence[str]) -> list[str]:
     Options that the user did not type on the command line are omitted.
     """
     context = click.get_current_context()
-    flags = {param.name: param.opts[0] for param in context.command.params}
-    words = []
+    spellings = {param.name: param.opts[0] for param in context.command.params}
+    arguments = []
     for name in names:
         if _is_typed(name):
-            words += _option_words(name, flags[name], context.params[name])
-    return words
+            arguments += _option_arguments(name, spellings[name], context.params[name])
+    return arguments
 
 
-def _option_words(name: str, flag: str, value: Any) -> list[str]:
-    """Return the command-line arguments that give an option its parsed `value`."""
-    if name == "prune":  # its value must be attached with "="
-        return [f"{flag}={value}"]
+def _option_arguments(name: str, spelling: str, value: Any) -> list[str]:
+    """Return the command-line arguments that give an option its parsed `value`.
+
+    `name` is the option's name in Python, such as "num_samples", and `spelling` is its name on the
+    command line, such as "--num-samples".
+    """
+    if name == "prune":  # --prune is also valid alone, so its value must be attached with "=".
+        return [f"{spelling}={value}"]
     if name == "seeds":
-        return [flag, ",".join(map(str, value))]
+        return [spelling, ",".join(map(str, value))]
     if value is True:  # a switch, such as --shared-path
-        return [flag]
+        return [spelling]
     if not isinstance(value, tuple):
-        return [flag, str(value)]
-    words = []
-    for occurrence in value:  # The option can be repeated, and --label takes two values.
+        return [spelling, str(value)]
+    # An option that can be repeated has a tuple with one item per occurrence. The item is itself a
+    # tuple if the option takes several values, as --label does.
+    arguments = []
+    for occurrence in value:
         values = occurrence if isinstance(occurrence, tuple) else (occurrence,)
-        words += [flag, *map(str, values)]
-    return words
+        arguments += [spelling, *map(str, values)]
+    return arguments

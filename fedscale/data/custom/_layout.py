@@ -3,6 +3,10 @@
 The roles of a file are its split, client and class. With the pattern above, the file
 north/test/cat/1.png is a test sample of the class cat at the client north. A * matches any text
 within a name, a final /* also matches subfolders, and **/ matches any number of folders.
+
+`Layout` parses the patterns of the setting `data.layout` and matches files against them. Each match
+is an `Entry`, and an `Assignment` holds the entries of a whole dataset. Without that setting, other
+modules guess the roles from the folders' names, and build the `Assignment` themselves.
 """
 
 from __future__ import annotations
@@ -24,11 +28,11 @@ SPLIT = "{split}"
 _TOKEN = re.compile(r"(\{[^{}]*\}|\*\*/|\*+)")
 """Matches a field in braces or a wildcard."""
 _EXTENSION = r"(?:\.[A-Za-z0-9]+(?:\.(?:gz|bz2|xz|zst))?)?"
-"""A pattern may leave out the files' extension."""
+"""Matches an optional extension, such as .png or .csv.gz, which a pattern may leave out."""
 
 
 class LayoutError(BadDataError):
-    """The roles of a folder's names are unclear. Callers add the patterns that would fit."""
+    """The roles of the files are unclear. Callers add suitable patterns to the message."""
 
 
 class Entry(NamedTuple):
@@ -49,44 +53,52 @@ class Entry(NamedTuple):
 
 @dataclass(frozen=True)
 class Assignment:
-    """The roles of a dataset's files, as stated by a pattern or found automatically.
-
-    Attributes:
-        entries: each file with its roles.
-        stated: whether `data.layout` gave the roles.
-        revision: the number of the latest correction to the readers that affects these files, or 0.
-        level: the folder level of the clients, if `data.client` can choose it.
-        numeric_clients: whether clients that are all named by numbers are sorted as numbers.
-        lists: the paths of the files that list the samples of each split.
-        doubt: why the automatic reading may be wrong, or "".
-        note: a message for the user.
-        unclear: if the folders may not be clients, the error to raise unless a run asks for natural
-            clients, which are those that the data itself defines.
-        two_readings: whether the outer folders are clients in such a run, and classes otherwise.
-        client_layouts: other values of `data.layout` that fit the files and name clients.
-    """
+    """The roles of a dataset's files, as stated by `data.layout` or as guessed from their paths."""
 
     entries: Sequence[Entry]
     stated: bool = False
+    """Whether `data.layout` gave the roles. Otherwise, they are a guess."""
     revision: int = 0
+    """The number of the latest fix to fedscale that changed how these files are read, or 0.
+
+    It enters the dataset's hash, so that results from before the fix are not reused.
+    """
     level: str = ""
+    """The depth of the clients' folders, such as "1", if `data.client` can choose it."""
     numeric_clients: bool = False
+    """Whether to sort the clients as numbers (2 before 10) if all of their names are numbers."""
     lists: frozenset[str] = frozenset()
+    """The paths of the files that are not samples, but list the samples' splits or labels."""
     doubt: str = ""
+    """Why a guess may be wrong, or "". It becomes a part of `note`."""
     note: str = ""
+    """A message that tells the user how the files were read."""
     unclear: str = ""
+    """An error message if the folders that were guessed to be clients may be classes, or else "".
+
+    The error is raised later, unless the run asks for natural clients. These are clients that the
+    dataset itself defines, as opposed to those of a simulated partition.
+    """
     two_readings: bool = False
+    """Whether the outer folders are clients in a run with natural clients, and else classes."""
     client_layouts: tuple[str, ...] = ()
+    """Other values of `data.layout` that fit the files and have a {client} field.
+
+    An error message suggests them if the run needs clients that the guess has not found.
+    """
 
     @property
     def pattern(self) -> str:
         """The value of `data.layout` that gives these roles."""
         patterns = dict.fromkeys(entry.pattern for entry in self.entries)
-        return "|".join(patterns) if self.stated else join_patterns(patterns)
+        if self.stated:
+            return "|".join(patterns)
+        return join_patterns(patterns)  # Guessed patterns are sorted, the most specific first.
 
     def splits(self) -> tuple[list[Entry], list[Entry]]:
         """Return the training and test files. A validation set stands in for a missing test set."""
-        # A name is "" if no file belongs to that split.
+        # `choose_splits` picks the two splits among those that occur, with "" for a missing one.
+        # Its third result is a message about the unused splits.
         train_name, test_name, _ = choose_splits({entry.split for entry in self.entries})
         return (
             [entry for entry in self.entries if entry.split == train_name],
@@ -94,16 +106,16 @@ class Assignment:
         )
 
     def describe(self, train: RawSplit) -> RawSplit:
-        """Return a training split that records how its files were assigned."""
+        """Return a copy of the parsed training set `train` that also records this assignment."""
         return replace(
             train.with_notes(self.note),
             layout=self.pattern,
             client_layouts=self.client_layouts,
             two_readings=self.two_readings,
             unclear=self.unclear,
-            client=train.client or self.level,
+            client=train.client or self.level,  # the column or folder level of the client IDs
             revision=max(train.revision, self.revision),
-            files=train.files | self.lists,
+            files=train.files | self.lists,  # the paths of all files that were read
         )
 
 
@@ -127,9 +139,11 @@ class Layout:
         """Return the files that match, with their roles. The default split is training."""
         entries = []
         for file in files:
-            name = normalize("NFC", file.name)
+            # `file.name` is the path within the dataset's folder. Paths and patterns are both
+            # normalized, because Unicode has several encodings of an accented letter.
+            path = normalize("NFC", file.name)
             for pattern in self._patterns:
-                if entry := pattern.match(file, name):
+                if entry := pattern.match(file, path):
                     entries.append(entry)
                     break
         return entries
@@ -152,37 +166,44 @@ class _Pattern:
         self.text = text
         # What each group of the expression captures: `CLIENT`, `LABEL`, `SPLIT` or "*".
         self.fields: list[str] = []
-        # Both map a name in a path to "train", "test" or "val": first the names that the pattern
-        # states, as in {split:test=fold5}, and then all names, including the usual ones.
+        # A pattern may state which names mean which split. For example, the field
+        # {split:test=fold5} gives {"fold5": "test"}. The splits are "train", "test" and "val".
         self.stated_splits: dict[str, str] = {}
+        # This has the stated names too, and the usual names of the splits that are not stated.
         self._splits: dict[str, str] = {}
+
         path = normalize("NFC", text).replace("\\", "/").removeprefix("./")
         if path.endswith("/"):
             path += "*"
-        # Literal texts are at the even positions, and fields and wildcards at the odd ones:
-        # "a/{label}/*" gives ["a/", "{label}", "/", "*", ""].
-        tokens = _TOKEN.split(path)
-        if not path or re.search("[{}]", "".join(tokens[::2])):
+        # A token is a field or a wildcard. Every token lies between two literal texts, which may be
+        # empty: "a/{label}/*" has the literals ["a/", "/", ""] and the tokens ["{label}", "*"].
+        parts = _TOKEN.split(path)
+        literals = parts[::2]
+        tokens = parts[1::2]
+        if not path or re.search("[{}]", "".join(literals)):
             raise BadDataError(
                 f"data.layout has the empty or unbalanced pattern {text!r}; write one such as "
                 "{client}/{split}/{label}/*"
             )
-        expression = re.escape(tokens[0])
-        for index in range(1, len(tokens), 2):
-            before, token, after = tokens[index - 1 : index + 2]
-            is_first = index == 1 and not before
-            is_last = index == len(tokens) - 2 and not after
-            is_file_name = is_last and (is_first or before.endswith("/"))
+
+        expression = re.escape(literals[0])
+        for index, token in enumerate(tokens):
+            before = literals[index]
+            after = literals[index + 1]
+            starts_pattern = index == 0 and not before
+            ends_pattern = index == len(tokens) - 1 and not after
+            is_file_name = ends_pattern and (starts_pattern or before.endswith("/"))
             expression += self._group(token, after, is_file_name) + re.escape(after)
         self._expression = re.compile(expression + _EXTENSION, re.S)
 
     def _group(self, token: str, after: str, is_file_name: bool) -> str:
-        """Return the expression for a field or wildcard, and add any group of it to `fields`.
+        """Return the regular expression for a token, and append what it captures to `fields`.
 
         `after` is the literal text that follows the token. `is_file_name` says that the token is
-        the whole last name of the pattern, where a * also matches subfolders.
+        the whole last component of the pattern, as the * in "a/*" is. There, a * also matches
+        subfolders.
         """
-        if token == "**/":
+        if token == "**/":  # It matches any number of folders, and captures nothing.
             return "(?:[^/]+/)*?"
         if token.startswith("*"):
             self.fields.append("*")
@@ -202,13 +223,17 @@ class _Pattern:
             )
         self.fields.append(SPLIT)
         self.stated_splits = _split_names(token, statements)
-        # `ROLES` has the usual names of each split, which apply unless the pattern states others.
+        # `ROLES` maps each split to its usual names, which apply unless the pattern states others.
         unstated = ROLES.keys() - self.stated_splits.values()
-        defaults = {word: split for split in unstated for word in ROLES[split]}
+        defaults = {name: split for split in unstated for name in ROLES[split]}
         self._splits = defaults | self.stated_splits
+        # Longer names are tried first, so that "validation" is not read as "val".
         names = "|".join(map(re.escape, sorted(self._splits, key=len, reverse=True)))
-        boundary = "" if after[:1].isalpha() else "(?![a-z])"  # "val" must not match in "valley".
-        return f"((?i:{names})){boundary}"
+        group = f"((?i:{names}))"  # It ignores case.
+        if after[:1].isalpha():  # The pattern itself continues with a letter, as in "{split}set".
+            return group
+        # Otherwise, no lower-case letter may follow, so that "val" does not match in "valley".
+        return f"{group}(?![a-z])"
 
     def split_name(self, path: str) -> str:
         """Return the text of a path that {split} matches, in lower case, or ""."""
@@ -218,7 +243,7 @@ class _Pattern:
         return found.groups()[self.fields.index(SPLIT)].casefold()
 
     def match(self, file: File, name: str) -> Entry | None:
-        """Return a file with its roles if its normalized path `name` matches, or else None."""
+        """Return a file with its roles if `name`, its normalized path, matches; or else None."""
         found = self._expression.fullmatch(name)
         if found is None:
             return None
@@ -237,18 +262,22 @@ class _Pattern:
 
 
 def _split_names(token: str, statements: Sequence[str]) -> dict[str, str]:
-    """Return the split that each name means, given statements such as "test=fold5+holdout"."""
+    """Return the split that each name means; `token` is the whole field, for the error message.
+
+    For example, the statement "test=fold5+holdout" gives {"fold5": "test", "holdout": "test"}.
+    """
     stated: dict[str, str] = {}
     for statement in statements:
         split, _, names = statement.partition("=")
         split = "val" if split == "validation" else split
         for name in names.casefold().split("+"):
-            has_other_meaning = stated.setdefault(name, split) != split
+            has_other_meaning = name in stated and stated[name] != split
             if split not in ROLES or not name or has_other_meaning:
                 raise BadDataError(
                     f"data.layout has the malformed field {token}; give each name one meaning, as "
                     "in {split:train=fold1+fold2:val=fold3:test=holdout}"
                 )
+            stated[name] = split
     return stated
 
 
@@ -261,8 +290,10 @@ def join_patterns(patterns: Iterable[str]) -> str:
     """Join patterns so that the more specific ones are tried first."""
 
     def generality(pattern: str) -> tuple[bool, int, int, str]:
-        # A pattern is more specific if it has a split, then more folders, then more literal text.
-        return SPLIT not in pattern, -pattern.count("/"), -len(_TOKEN.sub("", pattern)), pattern
+        # Patterns with a split come first. Ties go to more folders, and then to more literal text.
+        lacks_split = SPLIT not in pattern
+        literal_text = _TOKEN.sub("", pattern)
+        return lacks_split, -pattern.count("/"), -len(literal_text), pattern
 
     return "|".join(sorted(set(patterns), key=generality))
 
@@ -273,7 +304,10 @@ def as_settings(patterns: Iterable[str]) -> str:
 
 
 def check_complete(entries: Sequence[Entry], field: str) -> None:
-    """Raise `LayoutError` if only some files of a split have a client or a label."""
+    """Raise `LayoutError` if only some files of a split have a value for `field`.
+
+    The field is either `CLIENT` or `LABEL`.
+    """
     values = [entry.client if field == CLIENT else entry.label for entry in entries]
     if any(values) and not all(values):
         strays = [

@@ -1,11 +1,11 @@
 """The appendix table: each configuration's tuned values, search ranges, seeds and compute time.
 
-`fedscale.compare` writes it beside the main table. `grid` is that table's arrangement: `grid.cells`
-maps a (row, column) pair to the runs of one configuration, one per seed. A row or column is a tuple
-of setting values, so `row + column` has one value for each of the table's keys.
+`fedscale.compare` writes it beside the main table of results. Each cell of the main table is one
+configuration, run with several seeds, and becomes one or more rows of the appendix table. `table`
+builds those rows and adds the caption and the notes.
 
-`run.row` is a run's record in the `runs` table, and `run.selection` is the result of `--tune`, or
-None. Stubs are the leading columns, which name a row. `markup.plain` makes a text literal.
+The texts may contain markup, which is later rendered in each output format. `markup.cite` inserts a
+citation, and `markup.plain` turns any value into text without markup.
 """
 
 from __future__ import annotations
@@ -39,61 +39,90 @@ _EDGE = "*"
 
 
 def sources(loaded: Sweeps, runs: Iterable[Run], keys: Iterable[str]) -> list[citations.Source]:
-    """Return the papers for the values that the runs have in the settings `keys`."""
-    found = (
-        loaded.source(key, run.row["method"] if key == "method" else run.settings.get(key))
-        for run in runs
-        for key in keys
-    )
-    # A source's `key` is its citation key, which is empty if the value has no paper.
+    """Return the distinct papers to cite for the runs' values of the settings `keys`.
+
+    For example, the key "data.name" gives the papers of the runs' datasets.
+    """
+    found = []
+    for run in runs:
+        for key in keys:
+            # `run.row` is the run's record in the result table `runs`. It has the actual method,
+            # whereas `run.settings` has a baseline's label in its place.
+            value = run.row["method"] if key == "method" else run.settings.get(key)
+            found.append(loaded.source(key, value))
+    # `source.key` is a BibTeX key, which is empty if the value has no paper.
     return [*dict.fromkeys(source for source in found if source.key)]
 
 
 def table(grid: Arrangement, repeat: bool = False) -> TextTable:
     """Return a table with one row per configuration and tuned setting.
 
-    A configuration is named only in the first of its rows, and the runs' warnings are notes below
-    the table. With `repeat`, which suits a CSV file, every row has its name and its warnings.
+    Args:
+        grid: the arrangement of the main table. Its rows and columns are tuples with the values of
+            the settings `grid.row_keys` and `grid.column_keys`. `grid.cells` maps a (row, column)
+            pair to the runs of that configuration, one per seed.
+        repeat: whether every row must stand alone, as in a CSV file. Each row then repeats the
+            cells that describe its configuration, and has the runs' warnings in a further column.
     """
     keys = [*grid.row_keys, *grid.column_keys]
     seconds = _trial_seconds(grid.sweeps)
+    # `run.selection` is the result of `--tune` that chose the run's hyperparameters, or None.
     is_tuned = any(run.selection for run in grid.runs)
-    has_warnings = repeat and bool(warnings(grid.runs))
-    rows = []
-    for (row, column), runs in grid.cells.items():
-        # Each row has four groups of cells: name, tuned setting, search and test runs.
-        name_cells = _name_cells(grid, keys, row + column, runs)
-        completed = [run for run in runs if run.is_completed]
-        test_cells = [_seeds([run.row["seed"] for run in completed]), _mean_time(completed)]
-        if has_warnings:
-            test_cells.append("; ".join(warnings(runs)))
-        search_cells: list[str] = []
-        cells_per_setting: list[list[str]] = [[]]  # Without tuning, there is one row without them.
-        if is_tuned:
-            search_cells, cells_per_setting = _tuning(runs[0], seconds)
-        for setting_cells in cells_per_setting:
-            texts = (*name_cells, *setting_cells, *search_cells, *test_cells)
-            rows.append([Cell(text) for text in texts])
-            if not repeat:  # The configuration's further rows show only their setting.
-                name_cells = [""] * len(name_cells)
-                search_cells = [""] * len(search_cells)
-                test_cells = [""] * len(test_cells)
+    has_warnings_column = repeat and bool(warnings(grid.runs))
 
+    rows: list[list[str]] = []
+    for (row, column), runs in grid.cells.items():
+        name_cells = _name_cells(grid, keys, row + column, runs)
+        run_cells = _run_cells(runs, has_warnings_column)
+        if is_tuned:
+            # The seeds of a configuration share one search, so its first run stands for all.
+            search_cells, settings = _tuning(runs[0], seconds)
+            rows += _tuned_rows(name_cells, settings, [*search_cells, *run_cells], repeat)
+        else:
+            rows.append([*name_cells, *run_cells])
+
+    # The stubs are the headings of the leading columns, which name a row.
     stubs = [grid.key_title(key, heading=True) for key in keys]
     headings = []
     if is_tuned:
         stubs.append("Tuned setting")
         headings += ["Value", "Search range", "Trials", "Tuning time"]
     headings += ["Seeds", "Time per run"]
-    if has_warnings:
+    if has_warnings_column:
         headings.append("Warnings")
     return TextTable(
         stubs=stubs,
-        headings=[(heading,) for heading in headings],
-        rows=rows,
+        headings=[(heading,) for heading in headings],  # Each heading has a single level.
+        rows=[[Cell(text) for text in texts] for texts in rows],
         caption=" ".join(_caption(grid)),
         notes=list(_warning_notes(grid)),
     )
+
+
+def _tuned_rows(
+    leading: list[str], settings: list[list[str]], trailing: list[str], repeat: bool
+) -> list[list[str]]:
+    """Return one row per tuned setting, with its cells between the `leading` and `trailing` ones.
+
+    The leading and trailing cells describe the whole configuration, so only the first row shows
+    them, unless `repeat` is set.
+    """
+    rows = []
+    for index, setting_cells in enumerate(settings):
+        if index == 0 or repeat:
+            rows.append([*leading, *setting_cells, *trailing])
+        else:
+            rows.append([""] * len(leading) + setting_cells + [""] * len(trailing))
+    return rows
+
+
+def _run_cells(runs: Sequence[Run], with_warnings: bool) -> list[str]:
+    """Return the cells for a configuration's seeds, time per run and, optionally, warnings."""
+    completed = [run for run in runs if run.is_completed]
+    cells = [_seeds([run.row["seed"] for run in completed]), _mean_time(completed)]
+    if with_warnings:
+        cells.append("; ".join(warnings(runs)))
+    return cells
 
 
 def _name_cells(
@@ -109,47 +138,58 @@ def _name_cells(
 
 def warnings(runs: Iterable[Run]) -> list[str]:
     """Return the distinct warnings of runs, such as those of one configuration's seeds."""
-    # A run joins its warnings with semicolons, which also precede each warning's remedy.
     texts = _distinct_texts([*runs], "warnings")
-    # A new warning starts with a setting, as in "local.lr=10: ", so only that splits the text.
-    parts = (part for text in texts for part in re.split(r"; (?=[\w.]+(?:=[^\s;]+)?: )", text))
+    # A run stores its warnings as one text, such as "local.lr=10: cause; remedy; rounds: cause".
+    # A semicolon starts a new warning only if "KEY: " or "KEY=VALUE: " follows it.
+    separator = r"; (?=[\w.]+(?:=[^\s;]+)?: )"
+    parts = (part for text in texts for part in re.split(separator, text))
     return [*dict.fromkeys(map(markup.plain, parts))]
 
 
 def _warning_notes(grid: Arrangement) -> Iterator[str]:
     """Yield each warning once, with the configurations whose runs gave it."""
     keys = [*grid.row_keys, *grid.column_keys]
-    names: dict[str, list[str]] = {}
+    titles_by_warning: dict[str, list[str]] = {}
     for (row, column), runs in grid.cells.items():
         for text in warnings(runs):
-            names.setdefault(text, []).append(grid.title(keys, row + column))
-    for text, titles in names.items():
-        subject = "all rows" if len(titles) == len(grid.cells) > 1 else "; ".join(titles)
+            titles_by_warning.setdefault(text, []).append(grid.title(keys, row + column))
+    for text, titles in titles_by_warning.items():
+        concerns_all = len(titles) > 1 and len(titles) == len(grid.cells)
+        subject = "all rows" if concerns_all else "; ".join(titles)
         yield f"Warning for {subject}: {text.rstrip('.')}."
 
 
 def _tuning(run: Run, seconds: dict[str, float]) -> tuple[list[str], list[list[str]]]:
-    """Return a search's cells [trials, time], and [key, value, range] for each tuned setting."""
+    """Return the cells that describe how a run was tuned, with dashes if it was not.
+
+    `seconds` is the result of `_trial_seconds`.
+
+    Returns:
+        The cells [number of trials, tuning time], and a list that has the cells [key, value, search
+        range] for each tuned setting.
+    """
     no_settings = [["–", "–", "–"]]
     selection = run.selection
     if selection is None:
         return ["–", "–"], no_settings
     times = [seconds[run_id] for run_id in {*selection.trial_runs} if run_id in seconds]
-    # `best` has one entry per trial.
-    search = [str(len(selection.best)), _duration(sum(times)) if times else "–"]
+    num_trials = len(selection.best)  # `best` lists the best score after each trial.
+    search_cells = [str(num_trials), _duration(sum(times)) if times else "–"]
     settings = []
     for key, value in selection.chosen.items():
         mark = _EDGE if key in selection.at_edge else ""
         search_range = markup.plain(selection.ranges.get(key, "–"))
         settings.append([markup.plain(key), _number(value) + mark, search_range])
-    return search, settings or no_settings
+    return search_cells, settings or no_settings
 
 
 def _trial_seconds(loaded: Sweeps) -> dict[str, float]:
     """Return the duration of every validation run that is still stored, by run ID."""
     seconds: dict[str, float] = {}
-    for name in {run.settings["sweep"] for run in loaded.runs if run.selection}:
+    tuned_sweeps = {run.settings["sweep"] for run in loaded.runs if run.selection}
+    for name in tuned_sweeps:
         with suppress(store.StoreError):
+            # The trials of the sweep NAME are stored in the folder NAME-validation.
             trials = loading.load(store.join(loaded.results, name + VALIDATION), "runs")
             timed = trials.dropna(subset="seconds")
             seconds.update(zip(timed["run_id"], timed["seconds"], strict=True))
@@ -157,6 +197,7 @@ def _trial_seconds(loaded: Sweeps) -> dict[str, float]:
 
 
 def _caption(grid: Arrangement) -> Iterator[str]:
+    """Yield the sentences of the appendix table's caption."""
     runs = grid.runs
     selections = [run.selection for run in runs if run.selection]
     yield f"{'Tuned hyperparameters, seeds' if selections else 'Seeds'} and wall-clock times."
@@ -167,16 +208,15 @@ def _caption(grid: Arrangement) -> Iterator[str]:
             f"The chosen trial has the best {metrics} on held-out training data, with seeds that "
             "the test runs do not use. The tuning time is the sum over the trials."
         )
+    # If tuned values were taken from elsewhere, such as another sweep, this sentence says so.
     yield from inheritance_note(runs)
-    # The seeds of a configuration share one search, so its first run stands for all.
-    yield from tuning.unimproved_note(
-        grid.title([*grid.row_keys, *grid.column_keys], row + column)
-        for (row, column), (first_run, *_) in grid.cells.items()
-        if first_run.selection and first_run.selection.is_unimproved
-    )
+    # This sentence names the configurations in which no trial has beaten the starting values.
+    yield from tuning.unimproved_note(_unimproved_titles(grid))
     if any(selection.at_edge for selection in selections):
         yield f"{_EDGE} At the edge of the range."
-    if any(run.is_stored for run in runs):  # a benchmark's baseline that comes with the package
+    # A stored run is a benchmark's baseline, whose results come with the package. The first
+    # sentence explains the mark after its name, and some benchmarks add a caveat on tuning.
+    if any(run.is_stored for run in runs):
         yield STORED_NOTE
         yield from _caveats.sentences(run.settings["benchmark"] for run in runs)
     facts = {
@@ -189,8 +229,17 @@ def _caption(grid: Arrangement) -> Iterator[str]:
             yield markup.plain(f"{title}: {', '.join(texts)}.")
 
 
+def _unimproved_titles(grid: Arrangement) -> Iterator[str]:
+    """Yield the name of each configuration whose search found nothing better than its start."""
+    keys = [*grid.row_keys, *grid.column_keys]
+    for (row, column), runs in grid.cells.items():
+        selection = runs[0].selection
+        if selection and selection.is_unimproved:
+            yield grid.title(keys, row + column)
+
+
 def _citation_sentences(grid: Arrangement) -> Iterator[str]:
-    """Yield sentences such as "Data: CIFAR-10." with citations, except for the rows' methods."""
+    """Yield sentences such as "Data: CIFAR-10.", with a citation after each name."""
     papers_for = partial(sources, grid.sweeps, grid.runs)
     methods = papers_for(["method"])
     cited = {
@@ -198,6 +247,7 @@ def _citation_sentences(grid: Arrangement) -> Iterator[str]:
         "Benchmark": papers_for(["benchmark"]),
         "Algorithm": [paper for paper in papers_for(["algorithm.name"]) if paper not in methods],
     }
+    # If the table has a column for the method, `_name_cells` cites the methods there instead.
     if "method" not in (*grid.row_keys, *grid.column_keys):
         cited["Method"] = methods
     for title, papers in cited.items():
@@ -216,6 +266,7 @@ def _software_versions(runs: Sequence[Run]) -> list[str]:
 
 
 def _distinct_texts(runs: Sequence[Run], column: str) -> list[str]:
+    """Return the distinct non-empty texts that the runs have in a column of their records."""
     values = (run.row.get(column) for run in runs)
     return [*dict.fromkeys(value for value in values if isinstance(value, str) and value)]
 
