@@ -1,11 +1,11 @@
 """Byzantine-robust aggregation rules, with optional bucketing.
 
-The `neighbourhood` argument describes C receiving clients (`ids`) and the clients that send to them
-(`senders`). `before` has the receivers' tensors from before training, `received` has the senders'
-tensors, and `weights` (C, senders) has the mixing weights. Each set of tensors is a `Payload`: a
-dictionary of tensors with one row per client. Its property `trained` selects the trainable
-parameters. The other entries are named `sent.*` if they are communicated, and `kept.*` if they are
-not.
+`RobustMerge.merge` flattens the received models into update vectors, and each rule's `aggregate`
+combines those vectors into one.
+
+Models are passed as a `Payload`, a dictionary of tensors with one row per client. Its property
+`trained` selects the trainable parameters. The other entries are named `sent.*` if they are
+communicated, like BatchNorm statistics, and `kept.*` if they are not.
 """
 
 from __future__ import annotations
@@ -93,44 +93,57 @@ class RobustMerge(Merge):
 
     def server_origin(self, neighbourhood: Near) -> Payload:
         """Return the model that the server subtracts from client models to get their updates."""
-        return neighbourhood.before
+        return neighbourhood.before  # The model from before this round's training
 
     def merge(self, neighbourhood: Near) -> Payload:
         """Return each receiver's robustly aggregated model, ignoring non-finite updates."""
+        # `neighbourhood` describes the receiving clients (`ids`) and those that send to them
+        # (`senders`). With a server, every receiver gets the server's aggregate.
+        #     received    the senders' models after training
+        #     before      the receivers' models from before training
+        #     weights     the mixing weights, (receivers, senders)
         names = list(neighbourhood.received.trained)
-        server = neighbourhood.run.regime.server
-        if not names or (server and not neighbourhood.step.train):
+        has_server = neighbourhood.run.regime.server
+        if not names or (has_server and not neighbourhood.step.train):
+            # There are no updates. The engine averages every tensor that is not returned.
             return Payload()
         models = flatten(neighbourhood.received, names)  # (senders, parameters)
-        # These are the buffers and the `sent.*` entries.
+        # These are the buffers and the other `sent.*` entries.
         untrained = Payload({k: v for k, v in neighbourhood.received.items() if k not in names})
         is_finite = models.norm(dim=1).isfinite()  # (senders,)
         if untrained:
-            is_finite &= flatten(untrained, untrained).isfinite().all(dim=1)
-        origins = flatten(  # (receivers, parameters)
-            self.server_origin(neighbourhood) if server else neighbourhood.before, names
+            is_finite &= flatten(untrained, names=untrained).isfinite().all(dim=1)
+        default_origins = flatten(  # (receivers, parameters)
+            self.server_origin(neighbourhood) if has_server else neighbourhood.before, names
         )
         is_finite = is_finite.cpu()
 
         results = []  # one single-row payload per receiver
-        for place, client in enumerate(neighbourhood.ids):
+        for position, client in enumerate(neighbourhood.ids):
             # `sources` are the rows of `models` to which this receiver gives a nonzero weight.
-            sources = neighbourhood.sender_indices(place)
+            sources = neighbourhood.sender_indices(position)
             sources = sources[is_finite[sources]]
             if not len(sources):  # Without a finite message, the client keeps its previous model.
-                results.append(neighbourhood.before.at(slice(place, place + 1)))
+                results.append(neighbourhood.before.at(slice(position, position + 1)))
                 continue
-            # An update is a model minus `origin`. In gossip, that is the client's own trained model
-            # if it is among the sources.
+
+            # An update is a received model minus `origin`. A gossip client measures the updates
+            # from its own trained model, provided that this model is among its sources.
             own_rows = sources[neighbourhood.senders[sources] == client]
-            origin = models[own_rows[0]] if len(own_rows) and not server else origins[place]
-            # Receivers with the same weights (`alike`), as with a server, draw the same buckets.
+            if len(own_rows) and not has_server:
+                origin = models[own_rows[0]]
+            else:
+                origin = default_origins[position]
+
+            # `step.alike` means that all receivers have the same mixing weights, as with a server.
+            # They must then get the same result, so they all draw the buckets of client 0.
             rng = neighbourhood.rng(0 if neighbourhood.step.alike else client)
             rows = sources.to(models.device, non_blocking=True)
             updates = bucket_means(models[rows].sub_(origin), self.bucket_size, rng)
             # `checked_vector` rejects a result that does not have the shape of `origin`.
             model = origin + checked_vector(self.aggregate(updates, len(sources)), origin)
-            rest = _merge_untrained(untrained.at(rows), neighbourhood.weights[place, sources])
+            rest = _merge_untrained(untrained.at(rows), neighbourhood.weights[position, sources])
+            # `unflatten` splits the vector into tensors with the received names and shapes.
             results.append(unflatten(model[None], neighbourhood.received, names) | rest)
         return Payload(
             {name: torch.cat([row[name] for row in results]) for name in neighbourhood.received}
@@ -142,6 +155,7 @@ def _merge_untrained(entries: Payload, weights: torch.Tensor) -> Payload:
     merged = Payload()
     for name, values in entries.items():
         if name.startswith(BUFFERS):
+            # `median` needs a (senders, values) matrix, so the buffer is flattened and restored.
             merged |= unflatten(median(flatten(entries, [name]))[None], entries, [name])
         else:
             merged[name] = mean_merge(weights[None] / weights.sum(), values)
@@ -152,11 +166,12 @@ def bucket_means(updates: torch.Tensor, size: int, rng: np.random.Generator) -> 
     """Shuffle the client updates (one per row) and average groups of up to `size` of them."""
     if size == 1:
         return updates
-    # An update's bucket is its rank in a random order, divided by `size`.
-    buckets = torch.from_numpy(rng.permutation(len(updates)).argsort() // size)
-    buckets, counts = (
-        x.to(updates.device, non_blocking=True) for x in (buckets, buckets.bincount())
-    )
+    # An update's bucket is its rank in a random order, divided by `size`. With a size of 2, the
+    # ranks [3, 0, 4, 1, 2] give the buckets [1, 0, 2, 0, 1].
+    ranks = rng.permutation(len(updates)).argsort()
+    buckets_on_cpu = torch.from_numpy(ranks // size)
+    buckets = buckets_on_cpu.to(updates.device, non_blocking=True)
+    counts = buckets_on_cpu.bincount().to(updates.device, non_blocking=True)
     sums = updates.new_zeros(len(counts), updates.shape[1]).index_add_(0, buckets, updates)
     return sums.div_(counts[:, None])
 
@@ -198,7 +213,7 @@ class BoundedFaults(RobustMerge):
 
         This is ceil(`fraction` × `senders`), capped at fewer than half of the updates.
         """
-        # `round` removes floating-point error, which `ceil` would turn into another client.
+        # In floating point, 0.28 * 25 is slightly above 7. Without `round`, `ceil` would give 8.
         return min(math.ceil(round(self.fraction * senders, 9)), (len(updates) - 1) // 2)
 
 
@@ -257,10 +272,11 @@ class GeometricMedian(RobustMerge):
 
     def aggregate(self, updates: torch.Tensor, senders: int) -> torch.Tensor:
         """Approximate the geometric median of the updates by smoothed Weiszfeld iterations."""
-        # The iteration normally starts at zero, but it cannot leave a point that equals an update.
-        # In gossip, the client's own update is zero, so it starts at the coordinate-wise median.
-        stalls = updates.norm(dim=1).min() <= self.smoothing
-        center = median(updates) if stalls else torch.zeros_like(updates[0])
+        # The iteration normally starts at zero. It cannot leave a point that equals an update,
+        # because that update gets nearly all the weight. If an update is zero, as a gossip client's
+        # own update is, the iteration therefore starts at the coordinate-wise median.
+        has_zero_update = updates.norm(dim=1).min() <= self.smoothing
+        center = median(updates) if has_zero_update else torch.zeros_like(updates[0])
         for _ in range(self.iterations):
             weights = 1 / (updates - center).norm(dim=1).double().clamp(min=self.smoothing)
             center = (weights / weights.sum()).to(updates) @ updates
@@ -290,7 +306,8 @@ class CenteredClip(RobustMerge):
         center = torch.zeros_like(updates[0])
         for _ in range(self.iterations):
             offsets = updates - center
-            center = center + (self.tau / offsets.norm(dim=1)).clamp(max=1) @ offsets / len(updates)
+            clip_factors = (self.tau / offsets.norm(dim=1)).clamp(max=1)  # (updates,)
+            center = center + clip_factors @ offsets / len(updates)
         return center
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
@@ -299,11 +316,12 @@ class CenteredClip(RobustMerge):
 
     def initial(self, clients: Clients) -> Payload:
         """Return the server's initial clipping center, a zero update; gossip needs no state."""
-        # `under` adds a prefix to every name; `inside` selects by that prefix and removes it.
+        # `under` adds the prefix to the name of every tensor.
         return (0 * clients.trained).under(LAST_UPDATE) if clients.run.regime.server else Payload()
 
     def server_origin(self, neighbourhood: Near) -> Payload:
         """Return the server's clipping center: the global model plus the last aggregated update."""
+        # `inside` selects the tensors whose names have the prefix, and removes that prefix.
         return neighbourhood.before.trained + neighbourhood.before.inside(LAST_UPDATE)
 
     def merge(self, neighbourhood: Near) -> Payload:

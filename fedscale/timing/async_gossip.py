@@ -1,11 +1,11 @@
 """Simulate the order and timing of model exchanges in asynchronous gossip (AD-PSGD).
 
-The clock only plans. A round consists of as many exchanges as there are clients, and `_plan`
-returns them as a `Step`, which the engine then executes in waves: groups of exchanges that do not
-depend on each other. A client has two events in the queue of the base class: COMPUTED when it has
-trained, and ARRIVED when its exchange has ended. `_push` queues an event, and `_pop` advances `now`
-to the earliest one. `fleet` holds the clients' simulated devices, and `timeline` logs their
-activities for figures.
+Each client alternates between two events. At COMPUTED, it has finished its local training and
+contacts its neighbours. At ARRIVED, that exchange has ended, and the client starts to train again.
+
+The clock trains no models. Its method `_plan` simulates the events of one round, which has as many
+exchanges as there are clients, and returns them as a `Step` for the engine to execute. The step is
+divided into waves, which are groups of exchanges that do not depend on each other.
 """
 
 from __future__ import annotations
@@ -52,31 +52,38 @@ class AsyncGossipClock(EventClock):
     def _initialize(self) -> None:
         super()._initialize()
         regime = cast(AsyncGossip, self.run.regime)
-        # In pairs, a client averages with one neighbour; otherwise it fetches all their models.
+        # With `in_pairs`, a client and one neighbour both average their two models. Otherwise, the
+        # client downloads the models of all its neighbours and changes only its own.
         self.in_pairs = regime.in_pairs(self.run)
         self.clients = self.run.data.clients
         self.link_free = [[0.0] * self.clients, [0.0] * self.clients]
-        # The number of samples in each client's local update
+        # `fleet` holds the clients' simulated devices. `processed` is the number of samples that
+        # each client trains on in one local update, which determines the update's duration.
         self.processed = self.fleet.processed(np.arange(self.clients))
-        # A client without data pauses like the largest one, or it would exchange incessantly.
+        # A client without data would exchange models without any pause. It therefore waits as if it
+        # had as many samples as the largest client.
         self.processed[self.processed == 0] = self.processed.max()
         for client in range(self.clients):
             self._train(client)
 
     def _train(self, client: int) -> None:
         """Schedule the end of a client's next local update, unless it is never online."""
-        if (start := self.fleet.next_online(client, self.now)) < math.inf:
-            training_seconds = self._start_update(client, self.processed[client])
+        start = self.fleet.next_online(client, self.now)  # This is inf if it is never online.
+        if start < math.inf:
+            training_seconds = self._start_update(client, samples=self.processed[client])
             end = start + training_seconds
+            # The timeline logs activities for figures. A client without samples only waits.
             if self.fleet.samples[client]:
                 self.timeline.add(client, COMPUTING, start, end)
-            self._push(end, COMPUTED, client)
+            self._push(end, COMPUTED, client)  # `_push` queues an event for the time `end`.
 
     def _plan(self, round: int) -> Step:
         """Handle events until the round has enough exchanges, and return its plan."""
+        # This is the graph's sparse mixing matrix in this round, with all clients active.
         matrix = gossip_matrix(self.run, np.ones(self.clients, bool), round)
         meetings: list[Meeting] = []
         while len(meetings) < self.clients:
+            # `_pop` removes the earliest event from the queue and advances `self.now` to its time.
             kind, client, details = self._pop()
             if kind == COMPUTED:
                 self._contact(client, matrix)
@@ -84,12 +91,14 @@ class AsyncGossipClock(EventClock):
                 partners, weights = details
                 meetings.append(Meeting(client, partners, weights))
                 self._train(client)
-        # The result column "rho" describes a round's mixing matrix, which these exchanges lack.
+        # `columns` are added to the round's results. "rho" measures how fast a round's mixing
+        # matrix mixes. It stays empty, because the exchanges do not apply `matrix` as a whole.
         self.columns = {"rho": None, "active_clients": len(meetings)}
         groups = self._independent(meetings)
         waves = [self._wave(round, index, group) for index, group in enumerate(groups)]
-        # The round's own step sums up all exchanges, and its waves perform them.
-        return self._step(round, 0, meetings).replace(waves=waves)
+        # The outer step only counts the round's trainers and messages. Its waves do the work.
+        summary = self._step(round, index=0, meetings=meetings)
+        return summary.replace(waves=waves)
 
     def _contact(self, client: int, matrix: Any) -> None:
         """Start a client's model exchange and schedule the event for its completion.
@@ -118,13 +127,16 @@ class AsyncGossipClock(EventClock):
                 ends += [self._transfer(client, upload=True), self._transfer(other, upload=False)]
             end = max(end, max(ends) + fleet.device(client).latency + fleet.device(other).latency)
         self.timeline.add(client, SENDING if self.in_pairs else RECEIVING, self.now, end)
-        # The event holds lists, because the queue is checkpointed as JSON.
-        self._push(end, ARRIVED, client, [list(weights), list(weights.values())])
+        # The details are the partners and their weights. They are lists, because the queue is
+        # checkpointed as JSON.
+        details = [list(weights), list(weights.values())]
+        self._push(end, ARRIVED, client, details)
 
     def _transfer(self, client: int, upload: bool, messages: int = 1) -> float:
         """Queue messages at one of a client's links, and return when they have passed it."""
         device = self.fleet.device(client)
-        free = self.link_free[upload]  # False selects the download links, and True the uploads.
+        downloads_free, uploads_free = self.link_free
+        free = uploads_free if upload else downloads_free
         rate = device.upload if upload else device.download
         free[client] = max(self.now, free[client]) + messages * self.workload.message_bytes / rate
         return float(free[client])
@@ -136,7 +148,8 @@ class AsyncGossipClock(EventClock):
         wave.
         """
         waves: list[list[Meeting]] = []
-        # For each client, the index of the first wave after the last write or read of its model.
+        # `after_write[u]` is the index of the first wave after the last one that changes the model
+        # of client u. `after_read[u]` is the same for the last wave that reads this model.
         after_write = [0] * self.clients
         after_read = [0] * self.clients
         for meeting in meetings:
@@ -154,11 +167,16 @@ class AsyncGossipClock(EventClock):
         return waves
 
     def _step(self, round: int, index: int, meetings: list[Meeting]) -> Step:
-        """Return the plan of wave `index`: who trains, and how many messages each client sends."""
+        """Return a `Step` that says who trains in `meetings` and how many messages clients send.
+
+        `index` is the number of the wave, or 0 for the step that summarizes a whole round.
+        """
         senders = [partner for meeting in meetings for partner in meeting.partners]
         if self.in_pairs:
             senders += [meeting.client for meeting in meetings if meeting.partners]
         trainers = [meeting.client for meeting in meetings]
+        # `uniform_step` marks the trainers as active and gives them equal aggregation weights,
+        # which `_wave` replaces. `count_clients` counts how often each client is in `senders`.
         step = uniform_step(round, self.clients, trainers, index)
         return step.replace(messages=count_clients(self.clients, senders))
 
@@ -166,6 +184,7 @@ class AsyncGossipClock(EventClock):
         """Return a wave of exchanges with the mixing matrix that performs all of them."""
         from scipy.sparse import csr_array, diags_array
 
+        # Each link is (receiver, sender, weight).
         links = [
             (meeting.client, partner, weight)
             for meeting in meetings
@@ -173,11 +192,12 @@ class AsyncGossipClock(EventClock):
         ]
         if self.in_pairs:
             links += [(partner, client, weight) for client, partner, weight in links]
-        table = np.array(links).reshape(-1, 3)  # Each row is (receiver, sender, weight).
+        table = np.array(links).reshape(-1, 3)  # (links, 3), even if there are no links
         receivers, senders = table[:, :2].T.astype(np.int64)
         others = csr_array((table[:, 2], (receivers, senders)), shape=(self.clients, self.clients))
-        # A client's own model gets the weight that its partners leave.
+        # The diagonal holds the weight of each client's own model, so that every row sums to 1.
         weights = Mixing.of(others + diags_array(1 - others.sum(axis=1)))
         step = self._step(round, index, meetings).replace(weights=weights)
-        # The clients that have trained (`step.cohort`) aggregate even if they found no partner.
+        # The wave's receivers are the clients that aggregate. They include all clients that have
+        # trained (`step.cohort.ids`), even those that found no partner.
         return GossipWave(step, receivers=np.union1d(step.cohort.ids, receivers))

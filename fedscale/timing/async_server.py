@@ -1,12 +1,13 @@
 """Simulate when client updates reach an asynchronous server (FedBuff and FedAsync).
 
-The clock only plans: `_plan` returns a round as a `Step`, which the engine then executes in waves,
-that is, batches of clients that can train in parallel. `fleet` holds the clients' simulated
-devices, and `timeline` logs their activities for figures.
+The simulation has three kinds of events. At STARTED, the server sends its model to idle clients. At
+COMPUTED, a client has finished training and begins its upload. At ARRIVED, that upload has ended.
+Once a buffer of client updates has arrived, the server aggregates them into the next version of the
+global model. This is called a server update.
 
-An event in `queue` is [time, kind, tie-breaker, client, version of the client's starting model]. At
-STARTED, the server sends its model to idle clients. At COMPUTED, a client has trained and begins
-its upload, which ends at ARRIVED.
+The clock trains no models. Its method `_plan` simulates the events of one round and returns them as
+a `Step` for the engine to execute. The step is divided into waves, which are groups of clients that
+can train in parallel.
 """
 
 from __future__ import annotations
@@ -21,6 +22,9 @@ from fedscale.regimes.asynchronous import AsyncServer
 from fedscale.steps.step import Step
 from fedscale.steps.waves import ServerWave, uniform_step
 from fedscale.timing.events import ARRIVED, COMPUTED, STARTED, EventClock
+
+_OUTGOING, _INCOMING = range(2)
+"""The positions of the server's two links in `AsyncServerClock.link_free`."""
 
 
 class Arrival(NamedTuple):
@@ -67,11 +71,15 @@ class AsyncServerClock(EventClock):
         self.version = 0
         self.link_free = [0.0, 0.0]
         self.vacancies = self._regime.concurrent_clients(self.run)
-        self._push(0.0, STARTED)
+        self._push(0.0, STARTED)  # `_push` queues an event for the given time.
 
     def _plan(self, round: int) -> Step:
+        """Handle the events of one round, and return its plan."""
+        # A FedBuff round is one server update with a buffer of several client updates. A FedAsync
+        # round is several server updates, each with a single client update.
         server_updates, buffer_size = self._regime.round_shape(self.run)
-        # A client is busy from the start of its download until its update has been aggregated.
+        # A client is busy from the start of its download until its update has been aggregated. Each
+        # queued event is [time, kind, tie-breaker, client, version of the client's starting model].
         busy = {client for _, _, _, client, _ in self.queue}
         buffers = []
         for _ in range(server_updates):
@@ -83,17 +91,20 @@ class AsyncServerClock(EventClock):
         # `columns` are added to the round's results.
         self.columns = {"staleness": staleness, "active_clients": len(arrivals)}
         clients = [arrival.client for arrival in arrivals]
+        # The outer step only lists the clients that train in this round. Its waves do the work.
         step = uniform_step(round, self.run.data.clients, clients)
         return step.replace(waves=self._waves(round, buffers))
 
     def _next_arrival(self, busy: set[int]) -> Arrival:
         """Handle events until an update arrives. Clients that start are added to `busy`."""
         while self.queue:
+            # `_pop` removes the earliest event from the queue and advances `self.now` to its time.
             kind, client, base = self._pop()
             if kind == STARTED:
                 self._fill_vacancies(busy)
             elif kind == COMPUTED:
-                self._push(self._transfer(client, upload=True), ARRIVED, client, base)
+                arrival_time = self._transfer(client, upload=True)
+                self._push(arrival_time, ARRIVED, client, base)
             else:  # ARRIVED
                 self.vacancies += 1
                 self._push(self.now, STARTED)
@@ -111,7 +122,7 @@ class AsyncServerClock(EventClock):
         """
         if not self.vacancies:
             return
-        fleet = self.fleet
+        fleet = self.fleet  # The clients' simulated devices
         retry_at = math.inf  # It stays infinite if no idle client will come online later.
         for client in fleet.shuffled(self.rng):
             available_at = math.inf if client in busy else fleet.next_online(client, self.now)
@@ -119,6 +130,7 @@ class AsyncServerClock(EventClock):
                 retry_at = min(retry_at, available_at)
                 continue
             received = self._transfer(client, upload=False)
+            # `processed` returns the number of samples in the client's local update.
             training_seconds = self._start_update(client, samples=fleet.processed(client))
             computed = received + training_seconds
             self.timeline.add(client, COMPUTING, received, computed)
@@ -128,6 +140,7 @@ class AsyncServerClock(EventClock):
             if not self.vacancies:
                 return
         if retry_at < math.inf:
+            # An event starts with its time and its kind.
             is_scheduled = any(event[:2] == [retry_at, STARTED] for event in self.queue)
             if not is_scheduled:
                 self._push(retry_at, STARTED)
@@ -140,9 +153,9 @@ class AsyncServerClock(EventClock):
         device = self.fleet.device(client)
         work = self.workload
         size = work.message_bytes if upload else work.model_bytes
-        # As an index, False selects the server's outgoing link, and True its incoming link.
-        server_done = max(self.now, self.link_free[upload]) + size / self.fleet.server_rate
-        self.link_free[upload] = server_done
+        link = _INCOMING if upload else _OUTGOING
+        server_done = max(self.now, self.link_free[link]) + size / self.fleet.server_rate
+        self.link_free[link] = server_done
         device_done = self.now + size / (device.upload if upload else device.download)
         arrival = float(max(server_done, device_done) + device.latency)
         self.timeline.add(client, SENDING if upload else RECEIVING, self.now, arrival)
@@ -151,21 +164,29 @@ class AsyncServerClock(EventClock):
     def _waves(self, round: int, buffers: list[_Buffer]) -> list[ServerWave]:
         """Return the waves that train and aggregate the client updates of a round's `buffers`."""
         groups = _group_by_wave(buffers)
-        # After each wave, the server must keep the model versions `in_use`: those from which
-        # unfinished clients or later waves start. The waves are therefore built from last to first.
+        # After a wave, the server must keep the model versions that are still `in_use`. These are
+        # the starting models of later waves, and of the clients that have not finished when the
+        # round ends. The loop therefore goes from the last wave to the first, and extends the set.
         in_use = frozenset(base for _, kind, _, _, base in self.queue if kind != STARTED)
         waves = []
         for index, group in reversed(list(enumerate(groups))):
             arrivals = sorted(arrival for buffer in group for arrival in buffer)
-            ids, bases, versions = np.array(arrivals).T
+            ids, bases, versions = np.array(arrivals).T  # The three fields of `Arrival`, as arrays
             staleness = (versions - bases).tolist()
-            scales = np.array([self._regime.weight(age) for age in staleness])
-            members = [np.array([arrival.client for arrival in buffer]) for buffer in group]
-            step = uniform_step(round, self.run.data.clients, ids, index)
-            version = _version_before(group)
-            uploads_changes = self._regime._uploads_changes
-            waves.append(ServerWave(step, version, bases, scales, members, in_use, uploads_changes))
-            in_use |= set(bases.tolist())
+            staleness_weights = np.array([self._regime.weight(age) for age in staleness])
+            ids_by_buffer = [np.array([arrival.client for arrival in buffer]) for buffer in group]
+            wave = ServerWave(
+                step=uniform_step(round, self.run.data.clients, ids, wave=index),
+                version=_version_before(group),
+                bases=bases,
+                scales=staleness_weights,
+                buffers=ids_by_buffer,
+                in_use=in_use,
+                # FedBuff's clients upload the change of their model, and FedAsync's the model.
+                uploads_changes=self._regime._uploads_changes,
+            )
+            waves.append(wave)
+            in_use |= set(bases.tolist())  # This creates a new frozenset, so `wave` keeps its own.
         return waves[::-1]
 
 
@@ -185,4 +206,5 @@ def _group_by_wave(buffers: list[_Buffer]) -> list[list[_Buffer]]:
 
 def _version_before(group: list[_Buffer]) -> int:
     """Return the server's model version before it aggregates the first buffer of a group."""
-    return group[0][0].version
+    first_buffer = group[0]
+    return first_buffer[0].version  # All arrivals in a buffer have the same `version`.

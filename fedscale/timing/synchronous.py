@@ -1,9 +1,9 @@
 """Simulate the duration of synchronous rounds from the clients' training and transfer times.
 
-The engine executes a `Step`, the plan of a round, and the clock then works out how long it would
-have taken. `step.mixing` holds the aggregation weights: a single `row` if a server broadcasts one
-average, and otherwise a sparse `matrix`. `ids` are the step's active clients, and `fleet` holds all
-simulated devices. A `Workload` holds the operations and bytes that were measured for each of `ids`.
+The engine first executes a `Step`, the plan of a round, and measures the clients' operations and
+bytes as a `Workload`. The clock then works out how long the step would have taken on the simulated
+devices in `self.fleet`. With a server, all clients end a round together (`_advance_with_server`).
+In gossip, each client ends it at its own time (`_advance_each_client`).
 
 Times are simulated seconds since the start of the run. A device's `upload` and `download` are its
 rates in bytes per second.
@@ -52,9 +52,15 @@ class SynchronousClock(Clock):
         self.link_free: list[float] = []
 
     def _advance(self, step: Step, ids: np.ndarray, measured: Workload) -> float:
-        """Move `now` to the step's end; return the time up to which all of `ids` are simulated."""
+        """Move `self.now` to the end of a step whose active clients have the sorted IDs `ids`.
+
+        Return the time up to which `self.timeline`, the log of the clients' activities, is
+        complete. It is earlier than `now` if fast clients can already begin their next step.
+        """
         if not len(ids):
             return self.now
+        # The step's aggregation weights are a single `row` if a server broadcasts one average.
+        # Otherwise `row` is None, and they are a sparse `matrix` with one row per receiver.
         if step.mixing.row is not None and self.run.regime.server:
             return self._advance_with_server(step, ids, measured)
         return self._advance_each_client(step, ids, measured)
@@ -68,42 +74,51 @@ class SynchronousClock(Clock):
         self._record_trip(ids, RoundTrip(start, received, computed, arrived))
         self.now = float(arrived.max())
         self.ready = []
-        # `delays` has rows of (ID, bytes sent, bytes received, operations) for work after the
-        # exchange. Here it is the server's own traffic, as to a cloud.
+        # `delays` lists extra work at the end of a step, as rows of (ID, bytes sent, bytes
+        # received, operations). Here it is the server's own traffic, for example to a cloud server.
         if measured.delays is not None:
             sent_and_received_bytes = measured.delays[:, 1:3]
             self.now += float(sent_and_received_bytes.sum()) / self.fleet.server_rate
         return self.now
 
     def _advance_each_client(self, step: Step, ids: np.ndarray, measured: Workload) -> float:
-        """Time a step of gossip or clusters, which each client ends at its own time."""
-        ready = np.array(self.ready) if self.ready else np.full(step.cohort.size, self.now)
+        """Time a step of a protocol without a permanent server, such as gossip."""
+        # `ready` has, for every client of the run, the end of its latest activity. Training,
+        # communication and extra work each move these times forward.
+        num_clients = step.cohort.size  # This includes the inactive clients.
+        ready = np.array(self.ready) if self.ready else np.full(num_clients, self.now)
         start = self._wait_for(ids, ready[ids])
         ready[ids] = start + self._compute_seconds(step, ids, measured)
         self._record(ids, COMPUTING, start, ready[ids])
-        # In the order "combine", a client sends its previous model while it trains.
+
+        # A client normally sends its model after training. In the order "combine", it sends the
+        # model from before training, so sending and training overlap.
         sending_starts = start if step.order == "combine" else ready[ids]
         if step.mixing.row is None:
             self._exchange(step, ids, sending_starts, measured, ready)
-        else:  # A protocol of gossip or clusters has a step in which a server averages.
+        else:  # In this particular step, a server averages the models.
             self._relay(step, ids, sending_starts, measured, ready)
         if measured.delays is not None:
             self._add_delays(step, measured.delays, ready)
-        # If a training step has messages, every client waits for the slowest one in its cluster.
+
+        # In a clustered protocol, a step with both training and communication ends for each client
+        # when it ends for its cluster's slowest member. `message_counts.ids` lists the senders.
         if "cluster" in self.client_stats and step.train and len(step.message_counts.ids):
-            cluster = self.client_stats["cluster"]
+            cluster = self.client_stats["cluster"]  # The index of each client's cluster
             slowest = np.zeros(cluster.max() + 1)
             np.maximum.at(slowest, cluster, ready)
             ready = slowest[cluster]
         self.now = float(ready.max())
         self.ready = ready.tolist()
-        if step.round == self.run.regime.total(self.run):  # The run's last round
+
+        is_last_round = step.round == self.run.regime.total(self.run)
+        if is_last_round:
             return self.now
-        # Beyond this time, the first of these clients may already be in its next step.
+        # The timeline is complete only until the fastest active client begins its next step.
         return float(ready[ids].min())
 
     def _add_delays(self, step: Step, delays: np.ndarray, ready: np.ndarray) -> None:
-        """Add the time of what nodes do besides training and sending their updates to `ready`."""
+        """Advance `ready` in place by the extra transfers and computations listed in `delays`."""
         for client, sent, received, flops in delays.tolist():
             ids = np.array([int(client)])
             device = self.fleet.device(int(client))
@@ -117,10 +132,14 @@ class SynchronousClock(Clock):
                     ready[ids] += seconds
 
     def _online(self, ids: np.ndarray, times: np.ndarray) -> np.ndarray:
+        """Return when each client is next online, at or after its entry in `times`.
+
+        The result is inf for a client that is never online.
+        """
         return np.array(list(map(self.fleet.next_online, ids.tolist(), times.tolist())))
 
     def _wait_for(self, ids: np.ndarray, times: np.ndarray) -> np.ndarray:
-        """Return when each client is next online, at or after its entry in `times`."""
+        """Return the times from `_online`, and raise an error if a client is never online."""
         online = self._online(ids, times)
         if np.isinf(online).any():
             raise self.fleet.error(
@@ -134,9 +153,11 @@ class SynchronousClock(Clock):
 
     def _compute_seconds(self, step: Step, ids: np.ndarray, work: Workload) -> np.ndarray:
         """Return the duration of each client's computation in a step."""
-        # The flag `describe` says that clients compute feature statistics of all their samples.
+        # If the bool `step.describe` is true, each client runs a forward pass on all of its samples
+        # to compute feature statistics. `forward_flops` and `gradient_flops` are per sample.
         flops = step.describe * work.forward_flops * self.fleet.samples[ids]
         if step.train:
+            # This is the number of samples that each client trains on, summed over its epochs.
             samples = step_samples(self.run.local, step, ids, self.fleet.samples[ids])
             # `passes` is the number of training loops per update, such as 2 for Ditto.
             flops = flops + work.passes * work.gradient_flops * samples
@@ -164,7 +185,7 @@ class SynchronousClock(Clock):
         A client that uploads nothing gets its start time from `starts`.
         """
         devices = self.fleet.devices(ids)
-        sends = step.message_counts.at(ids) > 0
+        sends = step.message_counts.at(ids) > 0  # `at` returns one count per client in `ids`.
         sent = self._server_transfer(starts, work.message_bytes * sends, devices.upload)
         return np.where(sends, sent + devices.latency, starts)
 
@@ -178,7 +199,8 @@ class SynchronousClock(Clock):
         arrived = self._upload(step, ids, starts, work)
         last_arrival = arrived[step.message_counts.at(ids) > 0].max(initial=0)
         everyone = np.arange(len(ready))
-        # A download starts once the server has all uploads and the client's link is free.
+        # A download starts once the server has all uploads and the client's link is free. Before
+        # the first download, `link_free` is empty, and all links are free from time 0.
         download_starts = np.maximum(np.full(len(ready), last_arrival), self.link_free or 0)
         received = self._download(everyone, download_starts, work.model_bytes.max())
         self.link_free = (received - self.fleet.devices(everyone).latency).tolist()
@@ -194,7 +216,8 @@ class SynchronousClock(Clock):
         `ready`, the time at which each client can start its next round, is updated in place.
         """
         devices = self.fleet.devices(ids)
-        # These three arrays have one element per message, and `upload_bytes` one per client.
+        # `receivers`, `senders` and `sizes` have one element per message. A receiver is a client
+        # ID, and a sender is a position in `ids`. `upload_bytes` has one total per client in `ids`.
         receivers, senders, sizes, upload_bytes = self._messages(step, ids, work)
         sent = starts + upload_bytes / devices.upload
         self._record(ids, SENDING, starts, sent)
@@ -205,20 +228,25 @@ class SynchronousClock(Clock):
         receivers = receivers[order]
         senders = senders[order]
         sizes = sizes[order]
-        distinct_receivers, receiver_index, message_counts = np.unique(
+        distinct_receivers, receiver_index, messages_per_receiver = np.unique(
             receivers, return_inverse=True, return_counts=True
         )
         receiver_devices = self.fleet.devices(distinct_receivers)
 
-        # `remaining` holds the bytes of a message and of all later ones to the same receiver. For a
-        # receiver's messages of 5, 2 and 1 bytes, it is 8, 3 and 1.
+        # `remaining` holds the bytes of a message and of all later ones to the same receiver. For
+        # example, if one receiver gets messages of 5 and 2 bytes, and another of 4 and 1 bytes:
+        #     sizes              5  2   4   1
+        #     cumulative_bytes   5  7  11  12
+        #     at_last_message    7  7  12  12
+        #     remaining          7  2   5   1
         cumulative_bytes = sizes.cumsum()
-        last_messages = message_counts.cumsum() - 1  # the index of each receiver's last message
-        remaining = cumulative_bytes[last_messages][receiver_index] - cumulative_bytes + sizes
+        last_messages = messages_per_receiver.cumsum() - 1  # The index of each receiver's last one
+        at_last_message = cumulative_bytes[last_messages][receiver_index]
+        remaining = at_last_message - cumulative_bytes + sizes
 
-        # Those bytes cannot be downloaded before the message starts and the link is free. Each
-        # message thus gives a lower bound on the end of its receiver's downloads, and the largest
-        # bound is that end.
+        # The download of these remaining bytes cannot begin before the message is being sent and
+        # the receiver's link is free. Each message thus gives a lower bound, `downloaded`, on the
+        # end of its receiver's downloads. The downloads end at the largest of these bounds.
         free = np.array(self.link_free) if self.link_free else np.zeros(len(ready))
         downloaded = np.maximum(starts[senders], free[receivers])
         downloaded += remaining / receiver_devices.download[receiver_index]
@@ -237,7 +265,8 @@ class SynchronousClock(Clock):
 
         A receiver is a client ID, and a sender is a position in `ids`.
         """
-        # Each weight outside the diagonal is a message from its column to its row.
+        # A mixing weight at (row, column) outside the diagonal means that the client `column` sends
+        # a message to the client `row`.
         weights = step.mixing.matrix.tocoo()
         is_message = weights.row != weights.col
         receivers = weights.row[is_message]
@@ -250,7 +279,10 @@ class SynchronousClock(Clock):
             link_senders = np.searchsorted(ids, work.links[:, 0])
             link_receivers = work.links[:, 1].astype(np.int64)
             link_bytes = work.links[:, 2]
-            uploads[link_senders] = np.bincount(link_senders, link_bytes)[link_senders]
+            # With `weights`, `bincount` sums the bytes of each sender's links.
+            bytes_by_sender = np.bincount(link_senders, weights=link_bytes)
+            uploads[link_senders] = bytes_by_sender[link_senders]
+            # Keep the messages of all other senders, and append the links between distinct clients.
             is_kept = ~np.isin(senders, link_senders)
             is_to_other = link_receivers != ids[link_senders]
             receivers = np.r_[receivers[is_kept], link_receivers[is_to_other]]
@@ -259,12 +291,13 @@ class SynchronousClock(Clock):
         return receivers, senders, sizes, uploads
 
     def _record(self, ids: np.ndarray, activity: int, starts: np.ndarray, ends: np.ndarray) -> None:
+        """Log one interval of `activity` per client in the timeline."""
         if self.timeline.recording:
             for client, start, end in zip(ids.tolist(), starts, ends, strict=True):
                 self.timeline.add(client, activity, start, end)
 
     def _record_trip(self, ids: np.ndarray, trip: RoundTrip, until: float = np.inf) -> None:
         """Log each client's download, training and upload in the timeline, cut off at `until`."""
-        times = np.minimum(trip, until)
+        times = np.minimum(trip, until)  # (4 timestamps, clients)
         for index, activity in enumerate((RECEIVING, COMPUTING, SENDING)):
             self._record(ids, activity, times[index], times[index + 1])

@@ -1,11 +1,12 @@
-"""Check what `client_update` returns and count its size, and turn it into a receiver's `Update`.
+"""Carry an update from the sender's `client_update` hook to the receiver's `aggregate` hook.
 
-An update is a dict. Its "model" is a state dict, and its other items are arbitrary values, which
-are packed for transport. In gossip, an item may be addressed: `fs.To({3: a, 5: b})` sends `a` only
-to client 3 and `b` only to client 5. The keys and values of such an item are called its entries.
+An update is a dict. Its item "model" is a state dict, and its other items are arbitrary values. In
+gossip, an item may be addressed: `fs.To({3: a, 5: b})` sends `a` only to client 3 and `b` only to
+client 5.
 
-Transforms are the privacy, compression and attack components that act on an update's model. Frozen
-weights are equal for all clients, so an update only names them.
+On the sender's side, `check_update` validates the update and counts its bytes. On the receiver's
+side, `as_updates` builds the list that `aggregate` gets. The argument `runner` is the object that
+calls the algorithm's hooks and knows the run's settings.
 """
 
 from __future__ import annotations
@@ -33,10 +34,12 @@ class CheckedUpdate:
     """A client's update, whose tensors may still share memory with its module.
 
     Attributes:
-        model: the dense state dict of its "model".
-        items: its other items, or None if it has nothing but a "model" without frozen weights.
-        extra_bytes: the size of what all receivers get, less that of the dense `model`.
-        links: its receivers, if they do not all get the same.
+        model: the state dict in its item "model", with sparse tensors made dense.
+        items: everything else in the update, packed for transport. It is None if `model` alone
+            describes the update.
+        extra_bytes: the bytes that every receiver gets in addition to the dense `model`. It can be
+            negative, because the bytes that sparse tensors save are subtracted here.
+        links: what each receiver gets, if the update has addressed items.
     """
 
     model: dict[str, Tensor]
@@ -57,19 +60,19 @@ def check_update(
         ConfigError: the update has a mistake.
     """
     hooks = runner.hooks
-    frozen = runner.models.frozen
+    frozen = runner.models.frozen  # The weights that are never trained, by state dict key
     if isinstance(update, To):
         text = 'the hook returned an fs.To; make it an item, as in {"name": fs.To(...)}'
         raise hooks.error("client_update", text)
 
-    # `addressed` has the `fs.To` items, as {key: {receiver: value}}.
+    # Check the addressed items. `addressed` has the form {item's key: {receiver: value}}.
     addressed = {
         key: _checked_entries(runner, client, key, item)
         for key, item in update.items()
         if isinstance(item, To)
     }
     model = update.get("model", {})
-    if "model" in addressed:  # All receivers get the same model.
+    if "model" in addressed:  # All of its receivers get the same state dict, so take the first.
         model = next(iter(addressed["model"].values()))
     # `hooks.weights` checks the model's names and shapes, and makes sparse tensors dense.
     checked = CheckedUpdate(hooks.weights("client_update", {"model": model}, like))
@@ -82,31 +85,44 @@ def check_update(
             'aggregated; return {"model": model.state_dict()}, or define aggregate()',
         )
     if runner.has_transforms:
+        # Transforms are the privacy, compression and attack components that act on updates.
+        # `check_transforms` raises an error if one of them cannot handle this update. It needs the
+        # engine's names for the model's tensors, such as "head.weight" for "fc.weight".
         engine_names = list(runner.models.factory.to_entries(checked.model))
         runner.check_transforms(client._step, update, engine_names)
 
-    # Pack whatever the model's tensors cannot express: other items, receivers, the names of frozen
-    # weights, or that the update is empty.
-    needs_frozen_names = runner.has_custom_aggregate and frozen
-    if others or addressed or needs_frozen_names or not update:
+    # Without packed items, a receiver assumes that the update is just {"model": checked.model}.
+    # Frozen weights are never sent, because all clients have them. A custom `aggregate` still gets
+    # those that the sender included, so their keys must be listed.
+    needs_frozen_keys = runner.has_custom_aggregate and frozen
+    is_empty = not update
+    if others or addressed or needs_frozen_keys or is_empty:
         items = {key: addressed.get(key, value) for key, value in others.items()}
-        if "model" in update:  # The frozen weights that it names are restored for `aggregate`.
-            items["model"] = {key: None for key in model if key in frozen}
+        if "model" in update:
+            items["model"] = {key: None for key in model if key in frozen}  # Only the keys matter.
         if addressed:
             items[RECEIVERS] = {key: list(entries) for key, entries in addressed.items()}
+        # `hooks.pack` checks that a value can be sent. The result's `size` is in bytes.
         checked.items = hooks.pack("client_update", items, "update")
-        checked.extra_bytes = checked.items.size
-    if addressed:  # The addressed items are counted per receiver, in `links`.
+
+    # Count the bytes. Addressed items are counted per receiver in `links`, and all other items once
+    # in `extra_bytes`.
+    if addressed:
         common = {key: value for key, value in others.items() if key not in addressed}
         checked.extra_bytes = hooks.pack("client_update", common, "update").size
         has_item_for_all = len(update) > len(addressed)
         checked.links = _links(runner, client, addressed, reaches_all=has_item_for_all)
+    elif checked.items is not None:
+        checked.extra_bytes = checked.items.size
     _count_sparse(runner, checked, model)
     return checked
 
 
 def _count_sparse(runner: AlgorithmRunner, update: CheckedUpdate, model: Mapping[str, Any]) -> None:
-    """Count sparse tensors in "model" at their sparse size, unless a transform fills them."""
+    """Subtract from the update's size the bytes that the sparse tensors in `model` save.
+
+    `model` is the state dict as the hook returned it. The engine counts it at its dense size.
+    """
     run = runner.run
     sparse = [
         value
@@ -115,19 +131,20 @@ def _count_sparse(runner: AlgorithmRunner, update: CheckedUpdate, model: Mapping
     ]
     if not sparse:
         return
+    # These components act on the dense tensors, so what they send need not be sparse.
     if run.compression or run.privacy or run.transform:
         return
-    # The model counts at its dense size, so the saving is subtracted from the extra bytes.
     dense_bytes = FLOAT32_BYTES * sum(value.numel() for value in sparse)
     sparse_bytes = runner.hooks.pack("client_update", sparse, 'update["model"]').size
+    saved_bytes = dense_bytes - sparse_bytes
     if update.links is None:
-        update.extra_bytes -= dense_bytes - sparse_bytes
-    else:
-        update.links.extra_bytes[update.links.has_model] -= dense_bytes - sparse_bytes
+        update.extra_bytes -= saved_bytes
+    else:  # Only the receivers that get the model save these bytes.
+        update.links.extra_bytes[update.links.has_model] -= saved_bytes
 
 
 def _checked_entries(runner: AlgorithmRunner, client: Client, key: Any, item: To) -> dict[int, Any]:
-    """Return the checked entries of an `fs.To` as a plain dict."""
+    """Check the `fs.To` item `update[key]`, and return its entries as {receiver ID: value}."""
     entries = {
         receiver.item() if hasattr(receiver, "item") else receiver: value  # An ID may be a tensor.
         for receiver, value in item.items()
@@ -135,8 +152,8 @@ def _checked_entries(runner: AlgorithmRunner, client: Client, key: Any, item: To
     if problem := _addressing_problem(runner, client, key, entries):
         raise runner.hooks.error("client_update", problem)
     if key == "model" and not entries:
-        # A sender without receivers still keeps the model that it has trained. `_value` is the
-        # state dict of `fs.To.fromkeys([], state)`, and otherwise None.
+        # A client that sends its model to nobody still keeps it, so it becomes the only receiver.
+        # After `fs.To.fromkeys([], state)`, `item._value` is that state dict. Otherwise it is None.
         entries[client.id] = item._value or client.model.state_dict()
     return entries
 
@@ -149,7 +166,8 @@ def _addressing_problem(
         return obstacle
     if not runner.has_custom_aggregate:
         return "fs.To needs a custom aggregate(), which may call super()"
-    # These are all neighbours in the graph, including any that `select` has rejected.
+    # `client._step` is the plan of the current round, and `mixing` holds its mixing weights. The
+    # result has all neighbours in the graph, even those that the hook `select` has left out.
     neighbours = client._step._position.neighbours(client._step.mixing, client.id)
     reachable = {client.id, *neighbours.tolist()}
     for receiver in entries:
@@ -167,7 +185,7 @@ def _addressing_problem(
 
 
 def _is_one_model(states: list[Any]) -> bool:
-    """Return whether state dicts consist of the same tensors."""
+    """Return whether all state dicts in `states` have the same keys and equal tensors."""
     for state in states:
         first = states[0]
         if state is first:
@@ -186,6 +204,7 @@ def _links(
 
     `reaches_all` means that the update also has an ordinary item, which every neighbour gets.
     """
+    # These are the other clients that give this client a nonzero mixing weight in this round.
     receivers = client._step.mixing._receivers_of(client.id).tolist()
     if not reaches_all:
         receivers = [
@@ -194,7 +213,7 @@ def _links(
             if any(receiver in entries for entries in addressed.values())
         ]
     other_items = [entries for key, entries in addressed.items() if key != "model"]
-    sizes = []
+    sizes = []  # For each receiver, the bytes of its own values in `other_items`
     for receiver in receivers:
         values = [entries.get(receiver) for entries in other_items]
         sizes.append(runner.hooks.pack("client_update", values, "update").size)
@@ -207,7 +226,11 @@ def _links(
 
 
 class Arrival(NamedTuple):
-    """The receiver's own copy of the items that a sender has for it, and their mixing weight."""
+    """One sender's update as it reaches one receiver.
+
+    `items` is the receiver's own copy of the update, and `weight` is the sender's mixing weight.
+    `staleness` counts the server updates since the sender got its model in an asynchronous run.
+    """
 
     sender: int
     weight: float
@@ -216,14 +239,15 @@ class Arrival(NamedTuple):
 
 
 def as_updates(runner: AlgorithmRunner, arrivals: list[Arrival], receiver: int) -> list[Update]:
-    """Return the argument of `aggregate`, with weights that sum to 1; a node's own comes first."""
-    if not runner.run.regime.server:
+    """Return the list of updates that `aggregate` gets, with weights that sum to 1."""
+    if not runner.run.regime.server:  # In gossip, the receiver's own update comes first.
         arrivals = sorted(arrivals, key=lambda arrival: arrival.sender != receiver)
     total_weight = float(np.add.reduce([arrival.weight for arrival in arrivals]))
     samples = runner.context.client_stats["samples"]
     updates = []
     for sender, weight, items, staleness in arrivals:
-        # Privacy does not cover the number of samples, so the receiver does not learn it.
+        # With privacy, everything that is sent must be protected. The number of samples is not
+        # protected, so the receiver gets 1 instead.
         num_samples = 1 if runner.protects_whole_message else int(samples[sender])
         updates.append(Update(items, sender, num_samples, weight / total_weight, staleness))
     return updates
@@ -245,20 +269,24 @@ def weights_of(updates: list[Update]) -> dict[int, float]:
 def replaces_weights(
     runner: AlgorithmRunner, given: dict[int, float], applied: list[dict[int, float]]
 ) -> bool:
-    """Return whether a node has mixed with other weights than the `given` ones.
+    """Return whether a gossip client's `aggregate` hook has replaced the graph's mixing weights.
 
-    `applied` has the weights of each call of the default aggregation. A class that declares no
-    protocol may be from an earlier release, and keeps the graph's `rho`.
+    If it has, the results omit the column `rho`, which says how fast the graph's weights mix.
+
+    Args:
+        runner: the object that has called the hook.
+        given: the weight of each sender in the updates that the hook received.
+        applied: the weight of each sender in each of the hook's calls of `super().aggregate()`.
     """
-    # `rho` is the result column that describes how fast the graph's weights mix. It is left
-    # empty if nodes use other weights.
     if runner.run.regime.server:  # There is no graph.
         return False
+    # An algorithm without a class attribute such as `protocol = "gossip"` may have been written for
+    # an earlier release, so its results keep `rho`.
     if not runner.has_protocol:
         return False
     if applied:
         return any(weights != given for weights in applied)
-    # A hook that mixes by itself can use the graph's weights only through `update.weight`, so look
-    # for that name among those to which the algorithm's code refers.
+    # The hook has mixed the models by itself. It can have used the graph's weights only by reading
+    # `update.weight`, so look for "weight" among the names that the algorithm's code uses.
     algorithm_class: type = type(runner.algorithm)
     return "weight" not in declarations.names(algorithm_class)
