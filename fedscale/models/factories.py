@@ -4,7 +4,8 @@ For example, the backbone `def make(num_classes, width=16)` gets the setting `ba
 components that accept functions work the same way.
 
 A component is a subclass of `Part`, a Pydantic model whose fields are its settings. The functions
-here create such a subclass at run time; their argument `kind` is a component class.
+here create such a subclass at run time. `component_from_callable` is the main one: it reads the
+function's signature, chooses the parameters that can be settings, and creates the class.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ _FUNCTION_NAME = "{}"
 class CallableComponent(Part):
     """A component that calls a user-supplied function or class."""
 
+    # The tuple keeps Python from binding a function as a method when `self.source` is read.
     source: ClassVar[tuple[Any, ...]] = ()
     """A one-element tuple with the user's function or class."""
     asks: ClassVar[tuple[str, ...]] = ()
@@ -67,8 +69,10 @@ def make_component_class(
 def _new_class(
     kind: type[Any], source: Any, name: str, module: str, more: Mapping[str, Any]
 ) -> type[Any]:
+    """Create the subclass `name` of the component class `kind`, with the attributes in `more`."""
     namespace = {"__module__": module, "__doc__": kind.__doc__, "source": (source,), **more}
-    namespace["__made__"] = True  # the class is fully determined by `source`
+    # The class has no source code of its own. This marker makes run IDs hash `source` instead.
+    namespace["__made__"] = True
     return types.new_class(name, (kind,), exec_body=lambda body: body.update(namespace))
 
 
@@ -84,6 +88,7 @@ def component_from_callable(
         more: extra class attributes.
     """
     declared = parameters(make)
+    # These are the further parameters that `make` accepts only through `**kwargs`.
     forwarded = {
         name: parameter
         for name, parameter in _forwarded_parameters(make).items()
@@ -112,15 +117,17 @@ def _choose_settings(
 
     Return {name: (type, default)} for the settings, and {name: reason} for the others.
     """
-    # A setting must not hide an attribute of the base class. The exceptions are two hooks of `Part`
-    # whose current names were valid settings in earlier releases.
-    exceptions = UNRESERVED.keys() & EARLIER_NAMES["Part"].keys()
-    reserved = {*RESERVED, *kind.model_fields, *dir(kind)} - exceptions
+    # A setting must not hide an attribute of the base class. The hooks `eval_parameters` and
+    # `finalize` of `Part` are exempt, because these were valid setting names before the hooks were
+    # renamed. They are the renamed members of `Part` that `UNRESERVED` lists.
+    exempt = UNRESERVED.keys() & EARLIER_NAMES["Part"].keys()
+    reserved = {*RESERVED, *kind.model_fields, *dir(kind)} - exempt
     settings: dict[str, Any] = {}
     denied: dict[str, str] = {}
     for name, parameter in candidates.items():
         is_required = parameter.default is parameter.empty
-        if name in filled or is_required or parameter.kind is parameter.POSITIONAL_ONLY:
+        is_positional_only = parameter.kind is parameter.POSITIONAL_ONLY
+        if name in filled or is_required or is_positional_only:
             continue
         if name in reserved or name.startswith(("_", "model_")):  # Pydantic reserves the prefixes.
             denied[name] = f"is a reserved name; rename this parameter of {_FUNCTION_NAME}"
@@ -143,8 +150,10 @@ def unsettable_reason(kind: type[Part], name: str) -> str:
     reason = kind.denied.get(name, "") if issubclass(kind, CallableComponent) else ""
     # `origin` records where a custom class was loaded from.
     function_name = kind.origin.name if kind.origin else kind.__name__
-    # Replace only the last pair of braces, because earlier ones belong to a quoted default value.
-    return function_name.join(reason.rsplit(_FUNCTION_NAME, 1))
+    # Only the last "{}" is the placeholder. An earlier one belongs to a default value, as in
+    # "defaults to {} in {}; ...". Splitting there and joining with the name replaces it.
+    around_placeholder = reason.rsplit(_FUNCTION_NAME, 1)
+    return function_name.join(around_placeholder)
 
 
 def uses_function_default(part: Part, name: str) -> bool:
@@ -181,14 +190,38 @@ def _forwarded_parameters(make: Callable[..., Any]) -> Mapping[str, inspect.Para
     if inspect.Parameter.VAR_KEYWORD not in kinds:
         return {}
     inner = make.func if isinstance(make, partial) else make
-    if not isinstance(inner, type):  # A function presumably passes them to the class it returns.
-        target = signature.return_annotation
-        return parameters(target) if isinstance(target, type) and target is not inner else {}
-    with_constructor = [base for base in inner.__mro__ if "__init__" in vars(base)]
+    if isinstance(inner, type):
+        parent = _next_constructor_class(inner)
+        if parent is None:
+            return {}
+        # The parent's constructor may pass its own `**kwargs` further up.
+        return {**_forwarded_parameters(parent), **parameters(parent)}
+    # A function presumably passes its `**kwargs` to the class that it returns.
+    returned = signature.return_annotation
+    return parameters(returned) if isinstance(returned, type) else {}
+
+
+def _next_constructor_class(cls: type) -> type | None:
+    """Return the class that `super().__init__()` reaches from the constructor of `cls`.
+
+    Return None if there is no such class other than `object`.
+    """
+    # The first of these classes provides the constructor of `cls` itself.
+    with_constructor = [base for base in cls.__mro__ if "__init__" in vars(base)]
     if len(with_constructor) < 2 or with_constructor[1] is object:
-        return {}
-    parent = with_constructor[1]  # the class that `super().__init__(**kwargs)` reaches
-    return {**_forwarded_parameters(parent), **parameters(parent)}
+        return None
+    return with_constructor[1]
+
+
+def _unwrap_annotation(annotation: Any) -> Any:
+    """Remove `Annotated` from an annotation, and reduce a union to its first type besides None.
+
+    For example, `Annotated[int | None, ...]` becomes `int`.
+    """
+    bare = get_args(annotation)[0] if get_origin(annotation) is Annotated else annotation
+    if get_origin(bare) in (Union, types.UnionType):
+        return next((member for member in get_args(bare) if member is not type(None)), bare)
+    return bare
 
 
 def _type_and_default(parameter: inspect.Parameter) -> tuple[Any, Any] | None:
@@ -197,14 +230,9 @@ def _type_and_default(parameter: inspect.Parameter) -> tuple[Any, Any] | None:
     Return None unless the default is a bool, a string or a finite number of supported size.
     """
     default = parameter.default
-    annotation = parameter.annotation
-    if get_origin(annotation) is Annotated:
-        annotation = get_args(annotation)[0]
-    if get_origin(annotation) in (Union, types.UnionType):  # int | None
-        annotation = next(
-            (member for member in get_args(annotation) if member is not type(None)), annotation
-        )
+    annotation = _unwrap_annotation(parameter.annotation)
     if get_origin(annotation) is Literal and default in get_args(annotation):
+        # The setting offers those choices that have a supported type, which excludes None.
         options = tuple(
             value for value in get_args(annotation) if type(value).__name__ in SETTING_TYPES
         )

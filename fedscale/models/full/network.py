@@ -1,23 +1,21 @@
 """Split a torch.nn.Module into per-client and shared tensors, and call it functionally.
 
-The per-client tensors are kept in a dictionary called the payload.
+Each client's own tensors are kept in a dictionary called the payload. All other tensors stay in the
+module and are shared by all clients. A tensor's `path` is its place in the module, such as
+`fc.bias`, and its `name` is its key in the payload. The names have these forms:
 
-The payload contains:
-
-- `head.NAME`: parameters of the output layer; `body.NAME`: parameters of all other layers.
-- `lora.NAME.a` (r, …) and `lora.NAME.b` (out, r): a frozen weight W acts as W + b·a (Hu et al.
-  2021, arXiv:2106.09685). a starts random and b starts at 0.
-- `sent.buffers.NAME`: buffers that change during training.
-- `sent.buffers.lora.NAME`: the residual that aggregation added to a frozen weight. It is named
-  `sent.buffers.alike.lora.NAME` if it is the same for all clients.
-
-All other tensors stay in the module and are shared by all clients. In this package, a tensor's
-`name` is usually its key in the payload, and its `path` its place in the module, such as `fc.bias`.
+- `head.*` for the parameters of the output layer (the head), and `body.PATH` for all others.
+- `lora.PATH.a` (r, …) and `lora.PATH.b` (out, r) for LoRA's factors. The frozen weight W at PATH
+  acts as W + b·a (Hu et al. 2021, arXiv:2106.09685). a starts random and b starts at 0.
+- `sent.buffers.PATH` for a buffer that changes during training. `BUFFERS` is "sent.buffers".
+- `sent.buffers.lora.PATH` for a residual, a full-size update that aggregation has added to a frozen
+  weight. Its name is `sent.buffers.alike.lora.PATH` if it is the same for all clients.
 
 A `Network` is used in three phases:
 
 1. Its constructor runs trial passes to find the head and the tensors that each client needs.
-   `configure_lora` then selects the adapted layers, and `deepen` may enable feature caching.
+   `configure_lora` then selects the adapted layers. If only the head is trained, `deepen` may
+   enable feature caching, after which the inputs are the outputs of the frozen layers.
 2. `held` returns a client's initial payload, and `call` runs the module with a client's tensors.
 3. `state` converts a payload back to an ordinary state dict.
 """
@@ -69,7 +67,10 @@ _FACTORED_TOLERANCE = 2e-5
 
 
 def _check_logits(logits: object, shape: tuple[int, ...], in_mode: str = "") -> None:
-    """Raise an UnsupportedModelError unless a model's prediction has the expected `shape`."""
+    """Raise an UnsupportedModelError unless a model's prediction has the expected `shape`.
+
+    `in_mode` is a phrase for the message, such as " in training mode".
+    """
     if isinstance(logits, Tensor) and logits.shape == shape:
         return
     returned = tuple(logits.shape) if isinstance(logits, Tensor) else type(logits).__name__
@@ -125,13 +126,14 @@ def _tensor_at(module: nn.Module, path: str) -> Tensor:
 
 
 def _parameter_slots(module: nn.Module, shared: Mapping[str, str]) -> dict[str, str]:
-    """Map the path of every parameter attribute in a module to the parameter's canonical name.
+    """Return the part of `shared` that has exactly one path for each attribute of each layer.
 
-    Tied weights have several paths, which `shared` maps to the same name. Unlike `shared`, the
-    result has only one path for the parameters of a layer that is registered several times.
+    `shared` maps every path of a parameter to the first, canonical one. If two layers tie their
+    weights, the result keeps both paths. If one layer is registered under two names, both paths
+    lead to the same attribute, and the result keeps only the first.
     """
     slots = {}
-    for prefix, layer in module.named_modules():
+    for prefix, layer in module.named_modules():  # This lists each layer only once.
         for attribute, _ in layer.named_parameters(recurse=False, remove_duplicate=False):
             path = f"{prefix}.{attribute}" if prefix else attribute
             slots[path] = shared[path]
@@ -154,33 +156,6 @@ class Network:
     """Runs a shared torch.nn.Module with one client's parameters and buffers substituted.
 
     A client stores those tensors in a dictionary, its payload, under names such as `head.weight`.
-
-    Attributes:
-        module: the model, which holds the frozen tensors.
-        train: the setting `backbone.train`: "all", "head" or "lora".
-        mode: whether the module is training and whether BatchNorm updates its statistics.
-        entries: maps payload names to parameter names.
-        low: maps each LoRA-adapted weight to its payload prefix, `lora.NAME`.
-        factored: the adapted weights whose layer applies a and b in turn; the others get W + b·a.
-        frozen_factors: the matrices a, if they are not trained.
-        buffers: maps payload names to buffer names.
-        added: maps the payload name of each LoRA residual to its `lora.NAME` prefix.
-        shared: maps every parameter name to its canonical name, which differs for tied weights.
-        places: like `shared`, but with one path for a layer that is registered several times.
-        head: the name of the output layer, or None if there is none.
-        shape: the shape of the model's prediction for one sample.
-        foreground_only: whether it has one logit per pixel for the two classes of a binary mask.
-        values: the number of activations per sample.
-        widest: the number of those in the largest layer.
-        num_features: the size per sample of the head's input or, without one, of the output.
-        half: whether to use bfloat16 autocast.
-        task: defines the default loss.
-        loss: the module's custom loss, or None.
-        deep: whether inputs are cached features, so that only the head runs.
-        batch_norms: maps each BatchNorm layer to whether training updates its statistics.
-        spoils: whether the module modifies its input in place.
-        dropout_in_eval: whether the module applies dropout even in eval mode.
-        random_in_eval: whether it draws other random numbers from PyTorch in eval mode.
     """
 
     def __init__(  # noqa: PLR0917  (a released signature)
@@ -197,39 +172,54 @@ class Network:
     ) -> None:
         """Run the model on the batch `x` to find its output layer and each client's tensors.
 
-        `mask_shape` is (H, W) for segmentation, and `unpack` restores a batch's several inputs.
-        `stateless` declares that a forward pass changes nothing but normalization statistics.
+        `mask_shape` is (H, W) for segmentation, and `unpack` converts a stored batch to the model's
+        input or inputs. `stateless` declares that a forward pass changes nothing but normalization
+        statistics.
 
         Raises:
             UnsupportedModelError: the module does not support this kind of training.
         """
         self.module = module
-        self.train = train
-        self.rank = rank
-        self.task = task
-        self.shape = (classes, *mask_shape)
+        self.train = train  # The setting `backbone.train`: "all", "head" or "lora"
+        self.rank = rank  # LoRA's rank
+        self.task = task  # The task defines the default loss.
+        self.loss = getattr(module, "loss", None)  # The module's custom loss replaces the default.
+        self.shape = (classes, *mask_shape)  # The shape of the prediction for one sample
         self.unpack = unpack
-        self.loss = getattr(module, "loss", None)
         self.batch_norms = _batch_norms(module)
-        self.spoils = True  # Assume that it modifies its input until `_trace_layers` has checked.
+        # `spoils` is whether the module modifies its input in place. This is assumed until
+        # `_trace_layers` has checked it.
+        self.spoils = True
+        # `foreground_only` is whether the module predicts a binary mask with one logit per pixel
+        # instead of two. `_first_prediction` detects this.
         self.foreground_only = False
+        # `mode` is None until `set_mode` stores the pair (whether the module is training, whether
+        # BatchNorm updates its statistics).
         self.mode: tuple[bool, bool] | None = None
-        self.half = False
-        self.deep = False  # `deepen` sets it once the inputs are cached features.
+        self.half = False  # The learner that owns this object sets it to use bfloat16 autocast.
+        self.deep = False  # `deepen` sets it if inputs are cached features, so only the head runs.
 
-        # The trial passes below may change these tensors; `_mutable_buffers` restores them.
+        # Save the tensors that the trial passes below may change. `_mutable_buffers` restores them.
         untrained = dict(module.named_buffers()) if stateless else _untrained_tensors(module)
         initial = {path: value.detach().clone() for path, value in untrained.items()}
 
-        # The first pass, in eval mode, finds the head. If it advances the random number generator,
-        # a second pass without dropout shows whether dropout or other code has drawn the numbers.
+        # The first trial pass runs in eval mode. It finds `head`, the path of the output layer or
+        # None, and `values`, the number of activations per sample.
         with preserve_rng_state(x.device):
-            before = rng_state(x.device)
+            rng_before = rng_state(x.device)
             self.head, self.values = self._trace_layers(x)
-            after = rng_state(x.device)
-        without_dropout = before if after == before else self._rng_state_without_dropout(x)
-        self.dropout_in_eval = without_dropout != after  # Disabling dropout changed the draws.
-        self.random_in_eval = without_dropout != before  # Some draws remain without dropout.
+            rng_after = rng_state(x.device)
+
+        # Some modules draw random numbers even in eval mode, which advances the generator's state.
+        # A second pass, from the same state but with dropout disabled, shows what draws them.
+        if rng_after == rng_before:
+            rng_without_dropout = rng_before
+        else:
+            rng_without_dropout = self._rng_state_without_dropout(x)
+        # If disabling dropout changes the draws, the module applies dropout in eval mode.
+        self.dropout_in_eval = rng_without_dropout != rng_after
+        # If the state still advances, the module draws other random numbers in eval mode.
+        self.random_in_eval = rng_without_dropout != rng_before
 
         if self.head is None and train != "all":
             raise UnsupportedModelError(
@@ -237,9 +227,55 @@ class Network:
                 "nn.Linear or use backbone.train=all"
             )
         self._assign_parameters()
+        # A last trial pass, in training mode, finds the buffers of which each client needs its own
+        # copy. `buffers` maps their payload names to their paths.
         with preserve_rng_state(x.device):
             self.buffers = self._mutable_buffers(x, initial, stateless)
         module.requires_grad_(False)  # noqa: FBT003
+
+    def _assign_parameters(self) -> None:
+        """Decide which parameters clients train or adapt, and name their payload entries."""
+        module = self.module
+        # A tied weight has several paths, of which the first is called canonical. The list is
+        # reversed so that the first path overwrites any later one in the dictionary.
+        canonical = {id(value): path for path, value in reversed(list(module.named_parameters()))}
+        everywhere = module.named_parameters(remove_duplicate=False)
+        # `shared` maps every path of every parameter to the parameter's canonical path.
+        self.shared = {path: canonical[id(value)] for path, value in everywhere}
+        # `places` is like `shared`, but has only the paths at which `call` must substitute tensors.
+        self.places = _parameter_slots(module, self.shared)
+
+        head_prefix = f"{self.head}." if self.head else ""
+        head = {}
+        body = {}
+        # `low` maps the path of each weight with a low-rank adapter to `lora.PATH`, the prefix of
+        # the names of its factors.
+        self.low: dict[str, str] = {}
+        for path, parameter in module.named_parameters():
+            if not parameter.requires_grad:
+                continue
+            if self.head is not None and path.startswith(head_prefix):
+                head[f"head.{path.removeprefix(head_prefix)}"] = path
+            elif self.train == "all":
+                body[f"body.{path}"] = path
+            elif self.train == "lora" and parameter.ndim > 1 and path.endswith("weight"):
+                self.low[path] = f"lora.{path}"
+        self.entries = body | head  # The payload name of each trained parameter → its path
+        # `added` maps both possible payload names of each weight's residual, `sent.buffers.lora.*`
+        # and `sent.buffers.alike.lora.*`, to the weight's prefix `lora.PATH`.
+        self.added = {
+            f"{section}.{prefix}": prefix
+            for section in (BUFFERS, f"{BUFFERS}.alike")
+            for prefix in self.low.values()
+        }
+
+        # `configure_lora` sets the next three attributes, and narrows `low` to the target layers.
+        self.lora = LoRA()  # The run's `lora.*` settings
+        # An adapter is either factored, so that its layer computes W·x + b·(a·x), or merged, so
+        # that the weight is replaced by W + b·a. `factored` has the weight paths of the first kind.
+        self.factored: set[str] = set()
+        # With `lora.freeze_a`, all clients share the factors a, which are kept here by name.
+        self.frozen_factors: Tensors = {}
 
     @property
     def _client_paths(self) -> set[str]:
@@ -256,42 +292,6 @@ class Network:
         # `mode` is the pair (training, update_stats), or None before the first `set_mode`.
         return self.mode is not None and self.mode[0]
 
-    def _assign_parameters(self) -> None:
-        """Decide which parameters clients train or adapt, and name their payload entries."""
-        module = self.module
-        # A tied weight's canonical path is the first one under which the module lists it.
-        canonical = {id(value): path for path, value in reversed(list(module.named_parameters()))}
-        everywhere = module.named_parameters(remove_duplicate=False)
-        self.shared = {path: canonical[id(value)] for path, value in everywhere}
-        self.places = _parameter_slots(module, self.shared)
-
-        head_prefix = f"{self.head}." if self.head else ""
-        head = {}
-        body = {}
-        self.low: dict[str, str] = {}  # The weights with low-rank adapters: path → `lora.PATH`
-        for path, parameter in module.named_parameters():
-            if not parameter.requires_grad:
-                continue
-            if self.head is not None and path.startswith(head_prefix):
-                head[f"head.{path.removeprefix(head_prefix)}"] = path
-            elif self.train == "all":
-                body[f"body.{path}"] = path
-            elif self.train == "lora" and parameter.ndim > 1 and path.endswith("weight"):
-                self.low[path] = f"lora.{path}"
-        self.entries = body | head
-        # A residual is a full-size update that aggregation has added to a frozen weight. `added`
-        # maps both of its possible payload names to the prefix of that weight's LoRA factors.
-        self.added = {
-            f"{section}.{prefix}": prefix
-            for section in (BUFFERS, f"{BUFFERS}.alike")
-            for prefix in self.low.values()
-        }
-
-        # `configure_lora` sets these, and narrows `low` to the target layers.
-        self.lora = LoRA()
-        self.factored: set[str] = set()
-        self.frozen_factors: Tensors = {}
-
     def configure_lora(self, options: LoRA, seed: int, x: Tensor) -> None:
         """Select the LoRA target layers and decide how each one applies its adapter.
 
@@ -303,23 +303,15 @@ class Network:
         """
         if self.train != "lora":
             return
-        layers = {_layer_path(weight): self._layer_of(weight) for weight in self.low}
-        linear = [path for path, layer in layers.items() if isinstance(layer, nn.Linear)]
-        try:
-            targets = options.select(layers, linear)
-            weights = [weight for weight in self.low if _layer_path(weight) in targets]
-            _check_rank(self.rank, (self.module.get_parameter(weight).shape for weight in weights))
-        except ValueError as error:
-            raise UnsupportedModelError(str(error)) from None
-        self.low = {weight: self.low[weight] for weight in weights}
+        self._keep_lora_targets(options)
 
-        # The layers are tested with the factors that the clients will start from, which
-        # `Stacked.initial` draws from the same random stream.
+        # Test which adapters can be factored. The test uses the clients' actual initial tensors,
+        # which the learner (`Stacked.initial`) draws from the same random stream.
         initial = self.held(self.module, seeds.stream(seed, "weights", round=1, client=0))
         params = {name: torch.as_tensor(value, device=x.device) for name, value in initial.items()}
         self._find_factored_layers(params, x)
-        # In a convolution with narrow groups, such as a depthwise one, merging the factors into the
-        # weight is cheaper. With dropout it must stay factored, as merged adapters cannot apply it.
+        # In a convolution with few channels per group, such as a depthwise one, a merged adapter is
+        # cheaper. But merged adapters cannot apply LoRA dropout, so with dropout it stays factored.
         if not options.dropout:
             for weight in self.low:
                 if has_narrow_groups(self._layer_of(weight), self.rank):
@@ -338,9 +330,26 @@ class Network:
                 "lora.target_modules"
             )
 
+    def _keep_lora_targets(self, options: LoRA) -> None:
+        """Narrow `self.low` to the layers that the setting `lora.target_modules` selects."""
+        layers = {_layer_path(weight): self._layer_of(weight) for weight in self.low}
+        linear = [path for path, layer in layers.items() if isinstance(layer, nn.Linear)]
+        try:
+            # `select` returns the paths of the matching layers; "all-linear" matches `linear`.
+            targets = options.select(layers, linear)
+            weights = [weight for weight in self.low if _layer_path(weight) in targets]
+            # `_check_rank` rejects a rank that is far too large for the weights' shapes.
+            _check_rank(self.rank, (self.module.get_parameter(weight).shape for weight in weights))
+        except ValueError as error:
+            raise UnsupportedModelError(str(error)) from None
+        self.low = {weight: self.low[weight] for weight in weights}
+
     def _check_lora_targets(self) -> None:
-        """Raise a ValueError if PEFT would adapt a layer that is neither adapted nor trained."""
-        covered = {*self.low, *self.entries.values()}
+        """Raise a ValueError if a targeted layer is neither adapted nor trained.
+
+        The targets are the layers that the PEFT library would adapt for `lora.target_modules`.
+        """
+        covered = {*self.low, *self.entries.values()}  # The adapted and the trained parameters
         layers = {
             _layer_path(path) for path, canonical in self.shared.items() if canonical in covered
         }
@@ -348,19 +357,20 @@ class Network:
 
     @torch.no_grad()
     def _find_factored_layers(self, params: Tensors, x: Tensor) -> None:
-        """Find the LoRA layers that can compute W·x + B(A(x)) instead of forming W + B·A.
+        """Set `self.factored` to the weights whose adapters can be applied without merging them.
 
-        Their weights' names go into `self.factored`, which is left empty if the logits for `x`
-        would change.
+        The model runs on `x` once with merged and once with factored adapters. If the logits
+        differ, `self.factored` is left empty.
         """
-        # B starts at zero, which would hide any difference, so it gets arbitrary small values.
+        # The factor b starts at zero, which would hide any difference, so it gets arbitrary values.
         params = dict(params)
         for prefix in self.low.values():
             b = params[f"{prefix}.b"]
             params[f"{prefix}.b"] = 0.05 * torch.arange(b.numel()).to(b).cos().view_as(b)
 
-        # A forward hook applies the factors, so the model must call the layer and not only read its
-        # weight. The temporary hooks below record which of the suitable layers are called.
+        # A factored adapter is a forward hook, so it works only if the model calls the layer and
+        # does not just read its weight. The temporary hooks below record which layers are called.
+        # `supports_factors` accepts standard linear, convolutional and embedding layers.
         called: set[str] = set()
         hooks = []
         canonical_paths = list(self.shared.values())
@@ -391,7 +401,8 @@ class Network:
     def _adapter(
         self, prefix: str, params: Mapping[str, Tensor], residual: Tensor | None
     ) -> Adapter:
-        """Return the adapter whose factors have the payload prefix `prefix`, `lora.NAME`."""
+        """Return the adapter whose factors have the payload prefix `prefix`, `lora.PATH`."""
+        # The factors a are either all frozen or all among the client's parameters.
         a_factors = self.frozen_factors or params
         return Adapter(
             a=a_factors[f"{prefix}.a"],
@@ -408,21 +419,22 @@ class Network:
     def _trace_layers(self, x: Tensor) -> tuple[str | None, int]:
         """Run the model on the samples `x` to find its output layer and estimate memory use.
 
-        Return the output layer's name and the number of activation values per sample. Also set
-        `spoils`, `widest` and `num_features`.
+        Return the output layer's path, or None, and the number of activations per sample. Also set
+        the attributes `spoils`, `widest` and `num_features`.
         """
-        outputs: list[tuple[str, Any]] = []
-        input_sizes: dict[str | None, int] = {}
+        outputs: list[tuple[str, Any]] = []  # The path and output of each layer call, in order
+        input_sizes: dict[str | None, int] = {}  # Each layer's input size per sample
 
-        def record(name: str, _: nn.Module, inputs: tuple[object, ...], output: object) -> None:
-            outputs.append((name, output))
+        def record(path: str, _: nn.Module, inputs: tuple[object, ...], output: object) -> None:
+            outputs.append((path, output))
             if inputs and isinstance(inputs[0], Tensor):
-                input_sizes[name] = inputs[0].numel() // len(x)
+                input_sizes[path] = inputs[0].numel() // len(x)
 
+        # `is_layer` selects the modules that have parameters but no children with parameters.
         hooks = [
-            layer.register_forward_hook(partial(record, name))
-            for name, layer in self.module.named_modules()
-            if name and is_layer(layer)
+            layer.register_forward_hook(partial(record, path))
+            for path, layer in self.module.named_modules()
+            if path and is_layer(layer)
         ]
         try:
             self.set_mode(training=False, batch=len(x))
@@ -440,13 +452,22 @@ class Network:
                 "the model's output is not finite; check its initialization and the data"
             )
         sizes = [output.numel() for _, output in outputs if isinstance(output, Tensor)]
+        # `widest` is the number of activations per sample in the largest layer.
         self.widest = max(1, max(sizes, default=0) // len(x))
+        # The head is the layer that computed the prediction. It is None unless exactly one fits.
         head = output_layer_name(outputs, returned, prediction)
+        # `num_features` is the size per sample of the head's input or, without one, of the output.
         self.num_features = input_sizes.get(head, prediction[0].numel())
         return head, max(1, sum(sizes) // len(x))
 
     def _first_prediction(self, returned: Any, count: int) -> Any:
-        """Return the prediction among the outputs, and note if a binary mask gets one channel."""
+        """Return the prediction among what the model `returned` for `count` samples.
+
+        A model may predict a binary mask with one channel instead of two. In that case, this method
+        also adjusts `self.shape` and sets `self.foreground_only`.
+        """
+        # `select_prediction` picks the tensor with the given shape per sample from a tuple or dict
+        # of outputs, and raises an error if there is none. It returns a single tensor unchanged.
         classes, *mask_shape = self.shape
         is_binary_mask = classes == 2 and bool(mask_shape)
         if not is_binary_mask:
@@ -456,7 +477,7 @@ class Network:
             prediction = select_prediction(returned, self.shape)
         except UnsupportedModelError:
             prediction = select_prediction(returned, one_channel)
-        # A single channel holds the logit of the foreground; `logits` adds that of the background.
+        # A single channel holds the foreground's logit. The method `logits` adds the background's.
         if isinstance(prediction, Tensor) and prediction.shape == (count, *one_channel):
             self.shape = one_channel
             self.foreground_only = True
@@ -471,11 +492,13 @@ class Network:
         if type(returned) is not Tensor:
             logits = select_prediction(returned, self.shape)
         if self.foreground_only and logits.shape[1:] == (2, *self.shape[1:]):
-            return logits.float()  # They already have both channels.
-        if logits.shape[1:] != self.shape:  # The model may squeeze a batch of one.
-            if count < 0:  # The caller has not given the number of samples.
+            return logits.float()  # The background's channel has already been added.
+        # Restore a dimension that the model has squeezed: (classes,) becomes (1, classes) for a
+        # batch of one, and (samples,) becomes (samples, 1) for a single output.
+        if logits.shape[1:] != self.shape:
+            if count < 0:  # The caller has not given the number of samples, so it is inferred.
                 logits = logits.reshape(-1, *self.shape)
-            else:
+            else:  # The number of classes is inferred.
                 logits = logits.reshape(count, -1, *self.shape[1:])
         if self.foreground_only:
             logits = torch.cat([torch.zeros_like(logits), logits], dim=1)
@@ -485,6 +508,7 @@ class Network:
         """Return the model's input or inputs for a batch; they are copies if it modifies them."""
         if self.spoils:
             x = x.clone()
+        # If `forward` requires k inputs, `separate_inputs` splits a tensor (batch, k, …) into them.
         return separate_inputs(self.module, self.unpack(x))
 
     def predict(self, module: nn.Module, x: Tensor) -> Tensor:
@@ -504,22 +528,25 @@ class Network:
         """Make evaluation repeatable: disable dropout and seed any other random numbers."""
         # If only the head is trained, the module stays in eval mode even during training.
         in_eval_mode = not training or self.train == "head"
-        dropout = NoDropout() if self.dropout_in_eval and in_eval_mode else nullcontext()
+        no_dropout = NoDropout() if self.dropout_in_eval and in_eval_mode else nullcontext()
         needs_seed = self.random_in_eval and not training
-        with dropout, preserve_rng_state(device, needed=needs_seed):
+        with no_dropout, preserve_rng_state(device, needed=needs_seed):
             if needs_seed:
                 seed_rng(0, device)
             yield
 
     def _mutable_buffers(self, x: Tensor, initial: Tensors, stateless: bool) -> dict[str, str]:
-        """Return the buffers and frozen parameters that training may modify, and reset them.
+        """Find the buffers and frozen parameters that training may modify, and reset them.
 
-        These are the ones that differ from `initial` after a trial step, the statistics of
-        normalization layers in training mode, and those that the model's code writes to. The result
-        maps their payload names to their paths.
+        `initial` has their values from before the trial passes, by path. The result maps the
+        payload name of each such tensor to its path.
         """
         module = self.module
+        # `written_tensors` inspects the model's code, and yields the paths of the tensors that it
+        # writes to. This also finds writes that a single trial step does not execute.
         written = set() if stateless else set(written_tensors(module))
+
+        # Run a trial step in training mode.
         self.set_mode(training=True, batch=len(x))
         with torch.set_grad_enabled(not stateless):
             returned = call_model(module, self.inputs(x.clone()))
@@ -529,14 +556,18 @@ class Network:
             if logits.requires_grad and any(layer._backward_hooks for layer in module.modules()):
                 logits.sum().backward()
                 module.zero_grad()
+
+        # The statistics of a BatchNorm layer in training mode also count as written.
         for path, layer in module.named_modules():
             if layer in self.batch_norms and layer.training and layer.track_running_stats:
                 written |= {name for name, _ in layer.named_buffers(path, recurse=False)}
 
+        # A tensor is mutable if it counts as written, or if the trial passes have changed it.
         changed = {}
         for path, before in initial.items():
             value = _tensor_at(module, path)
-            if value is None or value.shape != before.shape:  # A cache, which is built on demand.
+            # A tensor that has been removed or resized is a cache, which the model rebuilds itself.
+            if value is None or value.shape != before.shape:
                 continue
             if path in written or not same_values(before, value):
                 changed[f"{BUFFERS}.{path}"] = path
@@ -554,16 +585,19 @@ class Network:
             self.mode = mode
 
     def _mode_for(self, training: bool, batch: int) -> tuple[bool, bool]:
+        """Return the pair (whether the module is training, whether BatchNorm updates its stats)."""
         update_stats = training and self.train == "all" and batch > 1
         return training, update_stats
 
     def _apply_mode(
         self, module: nn.Module, norms: Mapping[nn.Module, bool], mode: tuple[bool, bool]
     ) -> None:
+        """Put the model or a copy of it, whose `_batch_norms` are `norms`, into the given mode."""
         training, update_stats = mode
         module.train(training and self.train != "head")
         for norm, trainable in norms.items():
-            norm.train(update_stats and trainable and norm.training)  # The model may freeze it.
+            # `norm.training` is false here if the model's own `train` method keeps it in eval mode.
+            norm.train(update_stats and trainable and norm.training)
 
     def held(self, module: nn.Module, rng: np.random.Generator) -> dict[str, np.ndarray]:
         """Return a client's initial trainable parameters and mutable buffers as named arrays.
@@ -607,7 +641,9 @@ class Network:
             with kernels or nullcontext():
                 return self._call_head(own, x)
 
-        # A LoRA adapter is either attached to its layer as a hook or merged into the weight.
+        # `tensors` has the client's weights by canonical path. A factored LoRA adapter is attached
+        # to its layer as a hook, and any other is merged into its weight. `buffers` has the
+        # module's buffers under their paths, and each residual under its prefix `lora.PATH`.
         tensors = {path: own[name] for name, path in self.entries.items()}
         adapters = {}
         for weight_path, prefix in self.low.items():
@@ -617,18 +653,18 @@ class Network:
             else:
                 tensors[weight_path] = adapter.merge_into(self.module.get_parameter(weight_path))
 
-        # A tied weight goes to each of its places, so `functional_call` need not search for them.
+        # `state` has the tensors to substitute, by path. It lists a tied weight under each of its
+        # paths, so `functional_call` need not search for them.
         state = {
             path: tensors[canonical]
             for path, canonical in self.places.items()
             if canonical in tensors
         }
-        # `buffers` has the module's buffers by path, and the residuals by their LoRA prefix. The
-        # adapters above already include the residuals.
+        # Add the module's buffers, but not the residuals, which the adapters already include.
         lora_prefixes = self.low.values()
         state |= {path: value for path, value in buffers.items() if path not in lora_prefixes}
         module = self.module
-        if wrapper is not None:
+        if wrapper is not None:  # The wrapper holds the module in its attribute `model`.
             module = wrapper
             state = {f"model.{path}": value for path, value in state.items()}
         with (
@@ -699,23 +735,23 @@ class Network:
         trained = set(self.entries.values())
         places = [path for path, canonical in self.places.items() if canonical in trained]
         if not all(path.startswith(f"{self.head}.") for path in places):
-            return None  # The head's weight is tied to another layer, which changes with it.
+            return None  # A layer outside the head shares a trained weight, so the features change.
 
-        # The head alone must give the model's logits. Large weights reveal any operation that
-        # follows the head.
+        # The head alone must give the same logits as the whole model. The test uses large weights,
+        # because an operation after the head, such as tanh, may hardly change small logits.
         params = {}
         for name, path in self.entries.items():
             weight = self.module.get_parameter(path).detach()
-            # The values are arbitrary, but need no random generator.
+            # The sine gives arbitrary values without drawing random numbers.
             params[name] = 3 * torch.arange(weight.numel()).to(weight).sin().view(weight.shape)
         try:
             with torch.no_grad():
-                features = self.read(x)
+                features = self.read(x)  # `read` runs the model and returns the head's input.
                 repeated = self.read(x)
                 first_alone = self.read(x[:1])
                 model_logits = self.call(params, buffers={}, x=x).logits
                 head_logits = self._call_head(params, features).logits
-        except Exception:  # The head cannot run alone, for example if called by keyword.
+        except Exception:  # For example, the model may pass the head's input as a keyword argument.
             return None
         close = partial(torch.allclose, rtol=1e-3, atol=1e-4)
         can_cache = (
@@ -728,6 +764,7 @@ class Network:
         if not can_cache:
             return None
         self.deep = True
+        # Only the head's input and output remain as activations.
         self.values = features[0].numel() + head_logits[0].numel()
         return features
 
@@ -772,7 +809,7 @@ class Network:
         If the batches are padded, `sizes` gives their true sizes.
         """
         if self.loss is None:
-            # This is the loss of each sample, which is zero for padding.
+            # `task.padded` returns the loss of each sample, which is zero for padding.
             loss = self.task.padded(logits.flatten(0, 1), labels.flatten(0, 1))
             return loss.view(len(labels), -1).sum(1)
         if not sizes:
@@ -808,5 +845,6 @@ class Network:
         for name, path in self.buffers.items():
             if name in own and path in state:
                 state[path] = own[name].to(state[path].dtype)
+        # Every path of a tied weight gets the value at its canonical path.
         tied = {path: state[canonical] for path, canonical in self.shared.items()}
         return state | tied

@@ -3,14 +3,12 @@
 The sequences of a step are sorted by length and grouped into forward passes, which may contain
 several clients. Logits are computed in chunks, and only for the tokens that have a loss.
 
-A `payload` maps names to tensors with one row per client; `payload.trained` selects the trainable
-ones. Its entry `DRAWS` has each client's dropout seed, and `PROMPT_COUNTS` each client's number of
-soft prompts if they are padded. An argument named `params` is the payload of one pass's clients.
-In a training step, `inputs` and `labels` concatenate the clients' mini-batches, and `counts` has
-their sizes. `chunk` fixes the most sequences per pass; with None, a token limit decides.
+The clients' parameters come in a `Payload`, which maps names to tensors with one row per client.
+`gradients` and `evaluate` both work in three stages:
 
-`gradients` and `evaluate` work alike: `_plan` divides the sequences into passes, `_select` takes
-the parameters of a pass's clients, and `_score` runs the model, through `_call`.
+1. `_plan` divides the sequences into forward passes.
+2. `_select` takes the rows of a pass's clients from the payload. The result is called `params`.
+3. `_score` runs the shared model with these parameters, and returns each sequence's loss.
 """
 
 from __future__ import annotations
@@ -43,11 +41,12 @@ from fedscale.payload import BUFFERS, DRAWS, PROMPT_COUNTS, Outputs, Payload
 from fedscale.tasks.base import NO_LABEL
 
 PASS_VALUES = {"cpu": 5 * 2**20, "cuda": 2**26}
-"""Maximum of tokens × width × layers per forward pass. Activations take about 70 bytes each."""
+"""The limit on tokens × width × layers in one forward pass. Each unit of this product needs about
+70 bytes of activations."""
 MAX_LOGITS = {"cpu": 2**24, "cuda": 2**26}
 """Maximum number of logits per chunk. A training step needs 4 to 16 bytes for each."""
 MIN_CHUNK_TOKENS = 64
-"""Keeps the LM head's matrix products efficient for very large vocabularies."""
+"""The fewest tokens per chunk, which keeps the LM head efficient for very large vocabularies."""
 MAX_PADDING = 1 / 8
 """The fraction of a full forward pass that may be padding. An extra pass costs about as much."""
 
@@ -72,10 +71,11 @@ class LanguageLearner(Learner):
     """
 
     part: Any
-    """The `backbone.*` settings, as a `Language` component. Its module imports this one."""
+    """The run's `backbone.*` settings, a `Language` component. `part.train` says what the clients
+    train: "lora", "prompts" or "all". The type is `Any` because its module imports this one."""
     device: torch.device
     width: int
-    sharing = 1  # clients per evaluation pass
+    sharing = 1  # The base class evaluates this many clients in one forward pass.
     min_clients = 4
     """How many clients the engine trains together even if their adapters are large. Their sequences
     fill several forward passes, so more clients would only add optimizer state."""
@@ -84,13 +84,19 @@ class LanguageLearner(Learner):
         self.part = run.backbone
         self.task = run.task
         self.device = torch.device(device)
+        # `source` describes the pretrained model and says where its files are on this machine.
+        # `source.causal` is true for a causal language model, and false for a text encoder.
         self.source = library.localize(self.part.model, problem.model_files)
-        self.weights = problem.weights
+        self.weights = problem.weights  # Pretrained weights by name; empty if the files hold them
         self.precision = precision
+        # In the generation task, these are the test prompts with their reference answers.
         self.questions = getattr(problem.dataset.test, "questions", ())
+        # An encoder gets a linear head with this many outputs. A causal model keeps its LM head.
         self.classes = 0 if self.source.causal else run.task.outputs(problem.dataset)
+
         skeleton = library.build_skeleton(self.part.model)  # the model without weights
-        # In full fine-tuning, the parameter path of each payload entry; otherwise empty.
+        # In full fine-tuning, `entries` maps each name in the payload to the path of its parameter
+        # in `shared_model`. Otherwise it is empty.
         self.entries = full_model_entries(skeleton) if self.part.train == "all" else {}
         self._trains_all_weights = bool(self.entries)
         # `ahead` limits how many passes may run in parallel threads; 0 runs them serially. Full
@@ -101,17 +107,23 @@ class LanguageLearner(Learner):
             self.lora = LoRAParameters(
                 skeleton, run.lora or LoRA(), self.part.rank, self.classes, run.seed, self.device
             )
+
+        # `width` is the number of features per sample. A causal model has features for each token.
         config = skeleton.config.get_text_config()
-        hardware = "cpu" if device == "cpu" else "cuda"
-        self.width = config.hidden_size  # Features per sample; a causal model has them per token.
+        self.width = config.hidden_size
         if self.source.causal:
-            # `images[0]` is the array of token sequences, whose last token is only a target.
+            # `images` holds the samples of any dataset; here `images[0]` is (sequences, tokens).
+            # The last token of a sequence is only a target.
             tokens = problem.dataset.train.images[0].shape[1] - 1
             self.width = tokens * skeleton.get_output_embeddings().weight.shape[1]
+
+        # To bound memory, a forward pass has at most `pass_tokens` tokens, and the logits are
+        # computed for at most `chunk_tokens` tokens at a time.
+        hardware = "cpu" if device == "cpu" else "cuda"
         self.pass_tokens = PASS_VALUES[hardware] // (config.hidden_size * config.num_hidden_layers)
         self.chunk_tokens = max(MIN_CHUNK_TOKENS, MAX_LOGITS[hardware] // config.vocab_size)
-        # `chunks_logits` is whether a pass computes its logits for `chunk_tokens` tokens at a time.
-        # A custom loss or score needs all logits at once, so the passes must be smaller instead.
+        # A task with a custom loss or score needs all logits of a pass at once. The logits then
+        # cannot be chunked, so a whole pass must be as small as a chunk.
         custom_task = any(has_custom_hook(self.task, hook) for hook in ("losses", "scores"))
         self.chunks_logits = self.source.causal and not custom_task
         if self.source.causal and custom_task:
@@ -129,6 +141,7 @@ class LanguageLearner(Learner):
             frozen_linear.accelerate(model)
         if self.part.gradient_checkpointing:
             layers.enable_checkpointing(model)
+        # `lora.prefixes` is keyed by the paths of the layers that get LoRA adapters.
         return LanguageNetwork(model, self.source.causal, self.lora.prefixes if self.lora else {})
 
     @property
@@ -156,6 +169,7 @@ class LanguageLearner(Learner):
 
         `count`, `init` and `seed` are used only to initialize soft prompts.
         """
+        # LoRA matrices and full weights start equal for all clients, so one row is repeated.
         if self.lora:
             params: Mapping[str, Tensor] = self.lora.initial
         elif self._trains_all_weights:
@@ -179,40 +193,48 @@ class LanguageLearner(Learner):
         chunk: int | None = None,
     ) -> tuple[Payload, Tensor]:
         """Return each client's gradients and loss; a causal model's loss is a mean over tokens."""
+        # `inputs` and `labels` concatenate the clients' mini-batches, whose sizes are `counts`.
+        # `chunk` limits the sequences per pass; with None, the limit on tokens decides.
         self.shared_model.train(self.random)
         owners = np.repeat(np.arange(len(counts)), counts)  # the client of each sequence
         # A sequence's share of its client's loss is its share of the client's target tokens.
-        client_weights = self._sample_weights(labels).split([*counts])
-        shares = torch.cat([weights / weights.sum().clamp(min=1) for weights in client_weights])
-        grads = Payload(
+        targets_by_client = self._sample_weights(labels).split([*counts])
+        shares = torch.cat([targets / targets.sum().clamp(min=1) for targets in targets_by_client])
+        grads = Payload(  # `payload.trained` selects the trainable tensors.
             {name: value.new_zeros(value.shape) for name, value in payload.trained.items()}
         )
         losses = torch.zeros(len(inputs), device=self.device)
 
         def run(planned: ForwardPass) -> tuple[ForwardPass, Payload, Tensor]:
+            """Backpropagate one pass; return it, its leaf tensors and its sequences' losses."""
             params = self._select(payload, planned.clients)
             rows = to_device(planned.rows, self.device)
             # Each pass has its own leaf tensors, so that passes can run in parallel threads.
             leaves = Payload({name: params[name].detach().requires_grad_() for name in grads})
-            client = planned.clients[0]  # With dropout, this is the only client of the pass.
-            self._seed(payload, client, offset=planned.rows[0] - sum(counts[:client]))
+            # The seed matters only with dropout, in which case the pass has a single client.
+            client = planned.clients[0]
+            position_in_batch = planned.rows[0] - sum(counts[:client])
+            self._seed(payload, client, offset=position_in_batch)
             tokens = inputs[rows, : planned.length]
             score = partial(self._score, params | leaves, tokens, labels[rows], shares[rows])
-            pass_losses, _ = self._call(leaves, score)  # This also fills each leaf's `grad`.
+            # `_call` calls `score`, whose backward pass fills each leaf's `grad`.
+            pass_losses, _ = self._call(leaves, score)
             return planned, leaves, pass_losses
 
-        # Dropout draws from the global generator, so its passes run one client and one at a time.
+        # Dropout draws from PyTorch's global generator. For reproducible masks, each pass then has
+        # only one client, and the passes run serially.
         plan = self._plan(payload, inputs, owners, chunk, separate=self.random)
         ahead = 0 if self.random else self.ahead
         with preserve_rng_state(self.device, self.random):
+            # `parallel_map` calls `run` on a thread pool, and yields the results in order.
             for planned, leaves, loss in parallel_map(run, plan, self.device, ahead):
                 index = to_device(planned.clients, self.device)
                 losses[to_device(planned.rows, self.device)] = loss
                 for name in grads:
                     if (grad := leaves.pop(name).grad) is not None:
                         grads[name].index_add_(0, index, grad)
-        if DRAWS in payload:
-            payload[DRAWS] += 1  # The next step gets new dropout masks.
+        if DRAWS in payload:  # Advance each client's dropout seed, so the next step gets new masks.
+            payload[DRAWS] += 1
         weighted_losses = (losses * shares).split([*counts])
         return grads, torch.stack([client_losses.sum() for client_losses in weighted_losses])
 
@@ -232,7 +254,7 @@ class LanguageLearner(Learner):
         client's mean loss. `payload` holds the clients' stacked parameters.
         """
         self.shared_model.eval()
-        if not self.chunks_logits:
+        if not self.chunks_logits:  # The base class scores the complete logits.
             return super().evaluate(payload, inputs, labels, chunk=chunk, keep=keep)
         clients = len(next(iter(payload.values())))
         labels = labels.to(self.device)
@@ -245,8 +267,10 @@ class LanguageLearner(Learner):
             return planned, torch.stack(self._call(params, score))
 
         def run_all() -> None:
-            # The batch is shared, so one client's plan serves every client.
-            plan = list(self._plan(payload, inputs, np.zeros(len(inputs), int), chunk))
+            # All clients get the same batch. The passes are therefore planned as if client 0 owned
+            # all sequences, and then repeated for each client.
+            owners = np.zeros(len(inputs), int)
+            plan = list(self._plan(payload, inputs, owners, chunk))
             passes = (
                 planned._replace(clients=np.array([client]))
                 for client in range(clients)
@@ -255,10 +279,10 @@ class LanguageLearner(Learner):
             for planned, values in parallel_map(run, passes, self.device, self.ahead):
                 results[:, int(planned.clients[0]), planned.rows] = values.cpu()
 
-        retry_with_smaller_passes(run_all, self.device)
+        retry_with_smaller_passes(run_all, self.device)  # It retries if a GPU runs out of memory.
         losses, accuracies = results
-        weights = self._sample_weights(labels).cpu()
-        return accuracies, (losses * weights).sum(1) / weights.sum()
+        target_counts = self._sample_weights(labels).cpu()
+        return accuracies, (losses * target_counts).sum(1) / target_counts.sum()
 
     def outputs(self, payload: Payload, inputs: Tensor, training: bool = False) -> Outputs:
         """Run each client's model on its own batch; return the logits and final hidden features.
@@ -291,6 +315,7 @@ class LanguageLearner(Learner):
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
         """Return the evaluation batch size for this device."""
+        # `pass_size` adapts a limit to the memory of this GPU, and leaves it unchanged on a CPU.
         return max(1, pass_size(self.pass_tokens, self.device) // inputs.shape[1])
 
     def answer(self, payload: Payload, client: int, max_new_tokens: int) -> list[str]:
@@ -308,6 +333,7 @@ class LanguageLearner(Learner):
             [question.ids for question in self.questions],
             max_new_tokens=max_new_tokens,
         )
+        # Within this context, the shared model applies the client's LoRA adapters.
         with layers.PassState(self._adapters(params)).activate():
             return [*self._call(params, generate)]
 
@@ -318,10 +344,12 @@ class LanguageLearner(Learner):
         which only files saved by older releases contain.
         """
         if self.lora:
-            self.lora.upgrade(payload)
+            self.lora.upgrade(payload)  # This converts matrices from older releases in place.
             expected = self.lora.initial
             saved = {name: value for name, value in payload.items() if name in expected}
             check_shapes_match(expected, saved)
+            # `self.weights` is used when the model is loaded. Its names are those of the
+            # `transformers` model, without the prefix "model." that the wrapping module adds.
             weights = {name.removeprefix("model."): value.numpy() for name, value in fixed.items()}
             self.weights = weights or self.weights
         elif self._trains_all_weights:
@@ -341,25 +369,32 @@ class LanguageLearner(Learner):
         module.to(self.device).requires_grad_(requires_grad=False)
         if self.lora:
             self.lora.merge_into(model, payload)
+        # Copy the tensors that were trained directly: an encoder's head, whose payload names are
+        # also its parameter paths, and all weights in full fine-tuning.
         head = {name: name for name in payload if name.startswith("head.")}
         for name, path in (head | self.entries).items():
             module.get_parameter(path).copy_(payload[name][0])
         return module.eval()
 
     def _module_factory(self, entries: Mapping[str, Tensor]) -> LanguageModules:
+        """Return the factory of the single-client `nn.Module`s that an algorithm's hooks get."""
         return LanguageModules(self, entries)
 
     def _sample_weights(self, labels: Tensor) -> Tensor:
         """Return each sequence's number of target tokens, or ones for classification."""
-        weights = self.task.targets_per_sample(labels)
-        return torch.ones(len(labels), device=labels.device) if weights is None else weights.float()
+        target_counts = self.task.targets_per_sample(labels)
+        if target_counts is None:
+            return torch.ones(len(labels), device=labels.device)
+        return target_counts.float()
 
     def _seed(self, payload: Payload, client: int, offset: int = 0) -> None:
         """Seed PyTorch's random generator so that a client's dropout masks are reproducible.
 
-        `offset` is a position in the client's batch, so that each micro-batch gets different masks.
+        `offset` is the position of a pass's first sequence in the client's mini-batch. It gives
+        each pass over that mini-batch different masks.
         """
         if self.shared_model.training:
+            # The payload entry `DRAWS` holds each client's dropout seed.
             key = int(payload[DRAWS][client]) if DRAWS in payload else 0
             torch.manual_seed(int(np.random.SeedSequence([key, offset]).generate_state(1)[0]))
 
@@ -373,31 +408,40 @@ class LanguageLearner(Learner):
     ) -> Iterator[ForwardPass]:
         """Yield forward passes that group sequences of similar length, to reduce padding.
 
-        `owners` gives each sequence's client. With `separate`, each pass contains only one client.
+        `owners` gives each sequence's client. `chunk` limits the sequences per pass; with None, the
+        limit on tokens decides. With `separate`, each pass contains only one client.
         """
-        # Clients can share a pass only if they differ in nothing but equally shaped adapters.
+        # Clients cannot share a pass if each has its own full weights, or if an adapted layer does
+        # not get its inputs in the order of the samples (`mixes_samples`).
         separate |= self._trains_all_weights or self.shared_model.mixes_samples
+        # Nor can they if they have their own buffers or different numbers of soft prompts.
         separate |= any(name.startswith((BUFFERS, PROMPT_COUNTS)) for name in payload)
-        lengths = (inputs >= 0).sum(1).cpu().numpy()  # padding is negative
+        lengths = (inputs >= 0).sum(1).cpu().numpy()  # Padding tokens have negative IDs.
         prompt_count = payload["prompts"].shape[1] if "prompts" in payload else 0
-        # Sort by decreasing length, within each client if clients are separate.
-        order = np.lexsort((-lengths, owners) if separate else (-lengths,))
+        # `pending` has the sequences that are not yet in a pass, longest first. If clients are
+        # separate, it is sorted by client first, because `lexsort` sorts by its last key first.
+        pending = np.lexsort((-lengths, owners) if separate else (-lengths,))
         token_limit = pass_size(self.pass_tokens, self.device)
-        while len(order):
-            length = int(lengths[order[0]])
+        while len(pending):
+            # A pass takes sequences from the start of `pending`, and pads them to the first one's
+            # length. It ends at the size limit, at the next separate client, or when there would be
+            # too much padding. Each of these cuts keeps a prefix of `pending`.
+            length = int(lengths[pending[0]])
             max_rows = chunk or max(1, token_limit // (length + prompt_count))
-            rows = order[:max_rows]
+            rows = pending[:max_rows]
             if separate:
                 rows = rows[owners[rows] == owners[rows[0]]]
             total_padding = np.cumsum(length - lengths[rows])
             rows = rows[total_padding <= MAX_PADDING * token_limit]
-            # A pass consists of equal groups of one client's rows; a client may have several.
-            # With 4 rows of client 2 and 2 rows of client 5, the groups belong to [2, 2, 5].
+
+            # A `ForwardPass` divides its rows equally among the listed clients, so a client with
+            # more rows is listed several times. With 4 rows of client 2 and 2 rows of client 5, the
+            # group size is gcd(4, 2) = 2, and the list is [2, 2, 5].
             rows = rows[np.argsort(owners[rows], kind="stable")]
             _, rows_per_client = np.unique(owners[rows], return_counts=True)
             group_size = np.gcd.reduce(rows_per_client)
             yield ForwardPass(rows, owners[rows[::group_size]], length)
-            order = order[len(rows) :]
+            pending = pending[len(rows) :]
 
     def _select(self, payload: Payload, clients: np.ndarray) -> Payload:
         """Return the given clients' parameters from `payload`, which stacks those of all clients.
@@ -407,6 +451,8 @@ class LanguageLearner(Learner):
         payload = Payload(payload)
         if (np.diff(clients) == 1).all():
             return payload.at(slice(int(clients[0]), int(clients[-1]) + 1))
+        # This pass has several clients. `_plan` allows that only if the model needs nothing but
+        # their trainable tensors, so the other entries are not copied.
         index = to_device(clients, self.device)
         return Payload(
             {name: value.index_select(0, index) for name, value in payload.trained.items()}
@@ -421,28 +467,32 @@ class LanguageLearner(Learner):
             return work()
         weights = {path: params[name].squeeze(0) for name, path in self.entries.items()}
         with torch.autocast(self.device.type, torch.bfloat16, self.precision == "bfloat16"):
-            # The shared model's `forward` only calls its argument.
+            # `functional_call` substitutes the weights and runs the shared model's `forward`, which
+            # does nothing but call its argument, `work`.
             return functional_call(self.shared_model, weights, (work,))
 
     def _adapters(self, params: Payload) -> dict[str, Any]:
+        """Return the LoRA adapters in `params` by the path of their layer; empty without LoRA."""
         return self.lora.adapters(params, self.shared_model.training) if self.lora else {}
 
     def _hidden_states(self, params: Payload, tokens: Tensor) -> Tensor:
+        """Return the head's input: (batch, length − 1, width), or (batch, width) for an encoder."""
         if self.source.causal:
             tokens = tokens[:, :-1]  # the last token is only a target
         prompts = _active_prompts(params)
         return self.shared_model.hidden_states(tokens, self._adapters(params), prompts)
 
     def _outputs(self, params: Payload, tokens: Tensor) -> Outputs:
+        """Return the logits and the final hidden states, each flattened to one row per sequence."""
         hidden = self._hidden_states(params, tokens)
         if self.source.causal:
             logits = self.shared_model.token_logits(hidden.flatten(0, 1), self._adapters(params))
-            logits = logits.view(len(tokens), -1)
-        else:
-            weight = params["head.weight"]
-            bias = params["head.bias"][:, None]
-            hidden_by_client = hidden.unflatten(0, (len(weight), -1))
-            logits = (hidden_by_client @ weight.mT + bias).flatten(0, 1)
+            logits = logits.view(len(tokens), -1)  # (batch, (length − 1) · vocabulary)
+        else:  # Each client applies its own linear head to its equal share of the sequences.
+            weight = params["head.weight"]  # (clients, classes, width)
+            bias = params["head.bias"][:, None]  # (clients, 1, classes)
+            hidden_by_client = hidden.unflatten(0, (len(weight), -1))  # (clients, share, width)
+            logits = (hidden_by_client @ weight.mT + bias).flatten(0, 1)  # (batch, classes)
         return Outputs(logits, hidden.flatten(1).float())
 
     def _score(
@@ -450,38 +500,44 @@ class LanguageLearner(Learner):
     ) -> tuple[Tensor, Tensor]:
         """Run the model with the parameters `params`; return each sequence's loss and accuracy.
 
-        In training, `shares` gives each sequence's weight in its client's loss. The weighted losses
-        are then backpropagated, and the token accuracy is returned as zero.
+        In evaluation, `shares` is None. In training, it has each sequence's weight in its client's
+        loss. The weighted losses are then backpropagated, and the returned accuracies are zeros.
         """
-        if self.source.causal:
+        if self.source.causal:  # Cut the labels to the pass's length, without the last token.
             labels = labels[:, : tokens.shape[1] - 1]
-        if not self.chunks_logits:  # Only training gets here, because `evaluate` checks this too.
+        if not self.chunks_logits:
+            # The task computes the losses from the complete logits. This happens only in training,
+            # because `evaluate` leaves this case to the base class.
             losses = self.task.losses(self._outputs(params, tokens).logits, labels)
             losses.backward(shares)
             return losses.detach(), torch.zeros_like(losses)
 
-        # From here on, `hidden` has one row for each token that has a label.
+        # Compute a causal model's cross-entropy for one chunk of tokens at a time, skipping tokens
+        # without a label. Row i of `hidden` belongs to the token at `positions[i]` in the sequence
+        # `samples[i]`.
         samples, positions = (labels != NO_LABEL).nonzero().unbind(1)
         token_counts = self._sample_weights(labels).clamp(min=1)
         hidden = self._hidden_states(params, tokens)[samples, positions]
-        # Each chunk is backpropagated only to `head_input`, and the transformer once at the end.
+        # Each chunk is backpropagated only through the LM head, into `head_input.grad`. After the
+        # loop, a single backward pass carries that gradient through the transformer.
         head_input = hidden.detach().requires_grad_(shares is not None)
-        losses, correct = torch.zeros(2, *labels.shape, device=self.device)
+        losses, correct = torch.zeros(2, *labels.shape, device=self.device)  # One value per token
         size = pass_size(self.chunk_tokens, self.device)
         for start in range(0, len(hidden), size):
             span = slice(start, start + size)
-            where = samples[span], positions[span]
+            where = samples[span], positions[span]  # The index of the chunk's tokens in `labels`
             logits = self.shared_model.token_logits(head_input[span], self._adapters(params))
             if shares is None:  # evaluation
                 losses[where] = F.cross_entropy(logits, labels[where], reduction="none")
                 correct[where] = (logits.argmax(1) == labels[where]).float()
-            else:
-                # The logits are about to be overwritten, but the backward pass of a rescaling, such
-                # as tanh, may need their values.
+            else:  # training
+                # `_backpropagate_cross_entropy` overwrites the logits. If the model rescales them,
+                # for example with tanh, autograd may still need their values, so they are copied.
                 if self.shared_model.rescales_logits:
                     logits = logits.clone()
-                weights = (shares / token_counts)[samples[span]]
-                losses[where] = _backpropagate_cross_entropy(logits, labels[where], weights)
+                # A sequence's share is divided equally among its tokens.
+                token_shares = (shares / token_counts)[samples[span]]
+                losses[where] = _backpropagate_cross_entropy(logits, labels[where], token_shares)
             del logits  # free this chunk before the next one is allocated
         if head_input.grad is not None and hidden.requires_grad:
             hidden.backward(head_input.grad)
@@ -501,8 +557,9 @@ def _backpropagate_cross_entropy(logits: Tensor, labels: Tensor, weights: Tensor
     label_logits = values.gather(1, labels)
     sums = values.exp_().sum(1, keepdim=True)
     values.mul_(weights / sums)  # the weighted softmax
-    values.scatter_add_(1, labels, -weights)
+    values.scatter_add_(1, labels, -weights)  # minus the weighted one-hot labels
     logits.backward(values)
+    # The cross-entropy is log(sum(exp(logits))) minus the label's logit.
     return (sums.log() - label_logits)[:, 0]
 
 
@@ -514,6 +571,6 @@ def _active_prompts(params: Payload) -> Tensor | None:
     prompts = params.get("prompts")
     if prompts is None or not prompts.shape[1]:
         return None
-    if PROMPT_COUNTS in params:
+    if PROMPT_COUNTS in params:  # This entry holds each client's number of prompts without padding.
         return prompts[:, : int(params[PROMPT_COUNTS][0])]
     return prompts
