@@ -4,14 +4,12 @@ These bugs depend on what a model, file or custom component contains, or on the 
 a configuration does not reveal. The runs therefore keep their IDs, and the user decides whether to
 repeat them. docs/upgrading.md lists the same corrections as `_CORRECTIONS`.
 
-The conditions read a run's components, such as `run.backbone` (the model), `run.merge` (the
-aggregation rule), `run.regime` (the communication protocol) and `run.devices` (the simulated
-hardware). A component that the run lacks is None. Its `key` is its built-in name, and its `origin`
-is None unless its class is custom. `run.parts` lists all components.
+The table `_CORRECTIONS` has one entry per bug. The conditions that it uses come before it, and
+`reuse_warnings`, which applies it to a sweep's stored runs, comes after it.
 
-The conditions come first, then the table `_CORRECTIONS`, and then `reuse_warnings`, which applies
-the table. `stored` and `old` are pandas DataFrames with one row per stored run. Their columns are
-read with `reindex`, which gives NaN for a column that an older release did not write.
+The conditions read a run's components, such as `run.backbone` (the model) or `run.privacy`. A
+component that the run lacks is None. A component's `key` is its name in the settings, and its
+`origin` is None if the component is built in.
 """
 
 from __future__ import annotations
@@ -46,17 +44,20 @@ class _Correction(NamedTuple):
     release: str
     """The first release without the bug."""
     may_affect: Callable[[RunConfig], object]
-    """Whether a run with this configuration can be affected."""
+    """Returns a true value if a planned run with this configuration can be affected."""
     cause: str
     """The condition that completes the sentence "the stored runs are wrong if ..."."""
     stored_if: Callable[[Any], Any] = lambda stored: True
-    """A further condition on the table of runs from before `release`; one bool, or one per run."""
+    """A further condition on the stored runs from before `release`, which it gets as a DataFrame
+    with one row per run. It returns one bool per run, or a single bool for all of them."""
     needs: str = ""
-    """A setting, such as "devices.name", without which a stored run is never affected."""
+    """A setting that the bug requires, such as "devices.name". `may_affect` sees only planned runs,
+    so this rules out the similar stored runs that do not have the setting switched on."""
 
 
 def _has_local_layers(run: RunConfig) -> bool:
     """Return whether a custom component keeps some layers on the clients."""
+    # `run.parts` lists all components. A hook is custom if it is defined outside fedscale.
     return any(has_custom_hook(part, "not_sent") for part in run.parts)
 
 
@@ -80,12 +81,17 @@ def _has_hook_that_reads_data(run: RunConfig) -> bool:
 
 
 def _downloads_differ_from_uploads(run: RunConfig) -> bool:
-    has_own_size = any(type(part).message_bytes is not Part.message_bytes for part in run.parts)
-    return has_own_size or run.head.from_statistics or run.merge.key in ("products", "pfpt")
+    """Return whether the server's message can have another size than a client's message."""
+    overrides_size = any(type(part).message_bytes is not Part.message_bytes for part in run.parts)
+    # With `from_statistics`, clients upload feature statistics and download the fitted classifier.
+    # `run.merge` is the aggregation rule: "products" also sends a residual for each LoRA layer, and
+    # "pfpt" changes the number of prompts.
+    return overrides_size or run.head.from_statistics or run.merge.key in ("products", "pfpt")
 
 
 def _continued_a_shorter_run(stored: Any) -> Any:
     """Return which stored runs were continued from a shorter run, as their warnings tell."""
+    # `reindex` selects a column, and fills it with NaN if an older release did not write it.
     warnings = stored.reindex(columns=["warnings"])["warnings"]
     # The warning reads "rounds 1 to N are those of RUN_ID".
     return warnings.map(lambda text: "are those of" in str(text))
@@ -93,9 +99,13 @@ def _continued_a_shorter_run(stored: Any) -> Any:
 
 def _trains_custom_model(run: RunConfig) -> bool:
     """Return whether a run trains the user's module, or a pretrained model with weight decay."""
+    # A `ModuleBackbone` wraps a `torch.nn.Module`. Its subclass `PretrainedBackbone` is for named
+    # models, such as `timm:resnet18`, which also have an `origin`.
     if not (run.trains and run.backbone.origin and isinstance(run.backbone, ModuleBackbone)):
         return False
-    return not isinstance(run.backbone, PretrainedBackbone) or bool(run.optimizer.weight_decay)
+    if isinstance(run.backbone, PretrainedBackbone):
+        return bool(run.optimizer.weight_decay)
+    return True
 
 
 def _has_algorithm(run: RunConfig, *names: str) -> bool:
@@ -105,13 +115,14 @@ def _has_algorithm(run: RunConfig, *names: str) -> bool:
 
 
 def _trains_thin_resnet(run: RunConfig) -> bool:
-    """Return whether a built-in ResNet has the shortcuts that `models/full/_onednn.py` guards."""
+    """Return whether a built-in ResNet has few enough channels for oneDNN's faulty convolution."""
     is_resnet = run.backbone.key in ("resnet18", "resnet20")
     return is_resnet and getattr(run.backbone, "width", _SAFE_WIDTH) < _SAFE_WIDTH
 
 
 def _simulates_slow_downloads(run: RunConfig) -> bool:
     """Return whether devices may differ in speed in synchronous rounds without a server."""
+    # `run.devices` is the simulated hardware, and `run.regime` is the communication protocol.
     if not run.devices or run.regime.server or isinstance(run.regime, Asynchronous):
         return False
     return bool(run.devices.origin) or run.devices.key != "uniform"
@@ -125,20 +136,29 @@ def _uses_chat_template(run: RunConfig) -> bool:
 
 
 def _personalizes_custom_model(run: RunConfig) -> bool:
+    """Return whether each client evaluates its own version of a custom, trainable model."""
     if not run.backbone.origin or run.backbone.frozen:
         return False
     if _has_local_layers(run):
         return True
+    # `run.local` is the local training, whose hook `eval_parameters` chooses the evaluated weights.
     return bool(run.local and overrides_hook(run.local, "eval_parameters"))
 
 
 def _any_run_lacks_prompts(stored: Any) -> Any:
-    """Return one bool for the whole table, because such a run may have preceded any other."""
+    """Return whether any stored run has no prompts, as a single bool for the whole table.
+
+    A run without prompts could spoil every later run on the same worker.
+    """
     return stored.reindex(columns=["prompts.count"]).eq(0).any(axis=None)
 
 
-# `sample_flops` is 0 if the operations are counted on the model, `regime.offers` holds the
-# protocol's capabilities, and `prompts.held` is the number of prompts per client.
+def _measures_flops(run: RunConfig) -> object:
+    """Return a true value if simulated times rely on operations that are counted on the model."""
+    # A nonzero `sample_flops` states the operations per sample instead.
+    return run.devices and not run.devices.sample_flops
+
+
 _CORRECTIONS = (
     _Correction(
         "0.7.0",
@@ -175,6 +195,7 @@ _CORRECTIONS = (
     ),
     _Correction(
         "0.6.0",
+        # A protocol offers "all clients" if every client takes part in every round.
         lambda run: (
             _has_algorithm(run, "cfl", "fedproto")
             and ("all clients" not in run.regime.offers or run.devices)
@@ -207,9 +228,8 @@ _CORRECTIONS = (
     ),
     _Correction(
         "0.5.0",
-        lambda run: (
-            run.devices and not run.devices.sample_flops and run.lora and run.backbone.texts
-        ),
+        # `backbone.texts` is true for a model of text.
+        lambda run: _measures_flops(run) and run.lora and run.backbone.texts,
         "you compare simulated times, which left out a part of LoRA's operations",
         needs="devices.name",
     ),
@@ -227,7 +247,7 @@ _CORRECTIONS = (
     ),
     _Correction(
         "0.5.0",
-        lambda run: run.devices and not run.devices.sample_flops and run.backbone.origin,
+        lambda run: _measures_flops(run) and run.backbone.origin,
         "you compare simulated times and the model has grouped convolutions, bilinear layers or "
         "matrix-vector products",
         needs="devices.name",
@@ -245,6 +265,7 @@ _CORRECTIONS = (
     ),
     _Correction(
         "0.5.0",
+        # With these settings, the last round is evaluated differently from the other rounds.
         lambda run: run.eval_every > 1 or run.data.eval_size,
         "you use their intermediate evaluations, which include the last one of a shorter run",
         stored_if=_continued_a_shorter_run,
@@ -270,6 +291,7 @@ _CORRECTIONS = (
     ),
     _Correction(
         "0.5.0",
+        # The search succeeds if the targets are a regular expression and not a list of names.
         lambda run: run.lora and PATTERN_SYNTAX.search(run.lora.target_modules),
         "lora.target_modules matches a layer that was left out, such as lm_head or an embedding",
         needs="lora.target_modules",
@@ -286,6 +308,8 @@ _CORRECTIONS = (
     ),
     _Correction(
         "0.4.0",
+        # This selects runs with prompts on a custom or named model that is not a causal language
+        # model. `prompts.held` is the number of prompts per client.
         lambda run: (
             run.backbone.origin
             and not getattr(run.backbone, "predicts_tokens", False)
@@ -308,6 +332,8 @@ _CORRECTIONS = (
     _Correction("0.4.0", _has_local_layers, "not_sent() returns layer names such as 'bn'"),
     _Correction(
         "0.4.0",
+        # This selects a custom task other than multiclass classification, together with a metric
+        # that is the user's function.
         lambda run: (
             not is_builtin_class(type(run.task))
             and run.task._target_type != "multiclass"
@@ -319,12 +345,10 @@ _CORRECTIONS = (
 """A warning names the first causes that apply, so each release lists its privacy bugs first."""
 
 
-# The next two functions wrap `sweep.dry_run.describe` and `sweep.tuning_stage.tune`, which they
-# receive as `original`. With `--tune`, a sweep has one plan for validation and one for test runs.
-
-
 def warn_in_dry_run(original: Any, plan: Any, console: Any, tuning: Any = None) -> None:
     """Describe a sweep for `--dry-run`, and name the stored runs that may be wrong."""
+    # This function wraps `sweep.dry_run.describe`, which it receives as `original`. `plan` lists
+    # the sweep's runs. With `--tune`, `tuning` is a second plan, which lists the validation runs.
     original(plan, console, tuning)
     for stage in filter(None, (tuning, plan)):
         _print_warnings(stage, console)
@@ -332,6 +356,8 @@ def warn_in_dry_run(original: Any, plan: Any, console: Any, tuning: Any = None) 
 
 def warn_before_tuning(original: Any, plan: Any, final: Any, console: Any, *args: Any) -> Any:
     """Name the stored validation runs that may be wrong, then run the trials of `--tune`."""
+    # This function wraps `sweep.tuning_stage.tune`, which it receives as `original`. Here `plan`
+    # lists the validation runs, and `final` lists the test runs that follow them.
     _print_warnings(plan, console)
     return original(plan, final, console, *args)
 
@@ -354,8 +380,9 @@ def reuse_warnings(planned: Collection[RunConfig], stored: Any) -> list[str]:
     provenances = stored.reindex(columns=["versions", "warnings"]).to_numpy()
     lines = []
     for release in sorted({correction.release for correction in _CORRECTIONS}):
-        old = stored.loc[[started_before(release, *provenance) for provenance in provenances]]
-        found = set(_affected_runs(release, planned, old))
+        is_old = [started_before(release, *provenance) for provenance in provenances]
+        old = stored.loc[is_old]
+        found = set(_affected_runs(release, planned, old))  # Pairs of (run ID, cause)
         if not found:
             continue
         run_ids = sorted({run_id for run_id, _ in found})
@@ -382,16 +409,20 @@ def _format_warning(release: str, run_ids: Sequence[str], causes: Sequence[str])
 def _affected_runs(
     release: str, planned: Collection[RunConfig], old: Any
 ) -> Iterator[tuple[str, str]]:
-    """Yield (run ID, cause) for the runs in `old` that a correction in `release` may affect."""
+    """Yield (run ID, cause) for the stored runs that a correction in `release` may affect.
+
+    `old` is a DataFrame with one row for each stored run from before that release.
+    """
     if old.empty:
         return
     corrections = [correction for correction in _CORRECTIONS if correction.release == release]
-    # The conditions on the stored runs are the same for every planned run.
+    # Two conditions, `stored_if` and `needs`, do not depend on the planned run, so they are
+    # evaluated only once. Each gives one bool per stored run, or a single bool for all of them.
     meets_stored_if = {correction: correction.stored_if(old) for correction in corrections}
-    corrections = [correction for correction in corrections if np.any(meets_stored_if[correction])]
-    has_setting = {correction: _has_setting(old, correction.needs) for correction in corrections}
+    relevant = [correction for correction in corrections if np.any(meets_stored_if[correction])]
+    has_setting = {correction: _has_setting(old, correction.needs) for correction in relevant}
     for run in planned:
-        applicable = [correction for correction in corrections if correction.may_affect(run)]
+        applicable = [correction for correction in relevant if correction.may_affect(run)]
         if not applicable:
             continue
         # The following masks have one entry per stored run.

@@ -1,11 +1,10 @@
 """Compare measured results with the numbers that papers report.
 
-`fedscale/_papers` declares the results (claims) of the three main papers, and `analysis/claims.csv`
-lists those of other sources. `QUERIES` selects the runs of a built-in sweep that test a claim.
+A claim is one result that a paper reports. `fedscale/_papers` declares the claims of the three main
+papers, and `analysis/claims.csv` lists those of other sources. `load` returns all of them.
 
-A claim's ID starts with F for D-FROST, S for SSD-FL, O for FedOPAL and N for NIID-Bench. A case is
-a named scenario of a sweep. The scale is "paper", or a smaller one at which bundled datasets
-replace the paper's. `finals` has one row per completed run, with its settings and final metrics.
+`QUERIES` says which runs of a built-in sweep test each claim. `compare` looks up the accuracies of
+those runs, and `render` shows them beside the published numbers.
 """
 
 from __future__ import annotations
@@ -34,7 +33,8 @@ FILE = Path(__file__).parents[2] / "analysis" / "claims.csv"
 
 VERDICTS = ("reproduces", "does not", "not tested")
 """Valid values of the `verdict` column in `claims.csv`.
-`setting_tested` says where the claim was tested, or what a test would require.
+
+The column `setting_tested` says where the claim was tested, or what a test would require.
 """
 
 
@@ -58,11 +58,16 @@ class Query:
     against_where: Mapping[str, Any] | None = None
 
 
+# These are settings that several queries share. At its "paper" scale, a sweep uses the paper's
+# dataset. At a smaller scale, it uses a bundled substitute, which follows that dataset in a tuple.
+# "five" and "four" are D-FROST's two benchmarks, which combine five and four datasets.
 _FIVE = {"data.name": ("five", "scenes", "offline")}
-"""A paper's dataset, followed by the bundled ones that represent it at the offline scale."""
 _FOUR = {"data.name": "four"}
 _FMNIST = {"data.name": ("fmnist", "fashion")}
+# A "case" is a named scenario of a sweep. `tau_a` is the number of steps per cycle in which SSD-FL
+# mixes models within each cluster.
 _LONG_CYCLES = {"case": "extreme", "regime.tau_a": 5}
+
 _NOT_IN_THE_PAPERS = "davg_adam_pt"
 """A control that never counts as the best other method."""
 
@@ -72,7 +77,9 @@ def _on_graph(case: str, graph: str, against: str) -> Query:
     return Query("ssdfl_graphs", "ssdfl", {**_FMNIST, "case": case, "graph.name": graph}, against)
 
 
-# The arguments are the sweep, the method, its settings, the baseline and the baseline's settings.
+# The keys are the claims' IDs. They start with F for D-FROST, S for SSD-FL, R for D-PSGD on a ring,
+# O for FedOPAL and N for NIID-Bench. The arguments of `Query` are the sweep, the method, its
+# settings, the baseline and the baseline's settings.
 QUERIES: dict[str, Query] = {
     "F1": Query("dfrost_baselines", "dfrost", {**_FIVE, "case": "alpha 0.5"}, "best"),
     "F2": Query("dfrost_baselines", "dfrost", {**_FIVE, "case": "alpha 0.1"}, "best"),
@@ -158,22 +165,24 @@ def compare(rounds: pd.DataFrame, sweep: str) -> pd.DataFrame:
         in a setting that no claim specifies get separate rows. If the sweep's objective is the
         average model's accuracy, that is what is measured.
     """
-    finals = final_rounds(rounds)
+    finals = final_rounds(rounds)  # One row per completed run, with its settings and final metrics
     queries = {name: query for name, query in QUERIES.items() if query.sweep == sweep}
     if not queries or finals.empty:
         return pd.DataFrame()
-    # A sweep may rank its runs by the accuracy of the clients' average model. That column then
-    # replaces the mean of the clients' accuracies.
-    if averaged := _objective.of_average_model(finals):
-        finals = finals.assign(accuracy_mean=finals[averaged.column])
+    # The measured column is "accuracy_mean", the mean of the clients' accuracies. If the sweep
+    # ranks its runs by the accuracy of the clients' average model, that column replaces it.
+    average_model_objective = _objective.of_average_model(finals)  # None for other sweeps
+    if average_model_objective:
+        finals = finals.assign(accuracy_mean=finals[average_model_objective.column])
     # Runs that differ in a setting that no query specifies are compared in separate groups.
     unspecified = _unspecified_keys(finals, queries)
+    # Each group is (the values of these settings, the runs with those values).
     groups = group_by_settings(finals, unspecified) if unspecified else [((), finals)]
     rows = []
     for values, group in groups:
         settings = zip(unspecified, values, strict=True)
         suffix = "".join(f", {key}={format_value(value)}" for key, value in settings)
-        if averaged:
+        if average_model_objective:
             suffix += ", average model"
         rows += _claim_rows(queries, group, suffix)
     return pd.DataFrame(rows)
@@ -183,13 +192,97 @@ def _unspecified_keys(finals: pd.DataFrame, queries: Mapping[str, Query]) -> lis
     """Return the settings that vary between the runs, but by which no query selects runs."""
     specified = {"case"}
     for query in queries.values():
-        specified.update(query.where, query.against_where or {})
+        specified.update(query.where, query.against_where or {})  # This adds the keys of both.
     # A query accepts both a dataset and its substitutes, but their runs must not be averaged.
     specified.discard("data.name")
     unspecified = [key for key in varying_keys(finals) if key not in specified]
     if finals["scale"].nunique() > 1:
         unspecified.append("scale")
     return unspecified
+
+
+def _by_seed(finals: pd.DataFrame, method: str, where: Mapping[str, Any]) -> pd.Series:
+    """Return a method's final accuracy in percent, indexed by seed; it is empty if no run matches.
+
+    `finals` has one row per run, and `where` has the settings that the runs must have.
+    """
+    method_runs = finals[finals["method"] == method]
+    has_all_settings = where.keys() <= {*method_runs.columns}
+    # If one of the settings is not a column of the results, no run matches.
+    matches = select_rows(method_runs, where) if has_all_settings else method_runs[:0]
+    return 100 * matches.groupby("seed")["accuracy_mean"].mean()
+
+
+def _baseline_scores(finals: pd.DataFrame, query: Query) -> dict[str, pd.Series]:
+    """Return the accuracies by seed of each of the query's possible baselines that has runs."""
+    where = query.where if query.against_where is None else query.against_where
+    if query.against == "best":  # Every other method in the sweep is a candidate.
+        names = sorted(set(finals["method"]) - {query.method, _NOT_IN_THE_PAPERS})
+    else:  # For a claim without a baseline, this name is "", which matches no runs.
+        names = [query.against]
+    by_name = {name: _by_seed(finals, name, where) for name in names}
+    return {name: scores for name, scores in by_name.items() if not scores.empty}
+
+
+class _Means(NamedTuple):
+    method: float
+    baseline: float
+
+
+def _paired_means(method: pd.Series, baseline: pd.Series) -> _Means:
+    """Return the mean accuracies of a method and its baseline, given series indexed by seed.
+
+    Only shared seeds count if there are any.
+    """
+    seeds = method.index.intersection(baseline.index)
+    if len(seeds):
+        method = method[seeds]
+        baseline = baseline[seeds]
+    return _Means(method=float(method.mean()), baseline=float(baseline.mean()))
+
+
+class _Measurement(NamedTuple):
+    """The mean accuracies of a claim's method and of its baseline.
+
+    `baseline_accuracy` is None if the claim has no baseline, or if the baseline has no runs.
+    """
+
+    accuracy: float
+    baseline_name: str
+    baseline_accuracy: float | None
+
+
+def _measure(
+    query: Query, method_scores: pd.Series, baselines: Mapping[str, pd.Series]
+) -> _Measurement:
+    """Compare a method's accuracies by seed with those of the strongest of the `baselines`."""
+    if not baselines:
+        # The table still names the baseline that has no runs, unless the query leaves it open.
+        baseline_name = "" if query.against == "best" else query.against
+        return _Measurement(float(method_scores.mean()), baseline_name, None)
+    means = {name: _paired_means(method_scores, scores) for name, scores in baselines.items()}
+    # The strongest baseline is the one that the method leads by the least.
+    strongest = max(means, key=lambda name: means[name].baseline - means[name].method)
+    return _Measurement(means[strongest].method, strongest, means[strongest].baseline)
+
+
+def _verdict(claim_id: str, method_scores: pd.Series, baselines: list[pd.Series]) -> str:
+    """Judge whether a method leads its baselines, as a claim from `_papers` says.
+
+    The size of the lead is not judged, because a sweep's settings may differ from the paper's.
+    """
+    paper, _, claim = listing.DECLARED[claim_id]
+    # A claim has a direction if it only says which method is better. Other claims are about the
+    # size of a difference, or need the paper's scale, and only `fedscale reproduce` judges those.
+    if not verdicts.has_direction(claim):
+        return f"none: see fedscale reproduce {paper.name}"
+    if not baselines:
+        return verdicts.NOT_RUN
+    # Each lead is the method's accuracy minus that of one baseline, for the seeds that both have.
+    leads = [differences.paired(method_scores, baseline).dropna() for baseline in baselines]
+    # The direction holds if all leads are significantly positive. Otherwise, the verdict says that
+    # the claim fails or is undecided.
+    return verdicts.direction(leads)
 
 
 def _claim_rows(
@@ -215,7 +308,8 @@ def _claim_rows(
         rows.append(
             {
                 "id": claim["id"],
-                "where": claim["where"],  # The place in the paper, such as "table 1"
+                # Unlike `query.where`, this is the place in the paper, such as "table 1".
+                "where": claim["where"],
                 "setting": claim["setting"] + suffix,
                 "method": query.method,
                 "claimed": claim["claimed"],
@@ -229,49 +323,6 @@ def _claim_rows(
             }
         )
     return rows
-
-
-class _Measurement(NamedTuple):
-    """The mean accuracies of a claim's method and of its baseline, which is None without runs."""
-
-    accuracy: float
-    baseline_name: str
-    baseline_accuracy: float | None
-
-
-def _measure(
-    query: Query, method_scores: pd.Series, baselines: Mapping[str, pd.Series]
-) -> _Measurement:
-    """Compare a method's accuracies by seed with those of the strongest of the `baselines`."""
-    if not baselines:
-        missing_name = "" if query.against == "best" else query.against
-        return _Measurement(float(method_scores.mean()), missing_name, None)
-    means = {name: _paired_means(method_scores, scores) for name, scores in baselines.items()}
-    # The strongest baseline is the one that the method leads by the least.
-    strongest = max(means, key=lambda name: means[name].baseline - means[name].method)
-    return _Measurement(means[strongest].method, strongest, means[strongest].baseline)
-
-
-def _baseline_scores(finals: pd.DataFrame, query: Query) -> dict[str, pd.Series]:
-    """Return the accuracies by seed of each of the query's possible baselines that has runs."""
-    where = query.where if query.against_where is None else query.against_where
-    names = [query.against]
-    if query.against == "best":
-        names = sorted(set(finals["method"]) - {query.method, _NOT_IN_THE_PAPERS})
-    by_name = {name: _by_seed(finals, name, where) for name in names}
-    return {name: scores for name, scores in by_name.items() if not scores.empty}
-
-
-def _verdict(claim_id: str, method_scores: pd.Series, baselines: list[pd.Series]) -> str:
-    """Judge whether a method leads its baselines, as a claim from `_papers` says.
-
-    The size of the lead is not judged, because a sweep's settings may differ from the paper's.
-    """
-    paper, _, claim = listing.DECLARED[claim_id]
-    if not verdicts.has_direction(claim):
-        return f"none: see fedscale reproduce {paper.name}"
-    leads = [differences.paired(method_scores, baseline).dropna() for baseline in baselines]
-    return verdicts.direction(leads) if leads else verdicts.NOT_RUN
 
 
 def render(table: pd.DataFrame, scale: str, split: str = "test") -> Table:
@@ -305,42 +356,21 @@ def render(table: pd.DataFrame, scale: str, split: str = "test") -> Table:
         shown.add_column(name, overflow="fold")
     for row in table.to_dict("records"):
         no_baseline = pd.isna(row["against_measured"])
+        # The title already names the usual unit, so only other units are shown.
+        published = f"{row['claimed']} {row['unit']}".removesuffix("accuracy %").rstrip()
+        # The verdict is followed by the setting in which it was tested, if one is recorded.
+        verdict = ": ".join(filter(None, (row["verdict"], row["setting_tested"])))
         add_row(
             shown,
             f"{row['id']} ({row['where']})",
             row["setting"],
             row["method"],
-            f"{row['claimed']} {row['unit']}".removesuffix("accuracy %").rstrip(),
+            published,
             f"{row['measured']:.1f}",
             row["against"],
             row["against_claimed"],
             "" if no_baseline else f"{row['against_measured']:.1f}",
             "" if no_baseline else f"{row['measured'] - row['against_measured']:+.1f}",
-            ": ".join(filter(None, (row["verdict"], row["setting_tested"]))),
+            verdict,
         )
     return shown
-
-
-def _by_seed(finals: pd.DataFrame, method: str, where: Mapping[str, Any]) -> pd.Series:
-    """Return a method's final accuracy in percent for each seed."""
-    matches = finals[finals["method"] == method]
-    has_all_settings = where.keys() <= {*matches.columns}
-    matches = select_rows(matches, where) if has_all_settings else matches[:0]
-    return 100 * matches.groupby("seed")["accuracy_mean"].mean()
-
-
-class _Means(NamedTuple):
-    method: float
-    baseline: float
-
-
-def _paired_means(method: pd.Series, baseline: pd.Series) -> _Means:
-    """Return the mean accuracies of a method and its baseline, given series indexed by seed.
-
-    Only shared seeds count if there are any.
-    """
-    seeds = method.index.intersection(baseline.index)
-    if len(seeds):
-        method = method[seeds]
-        baseline = baseline[seeds]
-    return _Means(method=float(method.mean()), baseline=float(baseline.mean()))

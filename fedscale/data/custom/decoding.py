@@ -57,14 +57,19 @@ def decode_image(
             )
         if shrink and size:  # `draft` lets the JPEG decoder scale down to at least this size.
             image.draft(None, (2 * max(size), 2 * max(size)))
+
+        # Rotate the image upright and reduce it to 8 bits. `_values16` returns the rotated pixels
+        # of a 16-bit image, as (H, W) for grey or (H, W, channels), and None for an 8-bit image.
         values = _values16(image)
-        if values is None:  # an 8-bit image
+        if values is None:
             image = ImageOps.exif_transpose(image)
         else:
             reduced = np.minimum(values >> shift, 255).astype(np.uint8)
-            if values.shape[2:] == (4,):  # alpha always spans the full 16 bits
+            has_alpha = values.shape[2:] == (4,)
+            if has_alpha:  # Alpha always spans the full 16 bits, even if the colours do not.
                 reduced[..., 3] = values[..., 3] >> 8
             image = Image.fromarray(reduced)
+
         if image.has_transparency_data:
             image = image.convert("RGBA")
             image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)
@@ -79,6 +84,7 @@ def _file(source: str | bytes) -> Any:
 
 
 def _is_grey16(image: Any) -> bool:
+    # Pillow's mode "I" has 32-bit integers, but a PNG file holds at most 16 bits per channel.
     return bool(image.mode.startswith("I;16") or (image.mode == "I" and image.format == "PNG"))
 
 
@@ -90,9 +96,11 @@ def _colour16(image: Any) -> re.Match[str] | None:
     tiles = getattr(image, "tile", None)
     if not tiles or image.format not in ("PNG", "TIFF"):
         return None
-    # A Pillow tile is (decoder, box, offset, arguments). The arguments are or start with the mode.
+    # Until it decodes an image, Pillow keeps a list of tiles, (decoder, box, offset, arguments).
+    # `arguments` is the raw mode, that is, the file's pixel format, or a tuple that starts with it.
     arguments = tiles[0][3]
-    return _COLOUR16.fullmatch(arguments if isinstance(arguments, str) else arguments[0])
+    raw_mode = arguments if isinstance(arguments, str) else arguments[0]
+    return _COLOUR16.fullmatch(raw_mode)
 
 
 def lossless_source(image: Any) -> Any:
@@ -100,6 +108,7 @@ def lossless_source(image: Any) -> Any:
 
     Pillow would reduce such an image to 8 bits, whereas the bytes can be decoded at full depth.
     """
+    # The method `getbands` identifies a PIL image.
     if not hasattr(image, "getbands") or not _colour16(image):
         return image
     image.fp.seek(0)
@@ -107,26 +116,30 @@ def lossless_source(image: Any) -> Any:
 
 
 def _values16(image: Any) -> np.ndarray | None:
-    """Return a 16-bit image's full-depth pixels after EXIF rotation; None for other images.
-
-    Pillow keeps only the high byte of 16-bit colour values. Decoding the file a second time with
-    the opposite byte order yields the low byte.
-    """
+    """Return a 16-bit image's full-depth pixels after EXIF rotation; None for other images."""
     from PIL import ImageOps
 
     if _is_grey16(image):
         return np.asarray(ImageOps.exif_transpose(image))
-    if not (mode := _colour16(image)):
+    match = _colour16(image)
+    if not match:
         return None
+
+    # Pillow keeps only the high byte of each value in a 16-bit image with several channels. To get
+    # the low bytes too, the file is decoded with another raw mode than its own.
     content = lossless_source(image)
-    channels, byte_order = mode.groups()
+    raw_mode = match[0]  # For example, "RGB;16B"
+    channels, byte_order = match.groups()  # The order is B (big-endian), L (little) or N (native).
     if channels == "LA":
-        # The four bytes of grey and alpha fit into 8-bit RGBA. The grey is then repeated as RGB.
-        return _decode_as(content, "RGBA").view(">u2")[..., [0, 0, 0, 1]]
-    big_endian = byte_order == "B" or (byte_order == "N" and sys.byteorder == "big")
-    low = _decode_as(content, f"{channels};16{'L' if big_endian else 'B'}")
-    raw_mode = mode[0]  # the whole match, which has the file's own byte order
-    return _decode_as(content, raw_mode).astype(np.uint16) << 8 | low
+        # A pixel has two bytes of grey (L) and two of alpha (A). Decoding it as 8-bit RGBA keeps
+        # all four bytes, which are then viewed as two big-endian 16-bit values.
+        grey_and_alpha = _decode_as(content, "RGBA").view(">u2")  # (H, W, 2)
+        return grey_and_alpha[..., [0, 0, 0, 1]]  # RGBA, in which R, G and B are the grey value
+    # With the opposite byte order, the byte that Pillow keeps is the low one.
+    is_big_endian = byte_order == "B" or (byte_order == "N" and sys.byteorder == "big")
+    opposite_order = "L" if is_big_endian else "B"
+    low_bytes = _decode_as(content, f"{channels};16{opposite_order}")
+    return (_decode_as(content, raw_mode).astype(np.uint16) << 8) | low_bytes
 
 
 def _decode_as(content: bytes, raw_mode: str) -> np.ndarray:
@@ -136,17 +149,22 @@ def _decode_as(content: bytes, raw_mode: str) -> np.ndarray:
     image: Any
     with Image.open(BytesIO(content)) as image:
         for index, tile in enumerate(image.tile):
-            # The fourth field of a tile has the decoder's arguments, of which the mode is first.
-            arguments = raw_mode if isinstance(tile[3], str) else (raw_mode, *tile[3][1:])
-            # Tiles are named tuples in recent versions of Pillow, and plain tuples in older ones.
-            image.tile[index] = getattr(tile, "_make", tuple)((*tile[:3], arguments))
+            # Replace the raw mode in the tile's last field, the decoder's arguments.
+            old = tile[3]
+            arguments = raw_mode if isinstance(old, str) else (raw_mode, *old[1:])
+            # The new tile needs the type of the old one. That is a named tuple, which `_make`
+            # creates, in recent versions of Pillow, and a plain tuple in older ones.
+            make_tile = getattr(tile, "_make", tuple)
+            image.tile[index] = make_tile((*tile[:3], arguments))
         return np.asarray(ImageOps.exif_transpose(image))
 
 
 def brightest_value(image: Any) -> int:
     """Return the brightest value of a 16-bit PIL image, or 0 for any other image."""
     values = _values16(image)
-    return 0 if values is None else int(np.atleast_3d(values)[..., :3].max())
+    if values is None:
+        return 0
+    return int(np.atleast_3d(values)[..., :3].max())  # The slice leaves out an alpha channel.
 
 
 def bits_to_drop(most: int) -> int:
@@ -162,7 +180,8 @@ def inspect_image(source: str | bytes) -> tuple[tuple[int, int], int]:
 
     The pixel value is measured only for 16-bit images; it is 0 for 8-bit images.
     """
-    return _inspect(source)[:2]
+    size, brightest, _, _ = _inspect(source)
+    return size, brightest
 
 
 def _inspect(source: str | bytes) -> tuple[tuple[int, int], int, bool, bool]:
@@ -174,17 +193,23 @@ def _inspect(source: str | bytes) -> tuple[tuple[int, int], int, bool, bool]:
 
     with Image.open(_file(source)) as image:
         width, height = image.size
-        colour16 = bool(_colour16(image))
-        brightest = brightest_value(image)  # before getexif, which may load the pixels
+        # These two calls need an undecoded image, so they precede `getexif`, which may decode it.
+        is_colour16 = bool(_colour16(image))
+        brightest = brightest_value(image)
         # These EXIF orientations turn the image by 90 degrees.
-        rotated = image.getexif().get(ExifTags.Base.Orientation, 1) in (5, 6, 7, 8)
+        is_rotated = image.getexif().get(ExifTags.Base.Orientation, 1) in (5, 6, 7, 8)
+        size = (height, width) if is_rotated else (width, height)
         # The further frames of a camera's JPEG file (MPO) are only previews.
-        frames = image.format != "MPO" and getattr(image, "is_animated", False)
-        return (height, width) if rotated else (width, height), brightest, colour16, frames
+        has_frames = image.format != "MPO" and getattr(image, "is_animated", False)
+        return size, brightest, is_colour16, has_frames
 
 
 class _Scan(NamedTuple):
-    """What a pass over all files has found. A brightest value is 0 without such 16-bit images."""
+    """What a pass over all files has found.
+
+    `sizes` counts the images of each (width, height). The brightest values are those of the 16-bit
+    grey images and of the 16-bit colour images; each is 0 if there are no images of that kind.
+    """
 
     sizes: Counter[tuple[int, int]]
     brightest_grey: int = 0
@@ -222,20 +247,22 @@ class Decoder:
         self.grey = self._plain is not None and self._plain.mode == "L"
         scan = self._scan()
 
+        # 16-bit grey and colour images each need some shift to fit into 8 bits, and all images use
+        # the larger one. Without 16-bit images, `needed_shifts` is empty and the shift is unused.
         maxima = scan.brightest_grey, scan.brightest_colour
-        shifts = {bits_to_drop(maximum) for maximum in maxima if maximum}
-        self.shift = max(shifts, default=8)
-        # Earlier releases always dropped 8 bits from colour images. If that gives other pixels,
-        # revision 1 changes the dataset's hash, so that their results are not reused.
-        self.revision = int(scan.brightest_colour > 0 and shifts != {8})
+        needed_shifts = {bits_to_drop(maximum) for maximum in maxima if maximum}
+        self.shift = max(needed_shifts, default=8)
+        # Earlier releases always dropped 8 bits from 16-bit colour images, so their results may be
+        # based on other pixels. `revision` is then 1 instead of 0. It is a part of the dataset's
+        # hash, and thus keeps those results from being reused.
+        differs_from_earlier_releases = scan.brightest_colour > 0 and needed_shifts != {8}
+        self.revision = int(differs_from_earlier_releases)
 
-        # Choose the most common size, and the smallest one in a tie.
-        self.size, most_common_count = min(scan.sizes.items(), key=lambda item: (-item[1], item[0]))
-        self.resized = len(encoded) - most_common_count
+        # Each item is (size, count). This finds the most common size, and the smallest in a tie.
+        common_size, common_count = min(scan.sizes.items(), key=lambda item: (-item[1], item[0]))
         self.side = side
-        if side:
-            self.size = (side, side)
-            self.resized = 0
+        self.size = (side, side) if side else common_size
+        self.resized = 0 if side else len(encoded) - common_count
 
         self.notes: list[str] = []
         if scan.multi_frame_count:
@@ -254,6 +281,7 @@ class Decoder:
             return _Scan(Counter({self._plain.size: len(self.encoded)}))
         sizes: Counter[tuple[int, int]] = Counter()
         brightest_grey = brightest_colour = multi_frame_count = 0
+        # `_blocks` applies `_inspect` to every file, and yields the results in lists.
         for block in self._blocks(_inspect, "Checking images"):
             for size, brightest, is_colour16, has_frames in block:
                 multi_frame_count += has_frames
@@ -278,6 +306,7 @@ class Decoder:
             decode = partial(decode_image, size=self.size, shift=self.shift, shrink=bool(self.side))
             yield from map(np.stack, self._blocks(decode, "Decoding images"))
             return
+        # The fast PNG decoder returns the bytes of each image's grey or RGB pixels.
         width, height = self.size
         threaded = width * height >= _MIN_THREADED_PIXELS
         for block in self._blocks(self._plain.decode, "Decoding images", threaded):
@@ -297,10 +326,15 @@ class Decoder:
         return track(starts, title, console=console, transient=True)
 
     def _blocks(self, work: Any, title: str, threaded: bool = True) -> Iterator[list[Any]]:
-        """Yield the results of `work` for each block of files; then report all broken files."""
+        """Apply `work` to each file's path or bytes, and yield the results in lists of `BLOCK`.
+
+        Raises:
+            BadDataError: `work` has failed on some files. All files are tried before this is
+                raised, so that the message can count them.
+        """
         broken: list[str] = []
 
-        def decode(number: int) -> Any:
+        def process(number: int) -> Any:
             try:
                 return work(self.encoded.get(number))
             except MemoryError:
@@ -312,9 +346,9 @@ class Decoder:
         with ThreadPoolExecutor(self.threads) as pool:
             for start in self._starts(title):
                 numbers = range(start, min(start + BLOCK, len(self.encoded)))
-                decoded = list(pool.map(decode, numbers) if threaded else map(decode, numbers))
+                results = list(pool.map(process, numbers) if threaded else map(process, numbers))
                 if not broken:  # After a failure, the loop only collects the other broken files.
-                    yield decoded
+                    yield results
         if broken:
             raise BadDataError(
                 f"{len(broken):,} of {len(self.encoded):,} files are not readable 8-bit or 16-bit "
