@@ -1,8 +1,9 @@
 """The stages of a round, and the workers among which they are split.
 
-The orchestrator is the process that directs a run. For each round, it calls `select`, `broadcast`,
-`train`, `aggregate` and `finish`. These stages start calls on the workers, the processes that
-simulate the M clients, and pass references to the results on to the next stage.
+The workers are the processes that simulate the clients, and the orchestrator is the process that
+directs them. For each round, the orchestrator calls the five methods of `Stages` in the order
+`select`, `broadcast`, `train`, `aggregate` and `finish`. Each of these stages starts calls on the
+`Workers`, and passes references to their results on to the next stage.
 """
 
 from __future__ import annotations
@@ -29,11 +30,14 @@ class Workers:
     """A run's workers, as the orchestrator sees them.
 
     Attributes:
-        samples: (M,), the number of training samples of every client.
+        pool: starts calls on the workers, which it identifies by their index.
+        samples: the number of training samples of every client.
         chunk: the number of clients that a worker processes at a time.
-        dense: whether custom components need all clients at once.
-        versions: the older global models from which asynchronous clients are still training.
-        has_live_nodes: whether gossip nodes stay alive between exchanges; None until it is known.
+        dense: whether a custom component needs all of a worker's clients at once, not in chunks.
+        versions: the older global models from which asynchronous clients are still training, by
+            version number. Only `AsyncServerStages` fills this dictionary.
+        has_live_nodes: whether gossip clients keep their tensors on the device between the message
+            exchanges of a round. It is None until `LiveGossipStages` has decided this.
     """
 
     run: RunConfig
@@ -57,9 +61,10 @@ class Workers:
         return scheduling.by_owner(ids, self.layout)
 
     def fetch(self, method: Method, ids: np.ndarray, recipient: int) -> list[Future]:
-        """Call `method` on the workers that store clients `ids`, and return result references.
+        """Collect the data of the clients `ids` for the worker with the index `recipient`.
 
-        The worker `recipient` is skipped, because it already has its own clients' state.
+        Every other worker that stores some of these clients calls `method` with their IDs, and the
+        references to the results are returned. The recipient already has its own clients' state.
         """
         return [
             self.pool.call(index, method, owned)
@@ -70,10 +75,16 @@ class Workers:
 
 @dataclass
 class Stages(ABC, Generic[Updates]):
-    """How one kind of protocol runs a round. Only an algorithm's `select` makes a stage wait.
+    """How one kind of protocol, such as server-based training or gossip, runs a round.
+
+    The stages start their calls without waiting for the results. The exception is an algorithm that
+    chooses its own clients or neighbours, for whose choice `select` has to wait.
+
+    The stages run once per step. A step is normally a whole round, but a round in which the clients
+    exchange messages several times has one step per exchange.
 
     Attributes:
-        step: the round's plan: the clients that train, and the aggregation weights.
+        step: the plan of the step: the clients that train, and the aggregation weights.
         reports: collects references to the losses, bytes and durations of every worker call.
     """
 
@@ -86,28 +97,37 @@ class Stages(ABC, Generic[Updates]):
         return self.workers.by_owner(self.step.cohort.ids)
 
     def broadcast(self, cohort: list[np.ndarray]) -> list[Future]:
-        """Return what each worker's clients need besides the models that it already has."""
+        """Return one message per worker, with what its clients need in order to train.
+
+        By default, every message is None, because the workers already have their clients' models.
+        """
         return [None] * len(cohort)
 
     @abstractmethod
     def train(self, cohort: list[np.ndarray], messages: list[Future]) -> Updates:
-        """Train the clients, and pass their updates through the run's transforms."""
+        """Train the clients, and apply any privacy, compression or attack to their updates."""
 
     @abstractmethod
     def aggregate(self, updates: Updates) -> list[Future]:
-        """Combine the updates; return the arguments with which every worker ends the round."""
+        """Combine the updates, and return the `results` that `finish` gives to every worker."""
 
     def finish(self, results: list[Future]) -> None:
-        """Store the new shared model, and discard optimizer state that no later round needs."""
+        """Make every worker store the results, and discard what no later step needs.
+
+        The first of the `results` is the new shared model. The others, if any, hold the new state
+        of clients that were trained on another worker than the one that stores them.
+        """
         step = self.step
-        # The moments are the optimizer state. A step may ask to keep them for the next one
-        # (`remember`), and a run for all rounds (`carry`). A step without training leaves them.
-        keeps_moments = step.remember or self.workers.run.optimizer.carry
-        drop_moments = step.train and not keeps_moments
-        # `results` has the new shared model, and then any state of clients that another worker
-        # has trained.
-        self.reports += self.workers.call_all("finish_step", drop_moments, *results)
-        # After the last of several exchanges of messages, discard the models kept between them.
+        # The clients' optimizer state is discarded after training, unless the protocol continues it
+        # in the next step (`remember`) or the user keeps it for the whole run (`carry`).
+        keeps_optimizer_state = step.remember or self.workers.run.optimizer.carry
+        drops_optimizer_state = step.train and not keeps_optimizer_state
+        # The string is the name of a method of `ClientWorker`.
+        self.reports += self.workers.call_all("finish_step", drops_optimizer_state, *results)
+
+        # Clients keep their models between the exchanges of a round, and `_end_exchanges` discards
+        # those copies. This step is exchange number `exchange` of `exchanges`, counted from 1.
         position = step._position
-        if position.exchanges > 1 and position.exchange == position.exchanges:
+        is_last_of_several = position.exchanges > 1 and position.exchange == position.exchanges
+        if is_last_of_several:
             self.reports += self.workers.call_all("_end_exchanges")

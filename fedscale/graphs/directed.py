@@ -1,8 +1,8 @@
 """Directed topologies and their push-sum weights. An arc (u, v) means that u sends to v.
 
-A class's `key` is its value of `graph.name`, and `run.regime` is the communication protocol. A
-custom topology overrides `Graph.draw` to return a NetworkX graph or a mixing matrix. The built-in
-ones never override that method.
+The classes are the built-in directed topologies, and each one's `key` is its value of `graph.name`.
+`push_matrix` turns any topology, directed or not, into the mixing matrix of the push-sum protocol.
+The two `require_*` functions check that a run's topology suits its protocol, `run.regime`.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ class Directed(Graph):
         raise NotImplementedError
 
     def _draw_edges(self, clients: int, rng: np.random.Generator) -> EdgeList:
+        """Return the arcs of round 1 as undirected links, for protocols other than push-sum."""
         return EdgeList.from_pairs(clients, self.arcs(clients, 1))
 
     @property
@@ -59,7 +60,8 @@ class Directed(Graph):
         """Reject a graph with one-way edges unless the run uses push-sum, which supports them."""
         if run.regime.key != "push_sum" and self.readable:
             links = _adjacency(run.data.clients, self.arcs(run.data.clients, 1))
-            if (links != links.T).nnz:
+            has_one_way_edge = (links != links.T).nnz > 0
+            if has_one_way_edge:
                 raise _needs_symmetry(run)
 
 
@@ -91,8 +93,12 @@ class Exponential(Directed):
 
     def arcs(self, clients: int, round: int) -> np.ndarray:
         """Return a round's (sender, receiver) pairs, whose IDs differ by powers of two."""
-        hops = [2**power for power in range(max(1, (clients - 1).bit_length()))]
-        return _hops(clients, [hops[(round - 1) % len(hops)]] if self.one_peer else hops)
+        # The distances are the powers of two below `clients`, such as 1, 2 and 4 for 8 clients.
+        num_distances = max(1, (clients - 1).bit_length())
+        distances = [2**power for power in range(num_distances)]
+        if self.one_peer:
+            return _hops(clients, [distances[(round - 1) % num_distances]])
+        return _hops(clients, distances)
 
 
 def _hops(clients: int, distances: list[int]) -> np.ndarray:
@@ -117,23 +123,31 @@ class GivenEdges(Directed):
     """Whether an edge carries messages only from its first client to its second."""
 
     _names: NodeNames | None = NodeNames()
-    """The names that the edges may use; None if the data is not on this machine."""
+    """The client names that the edges may use instead of IDs, which `_for_data` sets.
+
+    The default has no names, which suits clients that only have IDs. None means that the names are
+    unknown, because the data is not on this machine.
+    """
 
     @model_validator(mode="before")
     @classmethod
     def _identify_file(cls, values: Any) -> Any:
+        """Make the path in `file` absolute, and set `sha256`."""
         return with_file_hash(values, "graph")
 
     def _for_data(self, data: Data) -> Graph:
-        """Return a copy that knows the clients' names, if the dataset defines its own clients."""
-        # Clients that come from partitioning a dataset have only numbers, and so no names.
+        """Return this topology with the names of the data's clients; `RunConfig` calls this."""
+        # Natural clients are those that the dataset defines, such as hospitals. Clients that come
+        # from partitioning a dataset have only IDs.
         names = data._names_in_data() if data._keeps_natural_clients else []
         if names is None:  # The data is not on this machine.
-            if self._names == NodeNames():  # the empty default
+            if self._names == NodeNames():  # This empty default means that no names were found.
                 return self._with_names(None)
-            return self  # Names that were found where the run was planned stay valid.
+            return self  # The names from the machine that planned the run stay valid.
+
+        # `data.test_client` names the clients that form the test set instead of training. The
+        # index finds each one's position in `names`, even if its case or punctuation differs.
         index = NameIndex(names)
-        # `data.test_client` names the clients that form the test set instead of training.
         test_names = data.client_splits._test_names if names else []
         held_out = tuple(names[index.number(name)] for name in test_names)
         training = tuple(name for name in names if name not in held_out)
@@ -142,6 +156,7 @@ class GivenEdges(Directed):
     def _with_names(
         self, training: tuple[str, ...] | None, held_out: tuple[str, ...] = ()
     ) -> GivenEdges:
+        """Return a copy with these client names, or with unknown ones if `training` is None."""
         named = self.model_copy()
         named._names = None if training is None else NodeNames(training, held_out)
         return named
@@ -153,6 +168,7 @@ class GivenEdges(Directed):
     @property
     def readable(self) -> bool:
         """Whether the clients' names are known, and any file still matches its recorded hash."""
+        # If the edges are given as text, both hashes are "".
         return self._names is not None and file_hash(self.file) == self.sha256
 
     def arcs(self, clients: int, round: int) -> np.ndarray:
@@ -177,10 +193,11 @@ def _adjacency(clients: int, arcs: np.ndarray) -> csr_array:
     """
     from scipy.sparse import csr_array
 
-    senders, receivers = np.concatenate([arcs, _hops(clients, [0])]).T
+    self_loops = _hops(clients, [0])
+    senders, receivers = np.concatenate([arcs, self_loops]).T
     links = csr_array((np.ones(len(senders)), (receivers, senders)), shape=(clients, clients))
     links.sum_duplicates()
-    links.data[:] = 1
+    links.data[:] = 1  # An arc that is listed several times counts once.
     return links
 
 
@@ -188,17 +205,22 @@ def _directed_arcs(run: RunSettings, round: int) -> np.ndarray | None:
     """Return a round's (sender, receiver) pairs before link failures; None if undirected."""
     graph = run.graph
     clients = run.data.clients
+    # A custom topology overrides `Graph.draw`, which the built-in ones never do.
     is_built_in = type(graph).draw is Graph.draw
     if is_built_in:
         return graph.arcs(clients, round) if isinstance(graph, Directed) else None
-    # A fixed graph is drawn from the same random stream in every round.
-    drawn = draw_graph(graph, clients, run.stream("graph", round if graph.resample else 0))
+
+    # Unless the graph is resampled, every round draws it with the same random numbers.
+    rng = run.stream("graph", round if graph.resample else 0)
+    drawn = draw_graph(graph, clients, rng)  # a NetworkX graph or a mixing matrix
     if not isinstance(drawn, nx.Graph):
         raise ValueError(
             f"{graph.as_setting}: draw() returned a matrix, but {run.regime.as_setting} computes "
             "its own mixing weights; return a networkx.DiGraph instead"
         )
-    return np.array(list(drawn.edges()), np.int64).reshape(-1, 2) if drawn.is_directed() else None
+    if not drawn.is_directed():
+        return None
+    return np.array(list(drawn.edges()), np.int64).reshape(-1, 2)
 
 
 def push_matrix(run: RunSettings, round: int) -> csr_array:
@@ -207,15 +229,19 @@ def push_matrix(run: RunSettings, round: int) -> csr_array:
     Each client splits its weight equally between itself and its links that have not failed.
     """
     arcs = _directed_arcs(run, round)
-    if arcs is None:  # Each undirected link that has not failed becomes two arcs.
+    if arcs is None:
+        # The graph is undirected. `round_edges` omits its failed links, and each of the others
+        # becomes two arcs.
         pairs = round_edges(run, round).pairs
         arcs = np.concatenate([pairs, pairs[:, ::-1]])
-    elif run.graph.link_drop:
+    elif run.graph.link_drop:  # Each distinct arc fails with this probability.
         arcs = np.unique(arcs, axis=0)
-        arcs = arcs[run.stream("link_drop", round).random(len(arcs)) >= run.graph.link_drop]
+        survives = run.stream("link_drop", round).random(len(arcs)) >= run.graph.link_drop
+        arcs = arcs[survives]
     links = _adjacency(run.data.clients, arcs)
-    # Divide each entry by the number of entries in its column, which belongs to the sender.
-    links.data /= np.bincount(links.indices)[links.indices]
+    senders = links.indices  # In a CSR matrix, this is the column of each stored entry.
+    out_degrees = np.bincount(senders)  # These include the self-loops.
+    links.data /= out_degrees[senders]
     return links
 
 
@@ -227,30 +253,41 @@ def require_strongly_connected(run: RunSettings) -> None:
     graph = run.graph
     clients = run.data.clients
     if isinstance(graph, Directed):
-        can_check = graph.readable
-    else:
-        # The draw is None for a built-in undirected graph, and for a custom `draw` that fails.
-        can_check = first_custom_draw(run) is not None
-    if not can_check:
+        if not graph.readable:
+            return
+    elif first_custom_draw(run) is None:
+        # The graph is built in and undirected, or its custom `draw` fails, which the run reports.
         return
-    # `links` accumulates the arcs of successive rounds, until they connect all clients.
+
+    # `links` accumulates the arcs of successive rounds, until they connect all clients. That is the
+    # case once every client has both a path to client 0 and a path from it.
     links = _adjacency(clients, np.empty((0, 2), np.int64))
     for round in range(1, CONNECTING_ROUNDS + 1):
-        if (arcs := _directed_arcs(run, round)) is None:
+        arcs = _directed_arcs(run, round)
+        if arcs is None:  # The custom graph is undirected.
             return
         links = links + _adjacency(clients, arcs)
-        # A row of `links` lists a client's senders, so a search of it follows the arcs backwards.
+        # The rows of `links` are receivers, so a search of it goes against the direction of the
+        # arcs, and a search of its transpose follows them.
         no_path_to_0 = _unreachable_from_0(links, clients)
         no_path_from_0 = _unreachable_from_0(links.T, clients)
-        if not len(no_path_to_0) and not len(no_path_from_0):
+        if len(no_path_to_0) == 0 and len(no_path_from_0) == 0:
             return
-    sender, receiver = (0, no_path_from_0[0]) if len(no_path_from_0) else (no_path_to_0[0], 0)
+    if len(no_path_from_0):
+        raise _missing_path(run, sender=0, receiver=int(no_path_from_0[0]))
+    raise _missing_path(run, sender=int(no_path_to_0[0]), receiver=0)
+
+
+def _missing_path(run: RunSettings, sender: int, receiver: int) -> ValueError:
+    """Return the error for two clients without a path, with their names if these are known."""
+    graph = run.graph
     ends = f"client {sender} to client {receiver}"
-    if isinstance(graph, GivenEdges) and graph._names and len(graph._names.training) == clients:
-        ends = with_names(ends, graph._names.training)
-        if graph._names.held_out:
-            ends += f" once data.test_client removes {' and '.join(graph._names.held_out)}"
-    raise ValueError(
+    names = graph._names if isinstance(graph, GivenEdges) else None
+    if names is not None and len(names.training) == run.data.clients:
+        ends = with_names(ends, names.training)  # "client 2" becomes "client 2 (oslo)".
+        if names.held_out:
+            ends += f" once data.test_client removes {' and '.join(names.held_out)}"
+    return ValueError(
         f"{graph.as_setting}: the graph is not strongly connected, because no path leads from "
         f"{ends}; add the missing edges"
     )
@@ -269,17 +306,19 @@ def require_undirected(run: RunSettings) -> None:
 
     Custom protocols are not checked.
     """
-    if run.regime.origin:  # Only a custom class has an origin.
+    if run.regime.origin:  # This is where a custom class was loaded from; None if it is built in.
         return
-    # A topology that overrides `network` need not build its graph from the result of `draw`.
+    # `Graph.network` builds the graph from the result of `draw`. If a topology overrides it, that
+    # result may not be the graph that the run uses.
     if type(run.graph).network is not Graph.network:
         return
-    drawn = first_custom_draw(run)  # a NetworkX graph, a matrix or None
+    drawn = first_custom_draw(run)  # a NetworkX graph, a matrix, or None if there is no draw
     if hasattr(drawn, "is_directed") and drawn.is_directed():
         raise _needs_symmetry(run)
 
 
 def _needs_symmetry(run: RunSettings) -> ValueError:
+    """Return the error for a directed graph under a protocol that needs two-way links."""
     is_edge_list = isinstance(run.graph, GivenEdges)
     remedy = "set graph.directed=false" if is_edge_list else "an undirected graph"
     return ValueError(

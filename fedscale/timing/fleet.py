@@ -1,10 +1,8 @@
 """The clients' simulated devices, and the computation and communication cost of training.
 
-`run.devices` is the component that describes the hardware, and `local` the one with the settings of
-local training: `epochs`, `batch_size`, and `steps`, a limit on mini-batches (0 for none).
-
-A `Fleet` draws each client's device from that component, which it keeps as `settings`.
-`Fleet.device` gives the `Rates` of one client, and `Fleet.devices` those of several.
+A `Fleet` draws each client's hardware from the run's `devices.*` settings, and tells the simulated
+clock how fast a client is and when it is online. The functions at the end count the samples of a
+local update, and compute when transfers over a shared link end.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from fedscale.timing.devices import Device, Devices, effective_devices
 
 BYTES_PER_MBIT = 125_000
 PERIODS_PER_DRAW = 256
-"""A client is online or offline for whole periods. One generator draws the states of this many."""
+"""A client is online or offline for whole periods, which are drawn in blocks of this many."""
 CACHED_DEVICES = 2**17
 """The most devices kept in memory. Any other is drawn again from its seed, with the same result."""
 CENTRAL_SERVER = -1
@@ -46,7 +44,8 @@ class Workload:
         message_bytes: the size of a client's message, after any compression.
         model_bytes: the size of the server's broadcast.
         links: rows of (sender, receiver, bytes) for the clients whose messages differ by receiver.
-        delays: rows of (ID, bytes sent, bytes received, operations) that follow the exchange.
+        delays: rows of (ID, bytes sent, bytes received, operations) for what a client or the server
+            does besides training and sending updates, such as computing in `aggregate`.
     """
 
     gradient_flops: float
@@ -79,15 +78,17 @@ class Fleet:
     ) -> None:
         """Set up a run's simulated devices; `samples` holds each client's training set size.
 
-        `devices` replaces the run's component once it has been matched to the dataset's clients.
+        The hardware settings are `run.devices`, unless the caller passes a version of them,
+        `devices`, that it has matched to the dataset's clients.
         """
         self.run = run
         self.samples = samples
+        # `effective_devices` is `run.devices` with the settings that do not apply reset.
         self.settings = devices or effective_devices(run)
-        # In bytes per second. A `server_bandwidth` of 0 means unlimited.
+        # The server's rate is in bytes per second. A `server_bandwidth` of 0 means unlimited.
         self.server_rate = self.settings.server_bandwidth * BYTES_PER_MBIT or math.inf
         self.device = lru_cache(CACHED_DEVICES)(self._draw)
-        """Returns the `Rates` of one client, given its ID."""
+        """`device(client)` returns the `Rates` of one client, and `devices(ids)` those of many."""
         # The speed varies between updates with `jitter`, or with a custom `slowdown` method.
         self._has_slowdown = bool(self.settings.jitter) or overrides_hook(self.settings, "slowdown")
 
@@ -118,6 +119,7 @@ class Fleet:
 
     def devices(self, ids: np.ndarray) -> Rates:
         """Return the speed, bandwidth, latency and availability of clients `ids` as arrays."""
+        # The table has a row per client and a column per field, even if `ids` is empty.
         table = np.array(list(map(self.device, ids.tolist()))).reshape(-1, len(Rates._fields))
         return Rates(*table.T)
 
@@ -143,20 +145,25 @@ class Fleet:
         """Return the earliest simulated time ≥ `time` at which a client is online; inf if never."""
         availability = self.device(client).availability
         period = self.settings.period
-        if availability in (0, 1):
-            return time if availability else math.inf
+        if availability == 0:
+            return math.inf
+        if availability == 1:
+            return time
         current_period = int(time // period)
-        has_ended = (current_period + 1) * period <= time  # Division may round a boundary down.
-        current_period += has_ended
-        # The states are drawn in blocks of periods. The search starts within the current block.
-        block, skipped = divmod(current_period, PERIODS_PER_DRAW)
+        # At the very start of a period, floating-point division may give the previous one.
+        has_ended = (current_period + 1) * period <= time
+        current_period += has_ended  # True counts as 1.
+        # Search from the current period on, block by block. A block's seed is its number and the
+        # client's ID, so every call sees the same states.
+        block, offset = divmod(current_period, PERIODS_PER_DRAW)
         while True:
-            online = self.stream("online", block, client).random(PERIODS_PER_DRAW) < availability
-            if online[skipped:].any():
-                first_online = block * PERIODS_PER_DRAW + skipped + int(online[skipped:].argmax())
+            is_online = self.stream("online", block, client).random(PERIODS_PER_DRAW) < availability
+            remaining = is_online[offset:]
+            if remaining.any():
+                first_online = block * PERIODS_PER_DRAW + offset + int(remaining.argmax())
                 return max(time, first_online * period)
-            block = block + 1
-            skipped = 0
+            block += 1
+            offset = 0
 
     def require_available(self) -> None:
         """Raise a SimulationError if no client is ever online."""
@@ -168,7 +175,9 @@ class Fleet:
 
     def shuffled(self, rng: np.random.Generator) -> Iterator[int]:
         """Yield all clients in random order at constant cost each (a lazy Fisher–Yates shuffle)."""
-        # The shuffled array is implicit: position i holds client i, unless `moved` has another.
+        # The clients that have not been drawn yet are at the positions 0 to `last` of an implicit
+        # array, in which position i holds client `moved.get(i, i)`. Each step yields the client at
+        # a random position, and fills that gap with the client at `last`.
         moved: dict[int, int] = {}
         for last in reversed(range(len(self.samples))):
             position = int(rng.integers(last + 1))
@@ -187,35 +196,47 @@ class Fleet:
 
         `samples` is the number of training samples that each client has time to process.
         """
-        sizes = np.maximum(1, self.samples[ids])  # the sizes of the training sets, not the budgets
-        batch = self.run.local.batch_size
-        # The small constant keeps a rounding error from costing a whole sample.
-        allowed = np.clip(samples + 1e-6, 0, self.processed(ids)).astype(np.int64)
-        epochs, rest = np.divmod(allowed, sizes)
-        batches_per_epoch = -(-sizes // batch)  # Rounded up
-        return np.asarray(epochs * batches_per_epoch + rest // batch)
+        dataset_sizes = np.maximum(1, self.samples[ids])
+        batch_size = self.run.local.batch_size
+        # The budget is rounded down to whole samples, and cannot exceed a full local update. The
+        # small constant keeps a rounding error from turning 31.9999999 into 31.
+        budget = np.clip(samples + 1e-6, 0, self.processed(ids)).astype(np.int64)
+        full_epochs, extra_samples = np.divmod(budget, dataset_sizes)
+        batches_per_epoch = -(-dataset_sizes // batch_size)  # This division rounds up.
+        return np.asarray(full_epochs * batches_per_epoch + extra_samples // batch_size)
 
 
 def processed_samples(local: Any, sizes: Any, limits: Any = None) -> Any:
-    """Return the samples that clients of the given `sizes` process within `limits` mini-batches."""
+    """Return how many samples clients with datasets of the given `sizes` process in one update.
+
+    `local` holds the settings of local training. A client trains for `local.epochs` epochs, but
+    stops after `limits` mini-batches or, if that is None, after `local.steps` (0 means no limit).
+    """
     if limits is None and not local.steps:
         return sizes * local.epochs
-    per_epoch = np.maximum(1, -(-sizes // local.batch_size))  # Mini-batches, rounded up
+    batches_per_epoch = np.maximum(1, -(-sizes // local.batch_size))  # This division rounds up.
     max_batches = local.steps if limits is None else limits
-    full_epochs, extra_batches = np.divmod(max_batches, per_epoch)
-    return np.minimum(full_epochs * sizes + extra_batches * local.batch_size, sizes * local.epochs)
+    # Only the last mini-batch of an epoch can be smaller, so the extra ones are all full.
+    full_epochs, extra_batches = np.divmod(max_batches, batches_per_epoch)
+    within_limit = full_epochs * sizes + extra_batches * local.batch_size
+    return np.minimum(within_limit, sizes * local.epochs)
 
 
 def step_samples(local: Any, step: Step, ids: Any, sizes: np.ndarray) -> np.ndarray:
-    """Return the samples that the clients `ids`, of the given `sizes`, train on in a step."""
-    # If clients mix after every mini-batch, the step trains only on mini-batch number `batch`,
-    # counted from 1. Otherwise `batch` is 0.
-    if batch := step._position.batch:
-        per_epoch = np.maximum(1, -(-sizes // local.batch_size))  # Mini-batches, rounded up
-        used_in_epoch = (batch - 1) % per_epoch * local.batch_size
-        return np.minimum(local.batch_size, sizes - used_in_epoch)  # The last one can be smaller.
-    limits = None if step.step_limits is None else step.step_limits.at(ids)
-    return np.asarray(processed_samples(local, sizes, limits))
+    """Return how many samples the clients `ids`, with datasets of these `sizes`, train on.
+
+    `step` is the plan of a round, or of one mini-batch if clients mix their models after each.
+    """
+    batch_number = step._position.batch  # Mini-batches count from 1, and 0 means a whole round.
+    if batch_number == 0:
+        # The protocol may limit each client's number of mini-batches, for example by a deadline.
+        limits = None if step.step_limits is None else step.step_limits.at(ids)
+        return np.asarray(processed_samples(local, sizes, limits))
+    # With 70 samples and a batch size of 32, the mini-batches have 32, 32, 6, 32, 32, 6... samples.
+    batches_per_epoch = np.maximum(1, -(-sizes // local.batch_size))  # This division rounds up.
+    index_in_epoch = (batch_number - 1) % batches_per_epoch
+    left_in_epoch = sizes - index_in_epoch * local.batch_size
+    return np.minimum(local.batch_size, left_in_epoch)
 
 
 def queue_ends(starts: np.ndarray, durations: Any) -> np.ndarray:
@@ -225,10 +246,15 @@ def queue_ends(starts: np.ndarray, durations: Any) -> np.ndarray:
     order of arrival.
     """
     order = np.argsort(starts, kind="stable")
-    durations = np.broadcast_to(durations, starts.shape)[order]
-    busy = durations.cumsum()
+    sorted_durations = np.broadcast_to(durations, starts.shape)[order]
+    # A transfer ends at the total time for which the link has been busy, its own duration included,
+    # plus the total time for which the link has been idle before it.
+    busy_after = sorted_durations.cumsum()
+    busy_before = busy_after - sorted_durations
+    # A transfer cannot begin before its start, so the link has by then been idle for at least
+    # `start − busy_before`. Idle time never decreases, which gives the running maximum. For the
+    # starts (0, 1, 9) and durations of 2, the idle times are (0, 0, 5) and the ends (2, 4, 11).
+    idle_before = np.maximum.accumulate(starts[order] - busy_before)
     ends = np.empty(len(starts))
-    # This solves end[i] = max(start[i], end[i − 1]) + duration[i]. The running maximum is the total
-    # time for which the link has been idle before each transfer.
-    ends[order] = busy + np.maximum.accumulate(starts[order] - (busy - durations))
+    ends[order] = busy_after + idle_before
     return ends

@@ -1,7 +1,8 @@
 """Compute the eigenvalues and the node order needed for spectral bisection of a graph.
 
 Nodes are sorted by the Fiedler vector, the eigenvector of the second largest eigenvalue λ₂ of the
-normalized weight matrix.
+normalized weight matrix. That matrix has its eigenvalues in [−1, 1]. The largest is always 1, and
+is called trivial because it says nothing about the graph.
 """
 
 from __future__ import annotations
@@ -21,9 +22,6 @@ LANCZOS = 200
 
 _TIE = 1e-9
 """Tolerance within which eigenvalues are considered equal."""
-
-_DEFLATED = 3.0
-"""Shift that moves the trivial eigenvalue 1 below all others, which lie in [−1, 1]."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -58,20 +56,25 @@ def spectrum(A: Matrix) -> Spectrum:
     """
     n = A.shape[0]
     B, sqrt_degrees = _normalised(A)
-    # The centred node indices are a fixed reference vector, which makes the result reproducible.
-    reference = np.arange(n) - (n - 1) / 2
     if n == 1:
         return Spectrum(1.0, 1.0, np.zeros(1, dtype=int))
-    extremes = _lanczos(B, reference) if n > LANCZOS else None
-    if extremes is None:
-        extremes = _full_decomposition(B, sqrt_degrees)
-    lambda2, lambda_min, eigenspace = extremes
+    # An eigenvector is not unique. This fixed vector, the centred node indices, decides which one
+    # is used, so that the result is reproducible.
+    reference = np.arange(n) - (n - 1) / 2
+    solution = None
+    if n > LANCZOS:
+        solution = _lanczos(B, reference)
+    if solution is None:  # The graph is small, or Lanczos iteration has failed.
+        solution = _full_decomposition(B, sqrt_degrees)
+    # `eigenspace` has one column for each independent eigenvector of λ₂.
+    lambda2, lambda_min, eigenspace = solution
     eigenvector = _direction(eigenspace, reference)
     # Multiplying by D^(−½) undoes the normalization. Isolated nodes get the entry 0.
     fiedler = np.divide(eigenvector, sqrt_degrees, out=np.zeros(n), where=sqrt_degrees > 0)
     entries = np.round(fiedler / (np.linalg.norm(fiedler) or 1.0), 9)
-    # `lexsort` sorts by its last key first.
-    return Spectrum(lambda2, lambda_min, np.lexsort((np.arange(n), entries)))
+    # `lexsort` sorts by its last key first, so the node index only breaks ties.
+    order = np.lexsort((np.arange(n), entries))
+    return Spectrum(lambda2, lambda_min, order)
 
 
 def _normalised(A: Matrix) -> tuple[Matrix, np.ndarray]:
@@ -83,6 +86,7 @@ def _normalised(A: Matrix) -> tuple[Matrix, np.ndarray]:
     if not issparse(A):
         return A * scale[:, None] * scale + np.diag(isolated.astype(float)), sqrt_degrees
 
+    # For a sparse matrix, scale the stored entries, and append the isolated nodes' self-loops.
     entries = A.tocoo()
     rows, columns = entries.coords
     scaled = entries.data * scale[rows] * scale[columns]
@@ -98,22 +102,26 @@ def _full_decomposition(B: Matrix, sqrt_degrees: np.ndarray) -> tuple[float, flo
     # `u` is the unit eigenvector of the trivial eigenvalue 1. Without edges, any vector is one.
     u = sqrt_degrees / np.linalg.norm(sqrt_degrees) if sqrt_degrees.any() else np.full(n, n**-0.5)
     dense = B.toarray() if issparse(B) else B
-    values, vectors = np.linalg.eigh(dense - _DEFLATED * np.outer(u, u))
-    # `values` ascends. The shifted trivial eigenvalue is first, so the smallest proper one is
-    # second, and λ₂ is last.
-    return float(values[-1]), float(values[1]), vectors[:, values > values[-1] - _TIE]
+    # Subtracting 3·uuᵀ changes the eigenvalue of `u` from 1 to −2, below all others, and leaves the
+    # others as they are. This separates `u` from the eigenvectors of λ₂ even if λ₂ is 1 too.
+    values, vectors = np.linalg.eigh(dense - 3.0 * np.outer(u, u))
+    # `values` is sorted in ascending order, so it reads −2, λ_min, ..., λ₂.
+    lambda2 = values[-1]
+    lambda_min = values[1]
+    belongs_to_lambda2 = values > lambda2 - _TIE
+    return float(lambda2), float(lambda_min), vectors[:, belongs_to_lambda2]
 
 
 def _lanczos(B: Matrix, reference: np.ndarray) -> tuple[float, float, np.ndarray] | None:
     """Return B's second largest and smallest eigenvalues, and the eigenvector of the former.
 
-    Lanczos iteration starts from the vector `reference`. Return None if it does not converge or the
-    second largest eigenvalue is repeated.
+    Lanczos iteration starts from the vector `reference`. Return None if it does not converge. Also
+    return None if λ₂ is repeated, because the iteration may then find only part of its eigenspace.
     """
     n = len(reference)
+    # Lanczos iteration finds only eigenvectors that are not orthogonal to its start vector. A small
+    # fixed perturbation lets it also find those that are orthogonal to `reference`.
     perturbation = np.cos(np.arange(n) + 1.0)
-    # Lanczos only finds eigenspaces that overlap the start vector. The perturbation exposes those
-    # that are orthogonal to the node indices.
     unit_reference = reference / np.linalg.norm(reference)
     start = unit_reference + 1e-6 * perturbation / np.linalg.norm(perturbation)
     try:
@@ -127,24 +135,31 @@ def _lanczos(B: Matrix, reference: np.ndarray) -> tuple[float, float, np.ndarray
     lambda_min = values[order[0]]
     lambda2 = values[order[-2]]  # The largest eigenvalue is the trivial 1.
     lambda3 = values[order[-3]]
+    # λ₂ is repeated if it equals the eigenvalue below it, or the trivial one above it.
     is_repeated = lambda2 - lambda3 < _TIE or lambda2 > 1 - _TIE
     if is_repeated:
         return None
-    return float(lambda2), float(lambda_min), vectors[:, order[[-2]]]
+    return float(lambda2), float(lambda_min), vectors[:, order[[-2]]]  # one column, (n, 1)
 
 
 def _direction(space: np.ndarray, reference: np.ndarray) -> np.ndarray:
     """Choose a unit eigenvector that does not depend on the basis that the eigensolver returned.
 
-    The columns of `space` span an eigenspace. The result is the projection of `reference` onto that
-    space, or of a coordinate axis if the former is zero. In a one-dimensional eigenspace, the sign
-    is chosen so that the cubed entries have a positive sum.
+    `space` has the shape (n, k), and its columns are an orthonormal basis of an eigenspace. The
+    projection `space @ space.T` onto that eigenspace is the same for every such basis, so the
+    result is the projection of a fixed vector, normally `reference`.
     """
     vector = space @ (space.T @ reference)
-    if np.linalg.norm(vector) < _TIE * np.linalg.norm(reference):
-        # Project the first coordinate axis that is not orthogonal to the space.
+    is_orthogonal = np.linalg.norm(vector) < _TIE * np.linalg.norm(reference)
+    if is_orthogonal:
+        # Project a coordinate axis eᵢ instead. Since `space.T @ eᵢ` is row i of `space`, the first
+        # row that is not zero gives the first axis whose projection is not zero.
         axis = np.flatnonzero(np.linalg.norm(space, axis=1) > _TIE)[0]
         vector = space @ space[axis]
     vector = vector / np.linalg.norm(vector)
-    skew = float((vector**3).sum())
-    return -vector if space.shape[1] == 1 and skew < -_TIE else vector
+
+    # In a one-dimensional eigenspace, only the sign is free. It is chosen so that the cubed entries
+    # do not have a negative sum, a rule that does not depend on how the nodes are numbered.
+    is_one_dimensional = space.shape[1] == 1
+    sum_of_cubes = float((vector**3).sum())
+    return -vector if is_one_dimensional and sum_of_cubes < -_TIE else vector

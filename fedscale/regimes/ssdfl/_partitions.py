@@ -1,8 +1,10 @@
 """Split clusters of clients by spectral bisection and cache their connectivity, for SSD-FL.
 
 A cluster's conductance Φ (`phi`) is low if its links have a bottleneck. Spectral bisection sorts
-the clients by the Fiedler vector, the eigenvector of the mixing matrix's second largest eigenvalue,
-and cuts that order after a prefix. Matrices are sparse above `LANCZOS` (200) clients.
+the clients by the Fiedler vector, the eigenvector of the mixing matrix's second largest eigenvalue.
+It then cuts that order in two, so a cut is identified by the size of its first half, the prefix.
+
+As in the SSD-FL paper, the code calls a client a device, and a cluster is one part of a partition.
 """
 
 from __future__ import annotations
@@ -23,9 +25,10 @@ from fedscale.regimes.ssdfl._fiedler import LANCZOS, Matrix, spectrum
 log = logging.getLogger(__name__)
 
 MAX_EXHAUSTIVE_DEVICES = 64
-"""For clusters larger than this, `maxmin` tries only the 16 smallest cuts."""
+"""The splitting rule "maxmin" tries every prefix of a cluster up to this size."""
 
 MAX_TRIAL_CUTS = 16
+"""In a larger cluster, "maxmin" tries only this many cuts, those with the lowest conductance."""
 
 TIE_TOLERANCE = 1e-12
 """Tolerance within which conductances are considered equal."""
@@ -35,13 +38,13 @@ TIE_TOLERANCE = 1e-12
 class Subgraph:
     """A cluster of clients (devices), with measures of how well it is connected.
 
-    The measures refer to Ã, the Metropolis mixing matrix of the links inside the cluster.
+    The measures refer to the Metropolis mixing matrix of the links inside the cluster.
 
     Attributes:
         devices: the sorted device IDs.
-        phi: conductance of Ã; 0 for one device and for a disconnected cluster.
+        phi: the matrix's conductance; 0 for one device and for a disconnected cluster.
         exact: whether phi is exact (at most 14 devices), rather than an upper bound.
-        lambda2, lambda_min: the second largest and smallest eigenvalues of Ã; 1 for one device.
+        lambda2, lambda_min: its second largest and smallest eigenvalues; 1 for one device.
         order: indices into `devices`, sorted by the eigenvector of `lambda2`.
     """
 
@@ -57,7 +60,7 @@ class Partitions:
     """Splits a communication graph into clusters and caches each cluster's connectivity.
 
     Attributes:
-        devices: the number of clients.
+        devices: the number of clients. In contrast, an argument `devices` holds client IDs.
         links: the sorted edges as rows of two client IDs, with the smaller ID first.
         lazy: whether gossip uses (I + W)/2 instead of the mixing matrix W.
     """
@@ -77,6 +80,7 @@ class Partitions:
         self.devices = len(graph)
         self.lazy = lazy
         self.links = EdgeList.of(graph).pairs
+        # These are the caches of `part`, `split` and `remembered`.
         self._parts: dict[tuple[int, ...], Subgraph] = {}
         self._splits: dict[tuple[tuple[int, ...], str], tuple[Subgraph, Subgraph]] = {}
         self._values: dict[tuple[str, tuple[int, ...]], float] = {}
@@ -86,9 +90,10 @@ class Partitions:
 
         A client without links appears only in the second list.
         """
-        groups = EdgeList(self.devices, self.links).components()
-        isolated = [int(rows[0]) for rows in groups if len(rows) == 1]
-        return [self.part(tuple(rows.tolist())) for rows in groups if len(rows) > 1], isolated
+        groups = EdgeList(self.devices, self.links).components()  # an array of IDs per component
+        isolated = [int(ids[0]) for ids in groups if len(ids) == 1]
+        clusters = [self.part(tuple(ids.tolist())) for ids in groups if len(ids) > 1]
+        return clusters, isolated
 
     def part(self, devices: tuple[int, ...]) -> Subgraph:
         """Return the `Subgraph` of a cluster, given its sorted client IDs; the result is cached."""
@@ -107,9 +112,11 @@ class Partitions:
 
         The matrix is sparse for more than 200 clients.
         """
+        # The matrix numbers the cluster's clients from 0, so `position` maps each ID to its row.
         position = np.zeros(self.devices, dtype=int)
         position[list(devices)] = np.arange(len(devices))
-        u, v = position[self.links[self.inside(devices)]].T
+        inner_links = self.links[self.inside(devices)]  # (number of links, 2)
+        u, v = position[inner_links].T
         return metropolis(len(devices), u, v, self.lazy)
 
     def remembered(self, name: str, part: Subgraph, compute: Callable[[], float]) -> float:
@@ -127,35 +134,40 @@ class Partitions:
 
         Args:
             part: the cluster.
-            how: "cut" chooses the split with the weakest connection between the halves, preferring
-                connected halves of at least two devices and, in a tie, equal sizes. "maxmin"
-                maximizes the conductance of the worse half, as in the SSD-FL paper; above 64
-                devices it tries only the 16 weakest cuts.
+            how: the rule that chooses the prefix. "cut" chooses the weakest connection between the
+                halves. "maxmin" maximizes the conductance of the worse half, as in the paper.
         """
         key = part.devices, how
         if key not in self._splits:
-            A = self.weights(part.devices)
-            n = len(part.devices)
-            # Entry k − 1 of both arrays describes the cut after the first k devices: its
-            # conductance, and whether both halves are connected.
-            ratios = conductance.cuts(A, part.order)
-            connected = conductance.connected_prefixes(A, part.order)
-            connected[[0, -1]] = False  # These cuts would leave a device alone.
-            sizes = np.arange(1, n)
-            usable = sizes[connected] if connected.any() else sizes
-            if how == "cut":
-                size = _smallest_cut(ratios, usable, n)
-            elif n <= MAX_EXHAUSTIVE_DEVICES:
-                size = self._maxmin(part, sizes)
-            else:
-                # Rounding makes cuts that differ only by noise tie, so that their order is stable.
-                rounded = np.round(ratios[usable - 1], 12)
-                smallest = np.argsort(rounded, kind="stable")[:MAX_TRIAL_CUTS]
-                log.info("maxmin: %d of %d prefixes of a cluster tried", len(smallest), n - 1)
-                size = self._maxmin(part, np.sort(usable[smallest]))
+            size = self._prefix_size(part, how)
             a, b = (self.part(devices) for devices in _halves(part, size))
+            # The half with the lowest client ID comes first.
             self._splits[key] = (a, b) if a.devices[0] < b.devices[0] else (b, a)
         return self._splits[key]
+
+    def _prefix_size(self, part: Subgraph, how: str) -> int:
+        """Return the size of the prefix that the rule `how` cuts from a cluster."""
+        A = self.weights(part.devices)
+        n = len(part.devices)
+        # The next three arrays have one entry for each of the n − 1 possible cuts.
+        all_sizes = np.arange(1, n)
+        cut_conductances = conductance.cuts(A, part.order)
+        is_usable = conductance.connected_prefixes(A, part.order)  # Both halves are connected.
+        is_usable[[0, -1]] = False  # The first and the last cut would leave a device alone.
+        if not is_usable.any():  # The cluster has to be split anyway, so any cut will do.
+            is_usable[:] = True
+        usable_sizes = all_sizes[is_usable]
+        usable_conductances = cut_conductances[is_usable]
+
+        if how == "cut":
+            return _weakest_cut(usable_sizes, usable_conductances, n)
+        if n <= MAX_EXHAUSTIVE_DEVICES:
+            return self._maxmin(part, all_sizes)
+        # Rounding makes cuts that differ only by numerical noise tie, so their order is stable.
+        rounded = np.round(usable_conductances, 12)
+        weakest = np.argsort(rounded, kind="stable")[:MAX_TRIAL_CUTS]
+        log.info("maxmin: %d of %d prefixes of a cluster tried", len(weakest), n - 1)
+        return self._maxmin(part, np.sort(usable_sizes[weakest]))
 
     def _maxmin(self, part: Subgraph, sizes: np.ndarray) -> int:
         """Return the prefix size among `sizes` that maximizes the worse half's conductance."""
@@ -169,9 +181,10 @@ class Partitions:
         return best_size
 
     def _phi(self, devices: tuple[int, ...]) -> float:
-        # Large trial clusters rarely recur, and caching them would use too much memory.
+        """Return the conductance of a half that `_maxmin` is trying."""
         if len(devices) <= MAX_EXHAUSTIVE_DEVICES:
             return self.part(devices).phi
+        # Large halves rarely recur, and caching them would use too much memory.
         return _analyze(devices, self.weights(devices)).phi
 
 
@@ -180,12 +193,16 @@ def metropolis(n: int, u: np.ndarray, v: np.ndarray, lazy: bool) -> Matrix:
 
     The matrix is dense for up to 200 nodes and sparse for larger graphs.
     """
+    # An edge has the weight 1 / (1 + the larger degree of its nodes), which the lazy matrix
+    # (I + W)/2 halves.
     weights = edge_weights(EdgeList(n, np.stack([u, v], 1))) / (2.0 if lazy else 1.0)
+    # `sums` is the total weight of each node's edges. The diagonal makes every row sum to 1.
     sums = np.bincount(u, weights, minlength=n) + np.bincount(v, weights, minlength=n)
-    if n <= LANCZOS:
+    if n <= LANCZOS:  # Only larger matrices go to the sparse Lanczos eigensolver.
         dense = np.diag(1.0 - sums)
         dense[u, v] = dense[v, u] = weights
         return dense
+    # The entries are the edges in one direction, the edges in the other, and the diagonal.
     node = np.arange(n)
     rows = np.concatenate([u, v, node])
     columns = np.concatenate([v, u, node])
@@ -193,18 +210,21 @@ def metropolis(n: int, u: np.ndarray, v: np.ndarray, lazy: bool) -> Matrix:
 
 
 def _analyze(devices: tuple[int, ...], A: Matrix) -> Subgraph:
+    """Measure the connectivity of a cluster with the mixing matrix `A`."""
     spectral = spectrum(A)
     exact = len(devices) <= conductance.MAX_EXACT_NODES
     phi = conductance.conductance(A, spectral.order)
     return Subgraph(devices, phi, exact, spectral.lambda2, spectral.lambda_min, spectral.order)
 
 
-def _smallest_cut(ratios: np.ndarray, usable: np.ndarray, n: int) -> int:
-    """Return the size of the prefix with the smallest cut; in a tie, the most balanced one."""
-    cuts = ratios[usable - 1]
-    tied = usable[cuts <= cuts.min() + TIE_TOLERANCE]
-    imbalance = np.abs(2 * tied - n)
-    return int(tied[np.lexsort((tied, imbalance))[0]])
+def _weakest_cut(sizes: np.ndarray, conductances: np.ndarray, n: int) -> int:
+    """Return the one of the ascending prefix `sizes` whose cut has the lowest conductance.
+
+    Among tied cuts, the one that divides the `n` devices most evenly wins, and then the first.
+    """
+    tied_sizes = sizes[conductances <= conductances.min() + TIE_TOLERANCE]
+    imbalance = np.abs(tied_sizes - (n - tied_sizes))  # the difference between the halves' sizes
+    return int(tied_sizes[imbalance.argmin()])
 
 
 def _halves(part: Subgraph, size: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
