@@ -1,10 +1,8 @@
 """Build a sweep's standard report, a summary table and figures, from its stored results.
 
-`rounds` and `runs` are the tables from `fedscale.load`, with one row per round and per run. Their
-dotted columns, such as `local.lr`, hold the run's settings. The summary `table` is a DataFrame with
-one row per configuration, and `shown` is its formatted Rich table. Its `reference` rows are the
-baselines that the sweep declares. Functions that write files return the paths, which `written`
-collects.
+`report` is the entry point. Each table exists in two forms: a DataFrame with the raw values, which
+is saved as CSV, and a formatted Rich table, which is printed and saved as LaTeX. The functions that
+write files return the paths of those files.
 """
 
 from __future__ import annotations
@@ -70,18 +68,23 @@ def report(
         ValueError: A key is unknown.
     """
     folder = files.join(results, sweep)
+    # `rounds` has one row per round of each run, and `runs` one row per run. Their dotted columns,
+    # such as `local.lr`, hold the runs' settings.
     rounds, runs = tuning.load_for_report(results, sweep)
-    requested = [key] if isinstance(key, str) else list(key)
-    keys = [name for name in requested if name in runs.columns] or varying_keys(runs)
+    requested_keys = [key] if isinstance(key, str) else list(key)
+    known_keys = [name for name in requested_keys if name in runs.columns]
+    keys = known_keys or varying_keys(runs)
 
+    # The summary has one row per configuration. Only its CSV file is never shortened.
     table = tuning.comparison_table(folder, rounds, runs, keys, order)
     title = f"{sweep}: {describe(runs)}"
-    rows, note = best_rows(table, sweep)
-    title += note
+    displayed_rows, title_suffix = best_rows(table, sweep)
+    title += title_suffix
     console = terminal()
-    ordered_key = keys[0] if keys and len(order) else ""  # the key that `order` applies to, if any
-    _terminal.print_comparison(console, rows, title, ordered_key)
-    written = save_table(results, sweep, table, render(rows, title, PAGE))
+    # The printed rows are ranked by score, but the values of `ordered_key` keep the given `order`.
+    ordered_key = keys[0] if keys and len(order) else ""
+    _terminal.print_comparison(console, displayed_rows, title, ordered_key)
+    written = save_table(results, sweep, table, shown=render(displayed_rows, title, PAGE))
     # A tuned sweep also gets a plot of its best validation score against the number of trials.
     written += tuning.save_budget_curve(results, sweep)
     if not (runs["status"] == "completed").any():
@@ -89,8 +92,9 @@ def report(
         return written
     written += _further_tables(results, sweep, rounds, runs)
 
-    # The main figure shows the score against one setting.
-    x_key = requested[0] if requested else axis_of(runs, keys)
+    # The main figure shows the score against one setting. If the requested setting is unknown,
+    # `draw_figure` prints that error instead of a figure.
+    x_key = requested_keys[0] if requested_keys else axis_of(runs, keys)
     if x_key:
         draw = partial(figure or sweep_curve, rounds, x_key, runs=runs, order=order)
         written += draw_figure(results, sweep, draw)
@@ -110,20 +114,24 @@ def report(
 def _further_tables(
     results: files.Place, sweep: str, rounds: pd.DataFrame, runs: pd.DataFrame
 ) -> list[str]:
-    """Print and save the tables of worst attack strengths and of published claims, if any."""
+    """Print and save the two tables that only some sweeps have, and return the paths."""
     written = []
-    trials = tuning.trial_counts(files.join(results, sweep), runs)
-    worst = _worst_case.table(rounds, runs, trials)
+    # A sweep over attack strengths gets a table of each configuration at its most harmful strength.
+    tuning_trials = tuning.trial_counts(files.join(results, sweep), runs)  # for the footnotes
+    worst = _worst_case.table(rounds, runs, tuning_trials)
     if len(worst):
         title = f"{sweep}: {_worst_case.TITLE}"
         _terminal.print_comparison(terminal(), worst, title, ordered_key="attack.name")
         shown = render(worst, title, PAGE)
-        worst = _add_subset_sizes(worst, shown, runs)
-        written += save_table(results, f"{sweep}_worst_case", worst, shown)
+        worst_with_sizes = _add_subset_sizes(worst, shown, runs)
+        written += save_table(results, f"{sweep}_worst_case", worst_with_sizes, shown)
+
+    # A sweep that repeats a paper's experiment gets a table of measured and published accuracies.
     claimed = claims.compare(rounds, sweep)
     if len(claimed):
-        scales = ", ".join(sorted(set(rounds["scale"])))
-        shown = claims.render(claimed, scales, scores.split_name(rounds))
+        scales = ", ".join(sorted(set(rounds["scale"])))  # such as "offline" or "paper"
+        split = scores.split_name(rounds)  # such as "test" or "validation"
+        shown = claims.render(claimed, scales, split)
         written += show_table(results, f"{sweep}_claims", claimed, shown, runs)
     return written
 
@@ -135,9 +143,10 @@ def best_rows(table: pd.DataFrame, sweep: str) -> tuple[pd.DataFrame, str]:
     """
     if len(table) <= ROWS:
         return table, ""
-    best = _objective.ranking(table).nlargest(ROWS).index
+    best = _objective.ranking(table).nlargest(ROWS).index  # A better row has a higher ranking.
+    baselines = table.index[table["reference"]]  # This boolean column marks the sweep's baselines.
     note = f"; the best {ROWS} of {len(table):,} rows (see {sweep}.csv for all)"
-    return table.loc[best.union(table.index[table["reference"]])], note
+    return table.loc[best.union(baselines)], note
 
 
 def axis_of(runs: pd.DataFrame, keys: Sequence[str]) -> str:
@@ -180,7 +189,7 @@ def _add_subset_sizes(table: pd.DataFrame, shown: Table, runs: pd.DataFrame) -> 
 
     The caption of `shown` is changed in place to give the counts too.
     """
-    sentence = _subsets.caption(runs)
+    sentence = _subsets.caption(runs)  # This is "" if all runs use their whole dataset.
     if not sentence:
         return table
     caption = str(shown.caption or "")

@@ -1,14 +1,11 @@
 """Arrange runs into rows and columns, one configuration per cell, and name them for print.
 
-This is the layout of a `fedscale.compare` table. A key is the name of a setting, or one of
-"method", "benchmark", "sweep", "case" (a named scenario of a sweep) and "client". With the row keys
-["method"] and the column keys ["data.alpha"], the cell `(("fedavg",), (0.1,))` holds one FedAvg run
-per seed at α = 0.1.
+This is the layout of a `fedscale.compare` table, in which the user chooses the keys of the rows and
+of the columns. With the row keys ["method"] and the column keys ["data.alpha"], the cell
+`(("fedavg",), (0.1,))` holds one FedAvg run per seed at α = 0.1.
 
-`run.settings` maps keys to values, `run.row` is the run's record in the `runs` table (not a row of
-this table), and `run.selection.chosen` has the settings that tuning chose. Stored baselines are
-results that come with a benchmark and were not trained in this sweep. A slot is the first part of a
-dotted key, such as `attack`.
+A key is the name of a setting, or one of "method", "benchmark", "sweep", "case" (a named scenario
+of a sweep) and "client". A run's values of all these keys are in `run.settings`.
 """
 
 from __future__ import annotations
@@ -28,7 +25,7 @@ Position = tuple[Any, ...]
 _Cells = dict[tuple[Position, Position], list[Run]]
 """The runs of each cell, by row and column."""
 STORED = "†"
-"""The mark after the name of a benchmark's stored baseline."""
+"""The mark after a method whose results come with a benchmark, so the user did not train it."""
 STORED_NOTE = (
     f"{STORED} Stored result of the benchmark, from "
     f"{citations.SOFTWARE.title}{markup.cite(citations.SOFTWARE.key)}."
@@ -73,8 +70,8 @@ class Arrangement:
     """The runs of each cell of a table, and the printed names of its rows and columns.
 
     Attributes:
-        sweeps: the loaded runs. Its `legend` has the user's labels, and its `by_client` is empty
-            unless the table shows single clients.
+        sweeps: the `Sweeps` object with the loaded runs. The bare name `sweeps` is the module
+            that defines `Sweeps`.
         rows, columns: their positions, in the order in which they are printed.
         cells: the runs of each (row, column) that has any, in the order of their seeds.
     """
@@ -89,8 +86,9 @@ class Arrangement:
     ) -> None:
         """Arrange the runs; raise ConfigError if a cell would hold several configurations.
 
-        `order` gives the order of some keys' values. `distinct` lists further keys, such as
-        `eval_every`, in which the runs of a cell must agree.
+        `order` maps a key to its values in the order in which the user wants them printed. The runs
+        of a cell may normally differ in the seed and in keys such as `eval_every`, which do not
+        affect training. `distinct` lists those of these keys in which they must agree nevertheless.
         """
         self.sweeps = loaded
         self.row_keys = row_keys
@@ -120,14 +118,16 @@ class Arrangement:
     @property
     def runs(self) -> list[Run]:
         """The runs in the table, each once."""
+        # `run.row` is the run's record in the stored results, not a row of this table.
         by_id = {run.row["run_id"]: run for runs in self.cells.values() for run in runs}
         return list(by_id.values())
 
     def without_clients(self) -> Arrangement:
-        """Return the arrangement of the whole runs, for what their clients have in common."""
-        if not self.sweeps.by_client:
+        """Return the same table without the key "client", so that each cell holds whole runs."""
+        has_client_key = bool(self.sweeps.by_client)
+        if not has_client_key:
             return self
-        # Every run is listed once per client, so the entries of any one client cover all runs.
+        # With that key, every run is listed once per client, so any one client covers all runs.
         runs = [run for run in self.sweeps.runs if run.client == self.sweeps.runs[0].client]
         rows = [key for key in self.row_keys if key != sweeps.CLIENT]
         columns = [key for key in self.column_keys if key != sweeps.CLIENT]
@@ -143,7 +143,8 @@ class Arrangement:
         def value(key: str) -> Any:
             if key == "method":
                 return run.settings[key] + (STORED if run.is_stored else "")
-            if key == "data.alpha" and key not in run.settings:  # Papers list IID among the α.
+            # Papers list a partition that has no α, such as IID, beside the values of α.
+            if key == "data.alpha" and key not in run.settings:
                 return run.settings.get("data.partition")
             return run.settings.get(key)
 
@@ -155,32 +156,34 @@ class Arrangement:
         With the column keys graph.name and data.alpha, the runs of (None, 0.1) move to both
         ("ring", 0.1) and ("torus", 0.1). They stay where they are if no such column exists.
         """
-        non_graph_indices = [
-            i for i, key in enumerate(self.column_keys) if not key.startswith("graph.")
-        ]
-        has_graph_key = len(non_graph_indices) < len(self.column_keys)
-        if not has_graph_key:
+        if not any(key.startswith("graph.") for key in self.column_keys):
             return grouped
         graph_columns = {
             column for (_, column), runs in grouped.items() if "graph.name" in runs[0].settings
         }
 
-        def other_values(column: Position) -> Position:
-            return tuple(column[index] for index in non_graph_indices)
+        def without_graph(column: Position) -> list[Any]:
+            """Return a column's values of the keys that do not describe the graph."""
+            pairs = zip(self.column_keys, column, strict=True)
+            return [value for key, value in pairs if not key.startswith("graph.")]
+
+        def destinations(column: Position) -> list[Position]:
+            """Return the columns in which the runs of `column` are shown."""
+            if column in graph_columns:
+                return [column]
+            wanted = without_graph(column)
+            matching = [other for other in graph_columns if without_graph(other) == wanted]
+            return matching or [column]
 
         repeated: _Cells = {}
         for (row, column), runs in grouped.items():
-            targets = []
-            if column not in graph_columns:
-                targets = [
-                    other for other in graph_columns if other_values(other) == other_values(column)
-                ]
-            for target in targets or [column]:
-                repeated.setdefault((row, target), []).extend(runs)
+            for destination in destinations(column):
+                repeated.setdefault((row, destination), []).extend(runs)
         return repeated
 
     def _sorted(self, positions: set[Position], keys: Sequence[str]) -> list[Position]:
-        """Sort by the user's order, then by number or name, with custom methods last."""
+        """Sort rows or columns by their first key, then by their second, and so on."""
+        # These orders apply unless the user gives one. Built-in methods precede custom ones.
         default_orders = {
             "method": [*citations.METHODS],
             "sweep": [*self.sweeps.names],
@@ -189,59 +192,65 @@ class Arrangement:
         }
 
         def rank(key: str, value: Any) -> tuple[Any, ...]:
-            """Return (place in the key's order, kind of value, number, text) to sort by."""
+            """Return the sort key of one value."""
             name = value.removesuffix(STORED) if key == "method" else value
             order: Sequence[Any] = self._order.get(key) or default_orders.get(key) or ()
+            # `matches` also accepts the user's spelling of a value, such as "1e-2" for 0.01.
             places = (index for index, word in enumerate(order) if matches(name, word))
             place = next(places, len(order))  # Unlisted values follow the listed ones.
-            # Among unlisted values, a missing one comes first, then numbers, then names.
-            if value in (None, "none"):
-                return place, 0, 0, str(value)
-            if isinstance(value, int | float):
-                return place, 1, value, str(value)
-            return place, 2, 0, str(value)
+            return place, _natural_rank(value)
 
         return sorted(positions, key=lambda position: [*map(rank, keys, position)])
 
     def _one_per_seed(self, runs: list[Run], cell: Position, distinct: Sequence[str]) -> list[Run]:
         """Return one run per seed; raise ConfigError if a cell has several configurations.
 
-        Several sweeps may hold the same run, or the same configuration and seed. A completed run
-        is then preferred: it is sorted last, and so replaces the others in the dictionaries.
+        `cell` holds the values of the row keys, followed by those of the column keys.
         """
-        runs = sorted(runs, key=lambda run: run.is_completed)
-        runs = [*{run.row["run_id"]: run for run in runs}.values()]
-        if differing := sweeps.differing_keys(runs, distinct):
+        # Several sweeps may hold the same run, or runs with the same configuration and seed.
+        unique_runs = list(_one_per_value(runs, "run_id").values())
+        if differing := sweeps.differing_keys(unique_runs, distinct):
             settings = zip([*self.row_keys, *self.column_keys], cell, strict=True)
             name = ", ".join(f"{key}={value}" for key, value in settings if value is not None)
-            raise ConfigError(f"{name or 'the table'}: {_ambiguity(runs, differing)}")
-        by_seed = {run.row["seed"]: run for run in sorted(runs, key=lambda run: run.is_completed)}
+            raise ConfigError(f"{name or 'the table'}: {_ambiguity(unique_runs, differing)}")
+        by_seed = _one_per_value(unique_runs, "seed")
         return [by_seed[seed] for seed in sorted(by_seed)]
 
     def unequal_conditions(self) -> list[str]:
-        """Return the experimental settings that differ within a column without being shown."""
+        """Return the experimental settings that differ within a column without being shown.
+
+        For example, "rounds" is returned if the rows are methods that ran for different lengths.
+        """
         if {"case", "benchmark", "sweep"} & {*self.row_keys}:  # Such rows are meant to differ.
             return []
-        # A row that names a component, such as the attack, also accounts for its settings.
-        slots = {key.partition(".")[0] for key in self.row_keys if key.endswith(_SELECTORS)}
+        # Rows that show a component, as `attack.name` does, account for all its `attack.*` keys.
+        row_components = {
+            key.partition(".")[0] for key in self.row_keys if key.endswith(_SELECTORS)
+        }
         found = []
         for column in self.columns:
             # A cell has a single configuration, so its first run represents it.
             runs = [cell[0] for (_, other), cell in self.cells.items() if other == column]
+            # A tuned run has a `selection`, whose `chosen` holds the values that tuning chose.
             tuned = {key for run in runs if run.selection for key in run.selection.chosen}
-            explained = {*self.row_keys, *tuned, *slots}
+            expected_to_differ = {*self.row_keys, *tuned, *row_components}
             for key in sweeps.differing_keys(runs, self._distinct):
-                # Hashes of code and of files are not settings that a caption could name.
-                is_condition = key.startswith(_CONDITIONS) and not key.endswith((".code", "sha256"))
-                is_explained = key in explained or key.partition(".")[0] in explained
+                is_hash = key.endswith((".code", "sha256"))  # A caption cannot name it usefully.
+                if is_hash or not key.startswith(_CONDITIONS):
+                    continue
+                component = key.partition(".")[0]
+                if key in expected_to_differ or component in expected_to_differ:
+                    continue
+                # `differing_keys` also reports a key that some runs merely lack.
                 values = {run.settings[key] for run in runs if key in run.settings}
-                if is_condition and not is_explained and len(values) > 1:
+                if len(values) > 1:
                     found.append(key)
         return list(dict.fromkeys(found))
 
     def label(self, name: str, default: str) -> str:
         """Return the user's label for a method, key, value or quantity, or else `default`."""
         labels = self.sweeps.legend.labels
+        # `markup.label` allows formulas, whereas `markup.plain` makes the text literal.
         return markup.label(labels[name]) if name in labels else markup.plain(default)
 
     def key_title(self, key: str, heading: bool = False) -> str:
@@ -249,9 +258,8 @@ class Arrangement:
 
         def short(key: str) -> str:
             """Return a key's title, or else its last part; for `attack.name`, that is "attack"."""
-            slot, _, name = key.rpartition(".")
-            if name == "name":
-                name = slot
+            component, _, last_part = key.rpartition(".")
+            name = component if last_part == "name" else last_part
             return _TITLES.get(key) or _GREEK.get(name, name.replace("_", " "))
 
         others = {*self.row_keys, *self.column_keys} - {key}
@@ -263,18 +271,29 @@ class Arrangement:
         """Return a setting's value in print, such as "FedAvg"."""
         if value is None:
             return "–"
-        if key.endswith(sweeps.CLIENT):  # A client may be named like a dataset or a method.
+        # The names in "client" and "data.test_client" are never taken for a dataset or a method.
+        if key.endswith(sweeps.CLIENT):
             return self.label(str(value), str(value) or "–")
         if isinstance(value, bool):
             return self.label(str(value), "yes" if value else "no")
-        mark = STORED if key == "method" and value.endswith(STORED) else ""
-        text = f"{value:g}" if isinstance(value, float) else str(value).removesuffix(mark)
-        # `parts` shortens "file.py:Class" to "Class". A hash is cut to eight digits.
-        short = self.sweeps.legend.parts.get(text, text[:8] if HASH.fullmatch(text) else text)
-        # The user may have labelled a custom component by its full or by its short name.
-        name = text if text in self.sweeps.legend.labels else short
-        published_name = self.sweeps.source(key, short).title  # "FedAvg" for "fedavg"
-        return self.label(name, published_name or "–") + mark
+        if key == "method" and value.endswith(STORED):
+            return self._name_title(key, value.removesuffix(STORED)) + STORED
+        return self._name_title(key, f"{value:g}" if isinstance(value, float) else str(value))
+
+    def _name_title(self, key: str, full_name: str) -> str:
+        """Return the user's label for a value of `key`, or else its published or short name."""
+        legend = self.sweeps.legend
+        if full_name in legend.parts:  # A custom component's "file.py:Class" becomes "Class".
+            short_name = legend.parts[full_name]
+        elif HASH.fullmatch(full_name):
+            short_name = full_name[:8]
+        else:
+            short_name = full_name
+        # `source` gives "FedAvg" for "fedavg", and keeps a name that has no published form.
+        default = self.sweeps.source(key, short_name).title or "–"
+        # The user may have attached the label to the full or to the short name.
+        labelled_name = full_name if full_name in legend.labels else short_name
+        return self.label(labelled_name, default)
 
     def term(self, key: str, value: Any) -> str:
         """Return a value that can stand alone, such as "α = 0.1" or "FedAvg"."""
@@ -290,8 +309,25 @@ class Arrangement:
     def title(self, keys: Sequence[str], position: Position, separator: str = ", ") -> str:
         """Return the name of a row or column, such as "FedProx, μ = 0.1"."""
         pairs = [*zip(keys, position, strict=True)]
-        known = [(key, value) for key, value in pairs if value is not None]
-        return separator.join(self.term(key, value) for key, value in known or pairs)
+        # Settings that the runs lack are left out, unless no name would remain.
+        present = [(key, value) for key, value in pairs if value is not None]
+        shown = present or pairs
+        return separator.join(self.term(key, value) for key, value in shown)
+
+
+def _natural_rank(value: Any) -> tuple[int, float, str]:
+    """Return a sort key that puts missing values first, then numbers by size, and then names."""
+    if value in (None, "none"):
+        return 0, 0, str(value)
+    if isinstance(value, int | float):
+        return 1, value, str(value)
+    return 2, 0, str(value)
+
+
+def _one_per_value(runs: Sequence[Run], field: str) -> dict[Any, Run]:
+    """Return one run for each value of a field of the runs' records, preferably a completed one."""
+    # Completed runs are sorted last, and so replace the others in the dictionary.
+    return {run.row[field]: run for run in sorted(runs, key=lambda run: run.is_completed)}
 
 
 def _ambiguity(runs: Sequence[Run], keys: Sequence[str]) -> str:
@@ -308,15 +344,17 @@ def _ambiguity(runs: Sequence[Run], keys: Sequence[str]) -> str:
 def _separating_key(runs: Sequence[Run], keys: Sequence[str]) -> str:
     """Return the key to suggest for separating runs that differ in the settings `keys`.
 
-    This is the first of `keys`, unless "case", "benchmark" or "sweep" accounts for all differences.
+    `keys` starts with the most informative setting, which is the usual suggestion.
     """
+    # The method or a single setting is easy to name, unless that setting is a hash of code.
     is_single_setting = len(keys) == 1 and not keys[0].endswith(".code")
     if is_single_setting or keys[0] == "method":
         return keys[0]
+    # Otherwise, prefer a key that separates the runs into groups with one configuration each.
     for group_key in ("case", "benchmark", "sweep"):
         groups: dict[str, list[Run]] = {}
         for run in runs:
             groups.setdefault(run.settings[group_key], []).append(run)
-        if len(groups) > 1 and not any(map(sweeps.differing_keys, groups.values())):
+        if len(groups) > 1 and not any(sweeps.differing_keys(group) for group in groups.values()):
             return group_key
     return keys[0]

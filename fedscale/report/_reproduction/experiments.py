@@ -1,8 +1,8 @@
-"""Resolve the cells of a paper's tables and figures to runs, at one scale.
+"""Find the runs that reproduce each cell of a paper's tables and figures.
 
-`fedscale reproduce` reruns a paper's experiments. An `Item` is one of the paper's tables or
-figures, and a `Position` names one of its cells: the row's label, followed by the column's labels
-(its `Heading`). `item.varied(position)` gives the settings that the cell's row and column set.
+`fedscale reproduce` reruns a paper's experiments. A `Paper` declares the settings of every cell of
+its items, that is, its tables and figures. `Experiments` adapts these settings to a scale and to
+the user's overrides, which gives a `Cell` with a configuration and one run ID per seed.
 
 The scale is "paper", or "offline" for a miniature on bundled substitutes for the datasets.
 """
@@ -21,7 +21,7 @@ from fedscale.records.keys import LAYOUT_KEYS
 
 SEEDS = (0, 1, 2)
 _NOT_SETTINGS = ("method", "measure", "threshold")
-"""Keys of a cell's declaration that are not passed to the preset as settings."""
+"""These keys of a cell's declaration say what it shows, and are not settings of its runs."""
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,10 @@ class Cell:
     measure: str
     """What the cell shows, such as "accuracy_mean" or "cycles"."""
     threshold: float
-    """The accuracy up to which "cycles" are counted, or 0 for other measures."""
+    """The target accuracy if the measure is "cycles", and 0 for other measures.
+
+    That measure counts the cycles of rounds that a run needs to reach the target.
+    """
     matches_paper: bool
     """Whether dataset, model and settings are all as declared for the paper's scale."""
     matches_dataset: bool
@@ -48,7 +51,10 @@ class Cell:
 
 @dataclass
 class Experiments:
-    """A paper at a scale. The user's `overrides` change all but what a row or column sets."""
+    """A paper's experiments at one scale.
+
+    The user's `overrides` apply to every cell, except where its row or column sets the same key.
+    """
 
     paper: Paper
     scale: str = "paper"
@@ -72,7 +78,10 @@ class Experiments:
         return shlex.join([*words, *(f"{key}={value}" for key, value in self.overrides.items())])
 
     def cell(self, item: Item, position: Position) -> Cell:
-        """Return a cell; raise ConfigError if the overrides are invalid for it."""
+        """Return a cell; raise ConfigError if the overrides are invalid for it.
+
+        `position` is the label of the cell's row, followed by the labels of its column.
+        """
         if (item.name, position) not in self._cells:
             self._cells[item.name, position] = self._resolve(item, position)
         return self._cells[item.name, position]
@@ -82,7 +91,8 @@ class Experiments:
         runs: dict[str, tuple[RunConfig, int]] = {}
         for item in items:
             cells = [self.cell(item, position) for position in item.positions]
-            for seed in self.seeds:  # The first seed fills the whole table.
+            # All cells run with the first seed before any runs with the second.
+            for seed in self.seeds:
                 for cell in cells:
                     runs.setdefault(cell.run_ids[seed], (cell.config, seed))
         return runs
@@ -95,7 +105,8 @@ class Experiments:
                     f"{key}={value}: this cannot be overridden; the paper fixes the methods, and "
                     "seeds and workers are set with --seeds and --workers"
                 )
-            # The override applies to the cells whose row and column do not set this key.
+            # Collect the cells to which the override applies. `item.varied` returns the settings
+            # that a cell's row and column set, which are never overridden.
             configs = [
                 self.cell(item, position).config
                 for item in items
@@ -106,9 +117,10 @@ class Experiments:
                 raise ConfigError(
                     f"{key}={value}: {items[0].name} varies this setting; remove the argument"
                 )
-            if not any(key in config.flat() for config in configs):
-                # Every cell's method has ignored the key. `replace` does not ignore it, but raises
-                # the error that explains why it does not apply.
+            is_used = any(key in config.flat() for config in configs)
+            if not is_used:
+                # No cell's method has this setting, so `_cached_preset` has silently ignored it.
+                # `replace` is called only for its ConfigError, which explains why it is not used.
                 configs[-1].replace({key: value})
 
     def _resolve(self, item: Item, position: Position) -> Cell:
@@ -116,21 +128,24 @@ class Experiments:
         settings, valid_datasets = self._at_scale(self.paper.cell_settings(item, position))
         varied = item.varied(position)
         overrides = {key: value for key, value in self.overrides.items() if key not in varied}
-        if settings.get("rounds") == 0:  # Such a cell only forms clusters.
+        # A cell with 0 rounds only clusters the clients, and an override must not make it train.
+        if settings.get("rounds") == 0:
             overrides.pop("rounds", None)
         config = self._config({**settings, **overrides})
         content = config.content()  # the settings that the run ID hashes
-        # Layout keys, such as `workers`, only place the work and leave the experiment unchanged.
-        changes_only_layout = overrides.keys() <= {*LAYOUT_KEYS}
+
+        # The overrides leave the experiment as declared if they only choose resources, such as
+        # `cpus_per_worker` (the `LAYOUT_KEYS`), or if the configuration is the same without them.
+        changes_only_layout = all(key in LAYOUT_KEYS for key in overrides)
         is_as_declared = changes_only_layout or content == self._config(settings).content()
+        is_own_data = bool(config.data.sha256)  # Only data that the user supplies has a hash.
         return Cell(
             config=config,
             run_ids={seed: run_id_of({**content, "seed": seed}) for seed in self.seeds},
             measure=str(settings["measure"]),
             threshold=float(settings.get("threshold", 0)),
             matches_paper=self.scale == "paper" and is_as_declared,
-            # Only the user's own data has a hash.
-            matches_dataset=config.data.name in valid_datasets and not config.data.sha256,
+            matches_dataset=config.data.name in valid_datasets and not is_own_data,
         )
 
     def _at_scale(self, settings: Settings) -> tuple[Settings, set[str]]:
@@ -138,13 +153,20 @@ class Experiments:
         dataset = str(settings["data.name"])
         if self.scale != "offline":
             return settings, {dataset}
-        substitutes = self.paper.substitutes
-        valid_datasets = {dataset, substitutes.get(dataset, dataset)}
-        # A dataset without a substitute borrows the first one, which does not count as the paper's.
-        bundled = substitutes.get(dataset) or next(iter(substitutes.values()))
+
+        substitutes = self.paper.substitutes  # from a paper's dataset to a bundled one
+        if dataset in substitutes:
+            bundled = substitutes[dataset]
+            valid_datasets = {dataset, bundled}
+        else:
+            # The cell borrows another dataset's substitute, which does not count as the paper's.
+            bundled = next(iter(substitutes.values()))
+            valid_datasets = {dataset}
+        # `miniature` returns settings that are small enough for a CPU.
         return self.paper.miniature({**settings, "data.name": bundled}), valid_datasets
 
     def _config(self, settings: Settings) -> RunConfig:
+        """Return the default configuration of a cell's method, changed by the cell's settings."""
         changes = sorted(
             (key, value) for key, value in settings.items() if key not in _NOT_SETTINGS
         )
@@ -153,5 +175,6 @@ class Experiments:
 
 @lru_cache(maxsize=2048)
 def _cached_preset(method: str, scale: str, changes: tuple[tuple[str, Value], ...]) -> RunConfig:
-    # As in a sweep, a method ignores the settings that it does not have: `spare` collects them.
+    # Given a `spare` list, `preset` appends the settings that the method does not have to that
+    # list instead of raising an error. They are thus ignored, as they are in a sweep.
     return preset(method, scale, dict(changes), spare=[])

@@ -1,10 +1,8 @@
 """Lay out a paper's tables and the verdicts on its claims.
 
-`fedscale reproduce` reruns a paper's experiments. An `Item` is one of the paper's tables or
-figures, and a `Position` names one of its cells: the row's label, followed by the column's labels
-(its `Heading`). A claim says that some cells are better than others, and its lead is the difference
-that supports it least. `Cell` here is the printed text of a cell, whereas `experiments.cell`
-returns the configuration behind it. Published values are shown in square brackets.
+`fedscale reproduce` reruns a paper's experiments. `item_table` shows the measured values for one
+`Item`, that is, one of the paper's tables or figures, with the published values in square brackets.
+`verdict_table` lists whether the paper's claims hold.
 """
 
 from __future__ import annotations
@@ -22,17 +20,24 @@ from fedscale.report._reproduction.verdicts import judge
 
 
 def sample(results: Results, item: Item, position: Position) -> Sample:
-    """Return a cell's finite values, and why any are missing."""
-    cell = results.experiments.cell(item, position)
-    values = results.by_seed(cell)
+    """Return the finite values of a table entry by seed, and the reason why any are missing.
+
+    `position` is the label of the entry's row, followed by the labels of its column.
+    """
+    experiment = results.experiments.cell(item, position)  # the entry's configuration and run IDs
+    values = results.by_seed(experiment)
+    # A completed run has the value None if its result is not finite, as when it never reaches the
+    # accuracy threshold.
     finite = {seed: value for seed, value in values.items() if value is not None}
-    # None stands for a value that is not finite, as when a threshold is never reached.
-    unreached = "never" if len(finite) < len(values) else ""
-    return Sample(finite, results.failure(cell) or unreached)
+    if failure := results.failure(experiment):  # "diverged" or "failed"
+        return Sample(by_seed=finite, missing=failure)
+    if len(finite) < len(values):
+        return Sample(by_seed=finite, missing="never")
+    return Sample(by_seed=finite)
 
 
 def published(experiments: Experiments, item: Item, position: Position) -> float | None:
-    """Return a cell's published value, but only if its runs have the paper's settings."""
+    """Return an entry's published value, but only if its runs have the paper's settings."""
     if not experiments.cell(item, position).matches_paper:
         return None
     return item.published.get(position)
@@ -42,20 +47,27 @@ def item_table(results: Results, item: Item) -> TextTable:
     """Return one of the paper's tables."""
     columns = [_column(results, item, heading) for heading in item.columns]
     rows = [[Cell(row), *(column[row] for column in columns)] for row in item.rows]
+    # The stubs are the headings of the columns that name the rows. Here, there is one, left blank.
     return TextTable(
         stubs=[""], headings=[*item.columns], rows=rows, caption=caption(results, item)
     )
 
 
 def _column(results: Results, item: Item, heading: Heading) -> dict[str, Cell]:
+    """Return the printed cells of the column with the labels `heading`, by row label."""
     experiments = results.experiments
     samples = {row: sample(results, item, (row, *heading)) for row in item.rows}
+
+    # All rows of a column show the same measure, such as the accuracy.
     first_row = next(iter(item.rows))
     measure = MEASURES[experiments.cell(item, (first_row, *heading)).measure]
-    # No value is bold while a row that has not run yet could still be the best.
-    is_complete = all(values.by_seed or values.missing for values in samples.values())
-    style = Style(measure.best if is_complete else None, measure.decimals)
-    cells = format_column(samples, style, len(experiments.seeds))
+    # A row has run if it has values, or a reason why they are missing. No value is bold while a row
+    # that has not run yet could still be the best.
+    all_rows_have_run = all(entry.by_seed or entry.missing for entry in samples.values())
+    # `best` says whether the "max" or the "min" is bold, and None makes nothing bold.
+    style = Style(best=measure.best if all_rows_have_run else None, decimals=measure.decimals)
+
+    cells = format_column(samples, style, seeds=len(experiments.seeds))  # such as "81.2 ± 0.4"
     for row, cell in cells.items():
         value = published(experiments, item, (row, *heading))
         if value is not None:
@@ -64,48 +76,57 @@ def _column(results: Results, item: Item, heading: Heading) -> dict[str, Cell]:
 
 
 def caption(results: Results, item: Item) -> str:
-    """Return an item's caption, with what differs from its labels and how many runs are missing."""
+    """Return an item's caption, with the changes from the paper and the number of missing runs."""
     experiments = results.experiments
     sentences = [f"{item.caption}."]
     if changes := _changes(experiments, item):
         sentences.append(f"Changed from the paper: {'; '.join(changes)}.")
     run_ids = experiments.runs([item]).keys()
-    if missing := run_ids - results.values.keys():
+    if missing := run_ids - results.values.keys():  # `values` has only completed runs.
         sentences.append(f"{len(missing)} of {len(run_ids)} runs are not complete.")
     if failed := run_ids & results.failures.keys():
         sentences.append(f"{len(failed)} of these failed or diverged.")
-    return plain(" ".join(sentences))
+    return plain(" ".join(sentences))  # `plain` keeps the text from being read as markup.
 
 
 def _changes(experiments: Experiments, item: Item) -> list[str]:
-    """List the datasets, models, labelled values and overrides that differ from the paper's."""
-    # The inner dictionaries serve as ordered sets.
-    changes: dict[str, dict[str, None]] = {}
+    """Return a text such as "rounds 100 → 5" for each setting that differs from the paper's.
+
+    Only the dataset, the model, the settings of rows and columns, and the user's overrides count.
+    """
+    changes_by_key: dict[str, list[str]] = {}
     for position in item.positions:
         declared = experiments.paper.cell_settings(item, position)
         actual = experiments.cell(item, position).config.flat()
-        for key in ("data.name", "backbone.name", *item.varied(position), *experiments.overrides):
+        row_and_column_keys = item.varied(position)
+        for key in ("data.name", "backbone.name", *row_and_column_keys, *experiments.overrides):
             if key in actual and actual[key] != declared.get(key):
                 change = f"{declared.get(key, 'default')} → {actual[key]}"
                 if key == "backbone.name" and actual.get("backbone.weights") == "random":
                     change += " (untrained)"
-                changes.setdefault(key, {})[change] = None
-    return [f"{key} {', '.join(values)}" for key, values in changes.items()]
+                changes = changes_by_key.setdefault(key, [])
+                if change not in changes:
+                    changes.append(change)
+    return [f"{key} {', '.join(changes)}" for key, changes in changes_by_key.items()]
 
 
 def verdict_table(results: Results, items: Iterable[Item]) -> TextTable:
-    """Return one row for each claim of the items."""
+    """Return one row for each claim of the items.
+
+    A claim compares pairs of table entries, such as the paper's method with each baseline. Its lead
+    is the difference within the pair that supports the claim least.
+    """
     verdicts = [
         (item, claim, judge(results, item, claim)) for item in items for claim in item.claims
     ]
     rows = []
     for item, claim, verdict in verdicts:
         lead = "–" if math.isnan(verdict.lead) else _signed(verdict.lead)
-        if verdict.margin > 0:
+        if verdict.margin > 0:  # The margin is half the width of the lead's confidence interval.
             lead += f" ± {verdict.margin:.3g}"
         if verdict.published_lead is not None:
             lead += f" [{_signed(verdict.published_lead, digits=4)}]"
-        rows.append([*map(Cell, (item.title, claim.text, verdict.text, lead))])
+        rows.append([Cell(item.title), Cell(claim.text), Cell(verdict.text), Cell(lead)])
     text = "The lead is the claim's least favourable difference, ± half its 95 % interval."
     return TextTable(
         stubs=["source", "claim", "verdict"], headings=[("lead",)], rows=rows, caption=text
