@@ -1,11 +1,11 @@
 """The earlier names of members and arguments, and the code that keeps them working.
 
-Built-in classes define only the current names. A custom class may call or override either name.
+Built-in classes define only the current names, but a custom class may call or override either name.
+For example, the method `check_labels` of `Part`, the base class of all components, was once `fits`.
 
-For example, `check_labels` was once called `fits`. `link_builtin_component` adds `fits` to a
-built-in class, and replaces `check_labels` by a `RenamedMember`, which returns a subclass's `fits`
-if there is one. `with_earlier_names` adds the earlier names to a dataclass. `Part` is the base
-class of all components, and a hook is a component's method that the engine calls.
+`link_builtin_component` makes both names work on a built-in component. It adds `fits` as an alias,
+and replaces `check_labels` by a `RenamedMember`, which returns a subclass's `fits` if there is one.
+`with_earlier_names` adds aliases to a dataclass.
 """
 
 from __future__ import annotations
@@ -60,24 +60,25 @@ UNRESERVED = {
         ("Task", "target_type"),
     )
 }
-"""Current name → earlier name, for hooks whose current name a custom class may use otherwise.
+"""Current name → earlier name, for the hooks whose current name is not reserved for them.
 
-For example, a class written for an earlier release may have a field or helper named `split`.
-fedscale therefore looks these hooks up under their earlier names (`lookup_name`), and overriding
-those gives no warning. All other earlier names of a component's members are deprecated.
+A hook is a component's method that the engine calls. A custom class that was written before the
+hook `share` became `split` may have an unrelated field or helper named `split`, which the engine
+must not call. The engine therefore still looks these hooks up under their earlier names (see
+`lookup_name`). For the same reason, these earlier names are not deprecated, unlike the others.
 """
 
 EARLIER_ARGUMENTS = {"clients": "me", "client_stats": "facts", "neighbourhood": "near"}
 """The current name of a hook's argument → its earlier name."""
 
 TARGET_TYPES = {"classes": "multiclass", "numbers": "continuous", "several": "multilabel"}
-"""The earlier values of `Task.target_type`, which datasets still store → the current values."""
+"""Earlier value → current value of `Task.target_type`. Datasets still store the earlier ones."""
 
 
 def lookup_name(hook: str) -> str:
-    """Return the attribute that holds a component's hook, whichever name its class used.
+    """Return the name under which the engine looks up a hook, given the hook's current name.
 
-    This name also seeds the hook's random numbers.
+    The returned name also seeds the hook's random numbers.
     """
     return UNRESERVED.get(hook, hook)
 
@@ -96,7 +97,7 @@ def earlier_value(member: Any) -> Any:
 
 
 def bind(member: Any, instance: Any, cls: type) -> Any:
-    """Return a class attribute as an instance sees it."""
+    """Return a class attribute as `instance` sees it; for example, a function becomes a method."""
     return member.__get__(instance, cls) if hasattr(member, "__get__") else member
 
 
@@ -118,20 +119,27 @@ class RenamedMember:
         self.value = vars(owner)[name]
 
     def __get__(self, instance: Any, cls: Any) -> Any:
+        # When pydantic creates a custom class, it objects to a field that shadows an inherited
+        # attribute. An unreserved name may be used for a field, so the member hides from pydantic.
+        # Frame 1 is the code that reads the attribute.
         if self.name in UNRESERVED and package_of(sys._getframe(1)) == "pydantic":
-            # Otherwise, pydantic would object that a custom field shadows this member.
             raise AttributeError(self.name)
+
+        # Look for an override under the earlier name. The loop goes from the owner's child down to
+        # `cls`, so the most derived override wins.
         member = self.value
         subclasses = cls.__mro__[: cls.__mro__.index(self.owner)]
-        # The loop goes from the owner down to `cls`, so that the most derived override wins.
         for subclass in reversed(subclasses):
-            # If a subclass defines the current name, this lookup comes from its `super()` call,
-            # which must not see that class or the ones derived from it.
+            # If a subclass defines the current name, Python finds that before this descriptor, so
+            # the lookup must come from a `super()` call in that subclass. Such a call sees only the
+            # classes that the loop has already visited.
             if self.name in vars(subclass):
                 break
             # A pydantic field with the earlier name is a setting, not an override.
             if self.earlier in vars(subclass) and self.earlier not in cls.model_fields:
                 member = vars(subclass)[self.earlier]
+
+        # The values of this member were renamed too, so takes = "classes" reads as "multiclass".
         if self.name == "target_type" and isinstance(member, str):
             return TARGET_TYPES.get(member, member)
         return bind(member, instance, cls)
@@ -140,24 +148,36 @@ class RenamedMember:
 def link_builtin_component(cls: type) -> None:
     """Add the earlier names of the members and arguments that a built-in component defines."""
     for name, member in list(vars(cls).items()):
-        if inspect.isfunction(member) and not name.startswith("_"):
+        is_public_method = inspect.isfunction(member) and not name.startswith("_")
+        if is_public_method:
             setattr(cls, name, _with_earlier_keywords(member, EARLIER_ARGUMENTS))
     for name, earlier in earlier_names(cls):
-        if name in vars(cls):
-            member = vars(cls)[name]
-            setattr(cls, earlier, earlier_value(member) if name == "target_type" else member)
-            class_vars = vars(cls).get("__class_vars__", set())  # pydantic's `ClassVar` names
-            if name in class_vars:
-                class_vars.add(earlier)  # Otherwise pydantic demands an annotation for an override.
-            setattr(cls, name, RenamedMember(cls, name, earlier))
+        if name in vars(cls):  # An inherited member is linked in the class that defines it.
+            _link_member(cls, name, earlier)
+
+
+def _link_member(cls: type, name: str, earlier: str) -> None:
+    """Let subclasses of `cls` read and override its member `name` under the name `earlier` too."""
+    # The earlier name becomes an alias of the built-in definition.
+    member = vars(cls)[name]
+    alias = earlier_value(member) if name == "target_type" else member
+    setattr(cls, earlier, alias)
+    # pydantic lists a class's `ClassVar` attributes in this set. Unless the alias is listed too,
+    # pydantic rejects a subclass that assigns a value to it without a type annotation.
+    class_vars = vars(cls).get("__class_vars__", set())
+    if name in class_vars:
+        class_vars.add(earlier)
+    # The current name becomes a descriptor that finds overrides of the alias.
+    setattr(cls, name, RenamedMember(cls, name, earlier))
 
 
 def with_earlier_names(cls: Definition) -> Definition:
     """Decorate a dataclass so that it also has the earlier names of its members and arguments."""
-    untyped: Any = cls
+    untyped: Any = cls  # This is the same class, typed so that mypy allows replacing `__init__`.
     names = dict(earlier_names(untyped))
     for name, earlier in names.items():
         member = vars(untyped).get(name)
+        # A method simply gets a second name, whereas a field needs a property that forwards to it.
         alias = member if inspect.isfunction(member) else _forwarding_property(name)
         setattr(untyped, earlier, alias)
     untyped.__init__ = _with_earlier_keywords(untyped.__init__, names)
@@ -165,6 +185,7 @@ def with_earlier_names(cls: Definition) -> Definition:
 
 
 def _forwarding_property(name: str) -> property:
+    """Return a property that reads and writes the attribute `name`."""
     return property(
         lambda self: getattr(self, name), lambda self, value: setattr(self, name, value)
     )
@@ -175,6 +196,7 @@ def _with_earlier_keywords(function: Any, names: Mapping[str, str]) -> Callable[
 
     `names` maps current names to earlier ones.
     """
+    # A code object lists the names of the function's arguments before those of its other locals.
     arguments = function.__code__.co_varnames[: function.__code__.co_argcount]
     current_name_of = {names[name]: name for name in arguments if name in names}
     if not current_name_of:

@@ -1,12 +1,11 @@
 """`--from`: start a sweep, such as an ablation, from the winners of a tuned sweep.
 
 A winner is the best configuration that `--tune` found for a method at one condition, that is, one
-point of the grid. Its `Selection` names the method and the condition, and holds the tuned values in
-`chosen`. A preset is a method's default configuration.
+point of the grid. `Winners.load` reads them from the tuned sweep's folder.
 
-A configuration has one component (`Part`) in each slot, such as "merge", and `BASES` maps the slots
-to their base classes. A slot's selector key, such as `merge.name`, chooses its class. A reference
-is a baseline that a sweep lists under a label of its own.
+The new sweep builds each run from a preset, the method's default configuration, and overrides.
+`Winners.inherited` finds the winner that belongs to a run, and returns the overrides that turn the
+preset into that winner. The user's own overrides are applied after these.
 """
 
 from __future__ import annotations
@@ -28,9 +27,9 @@ from fedscale.records._nested import leaves
 from fedscale.records.keys import LAYOUT_KEYS, OPTIONAL_SLOTS, selector_key
 
 _NOT_INHERITED = ("method", "seed", *LAYOUT_KEYS)
-"""The settings that the new sweep chooses itself."""
+"""The settings that the new sweep chooses itself. `LAYOUT_KEYS` are resources and labels."""
 _COMPUTED = (".code", "sha256", "task.measures", "data.amounts", "data.masks")
-"""The endings of stored keys that follow from other settings, and are no overrides."""
+"""The endings of the stored keys whose values are computed, and so are not inherited."""
 _LISTED_CONDITIONS = 8
 """An error message names at most this many tuned conditions, so that it stays short."""
 
@@ -40,6 +39,7 @@ class Winner:
     """The configuration that tuning selected for one method at one grid point."""
 
     selection: tuning.Selection
+    """Holds the method's `name`, the `condition` as text, and the tuned values in `chosen`."""
     settings: Mapping[str, Any]
     """All of its settings, by dotted key."""
 
@@ -66,7 +66,8 @@ class Winners:
         except files.StoreError as error:
             raise ConfigError(f"--from {files.display_path(folder)}: {error}") from None
         by_run_id = selections_by_run_id(selections, runs)
-        # A selection is not hashable. Its runs differ only in their seeds, so any of them will do.
+        # Find each selection's configuration, as JSON, in any one of its runs, which differ only in
+        # their seeds. The keys are `id(selection)`, because a selection is not hashable.
         configs = {
             id(by_run_id[run_id]): config
             for run_id, config in zip(runs["run_id"], runs["config"], strict=True)
@@ -80,7 +81,8 @@ class Winners:
         winners = []
         for selection in selections:
             config = json.loads(configs[id(selection)])
-            winners.append(Winner(selection, settings=dict(leaves(config))))
+            settings = dict(leaves(config))  # {"local": {"lr": 0.1}} becomes {"local.lr": 0.1}.
+            winners.append(Winner(selection, settings))
         return Winners(folder, winners, objective=_objective.read(folder))
 
     @property
@@ -94,14 +96,16 @@ class Winners:
         return f"--from {files.display_path(self.folder)}"
 
     def scale(self, requested: str) -> str:
-        """Return the winners' scale or benchmark, given the one in the user's options."""
+        """Return the scale or benchmark of the winners; the `requested` one must not differ."""
         stored = str(self.winners[0].settings["scale"])
-        if requested not in ("offline", stored):  # "offline" is the default, and so no request.
+        has_request = requested != "offline"  # "offline" is the default value of the option.
+        if has_request and requested != stored:
             raise ConfigError(
                 f"{self.option}: it was tuned on {stored}, not on {requested}; remove --scale or "
                 "--benchmark, and change single settings instead"
             )
-        if stored not in (requested, *scales(), *benchmark_names()):
+        is_built_in = stored in (*scales(), *benchmark_names())
+        if not is_built_in and requested != stored:
             raise ConfigError(
                 f"{self.option}: results do not store the code of its benchmark {stored}; pass it "
                 "again as --benchmark FILE.py:NAME"
@@ -131,66 +135,75 @@ class Winners:
         """Return the overrides that turn a method's preset into its winner.
 
         Args:
-            method: The argument of `preset`. A subclass of a tuned algorithm gets its winner.
-            label: The name of a reference, or "".
+            method: A built-in method's name, or a custom algorithm. A subclass of a tuned algorithm
+                gets its parent's winner.
+            label: The label under which the sweep lists the method as a baseline, or "".
             changes: The user's overrides, which select a grid point and are applied afterwards.
-            swept: The keys of the grid. If `changes` lacks one, any of its values will do.
+            swept: The keys that the new sweep varies. If `changes` has no value for one of them,
+                the winner at any value is accepted.
             build: Returns the method's preset without overrides.
 
         Raises:
             ConfigError: No winner or several match, or a custom component is missing.
         """
-        given = {**_own_overrides(method), **changes}
-        classes = _classes(method)
+        user_overrides = {**_algorithm_overrides(method), **changes}
+        classes = _algorithm_classes(method)
         winner = self._winner_at(self.candidates(method, label), changes, swept)
-        defaults = _preset_settings(winner, build)
-        inherited = _differences(winner, defaults, changes)
-        self._omit_components(inherited, winner, given, defaults)
+        preset = _preset_settings(winner, build)
+        inherited = _differences(winner, preset, changes)
+        self._omit_components(inherited, winner, user_overrides, preset)
 
-        # `classes` starts with the method's own class, which may be a subclass of the tuned one.
+        # If a custom method is a subclass of the tuned class, it may change a setting's default in
+        # order to ablate it. The winner's value must not undo that change.
         if tuned_class := classes.get(winner.settings["method"]):
-            own_class = next(iter(classes.values()))
-            for field, info in tuned_class.model_fields.items():
-                if own_class.model_fields[field].default != info.default:
-                    inherited.pop(f"algorithm.{field}", None)  # The subclass ablates this setting.
+            own_class = next(iter(classes.values()))  # The method's class precedes its parents.
+            for name, tuned_field in tuned_class.model_fields.items():
+                if own_class.model_fields[name].default != tuned_field.default:
+                    inherited.pop(f"algorithm.{name}", None)
         return inherited
 
     def _omit_components(
         self,
         inherited: dict[str, Any],
         winner: Winner,
-        given: Mapping[str, Any],
-        defaults: Mapping[str, Any],
+        user_overrides: Mapping[str, Any],
+        preset: Mapping[str, Any],
     ) -> None:
-        """Remove from `inherited` the components that the user has `given`, and the custom ones.
+        """Remove from `inherited` the components that the user has chosen, and the custom ones.
 
-        The stored name of a custom component must not load code. Raise ConfigError unless the user
-        or the preset, whose settings are `defaults`, supplies that component.
+        A custom component is never inherited, because a name that is read from results must not
+        load code. Raise ConfigError unless the user or the preset supplies that component.
         """
-        for slot, base in BASES.items():
-            key = selector_key(slot)
-            part = given.get(slot)
-            if slot == "data" and part is not None and not isinstance(part, Part):
+        # A configuration has one component, a `Part`, in each slot, such as "merge". The user can
+        # choose it by its selector, as in merge.name="mean", or as an object, as in merge=Mean().
+        for slot, base_class in BASES.items():
+            selector = selector_key(slot)
+            user_object = user_overrides.get(slot)
+            if isinstance(user_object, Part):
+                # The object decides the class, and the settings that were passed to it.
+                inherited.pop(selector, None)
+                for field in user_object.model_fields_set:
+                    inherited.pop(f"{slot}.{field}", None)
+            elif slot == "data" and user_object is not None:
                 inherited.pop("data.name", None)  # The user has passed the samples themselves.
-            elif part is not None or key in given:  # The user has chosen this component.
-                inherited.pop(key, None)
-                if isinstance(part, Part):
-                    for field in part.model_fields_set:
-                        inherited.pop(f"{slot}.{field}", None)
-            elif key in inherited and _is_custom(base, winner.settings):
-                if inherited[key] != defaults.get(key):
+            elif user_object is not None or selector in user_overrides:
+                inherited.pop(selector, None)  # The user has chosen only the class.
+            elif selector in inherited and _is_custom(base_class, winner.settings):
+                name = inherited[selector]
+                if name != preset.get(selector):
                     raise ConfigError(
-                        f"{self.option}: results do not store the code of {key}={inherited[key]}; "
-                        f"pass it again as {key}=FILE.py:NAME"
+                        f"{self.option}: results do not store the code of {selector}={name}; "
+                        f"pass it again as {selector}=FILE.py:NAME"
                     )
-                del inherited[key]  # The benchmark supplies this component.
+                del inherited[selector]  # The preset already has this component, from a benchmark.
 
     def candidates(self, method: Any, label: str) -> list[Winner]:
-        """Return the winners of the reference `label`, else of `method` or its nearest parent.
+        """Return a method's winners, one for each tuned condition, or raise ConfigError.
 
-        There is one for each tuned condition. Raise ConfigError if there is none.
+        They are looked up under the `label`, then under the method's name, and then under the names
+        of a custom method's parent classes.
         """
-        names = list(_classes(method)) or [method]  # A built-in method is given by its name.
+        names = list(_algorithm_classes(method)) or [method]  # A built-in method is a name already.
         if label:
             names.insert(0, label)
         by_name: dict[str, list[Winner]] = {}
@@ -216,12 +229,16 @@ class Winners:
             if all(matches(winner.settings[key], given[key]) for key in compared_keys):
                 matching.append(winner)
 
-        # If the new sweep varies a key of the tuned grid, but `changes` has no value for it yet,
-        # the winner at any of its values will do.
+        if len(matching) == 1:
+            return matching[0]
+
+        # Several winners match if `changes` leaves a key of the tuned grid open. That is acceptable
+        # if the new sweep varies this key too, because its runs will each have a value for it.
+        open_keys = {key for key in swept if key not in changes}
         # A swept key may be a slot, such as "merge", which is stored as "merge.name".
-        unset_keys = [key for key in swept if key not in changes]
-        any_will_do = any({key, selector_key(key)} & grid_keys for key in unset_keys)
-        if len(matching) == 1 or (matching and any_will_do):
+        open_selectors = {selector_key(key) for key in open_keys}
+        varies_open_grid_key = bool((open_keys | open_selectors) & grid_keys)
+        if matching and varies_open_grid_key:
             return matching[0]
         listed = candidates[:_LISTED_CONDITIONS]
         conditions = "; ".join(winner.selection.condition for winner in listed)
@@ -239,7 +256,10 @@ def _grid_keys(winners: Sequence[Winner]) -> set[str]:
 
 
 def _as_settings(changes: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the overrides together with the name and the set fields of each component object."""
+    """Return the overrides, and the dotted keys for which their component objects stand.
+
+    For example, merge=Trimmed(trim=0.2) adds the keys "merge.name" and "merge.trim".
+    """
     parts = {slot: part for slot, part in changes.items() if isinstance(part, Part)}
     settings: dict[str, Any] = {
         selector_key(slot): part.display_name for slot, part in parts.items()
@@ -262,7 +282,7 @@ def _preset_settings(winner: Winner, build: Callable[[], RunConfig]) -> Mapping[
         return {}
 
 
-def _own_overrides(method: Any) -> Mapping[str, Any]:
+def _algorithm_overrides(method: Any) -> Mapping[str, Any]:
     """Return the overrides that select a custom method's algorithm; {} for a built-in method."""
     custom = custom_method(method)
     if not custom:
@@ -271,9 +291,9 @@ def _own_overrides(method: Any) -> Mapping[str, Any]:
     return overrides
 
 
-def _classes(method: Any) -> dict[str, Any]:
+def _algorithm_classes(method: Any) -> dict[str, Any]:
     """Return a custom method's class and then its parents, by name; {} for a built-in method."""
-    overrides = _own_overrides(method)
+    overrides = _algorithm_overrides(method)
     if not overrides:
         return {}
     # The overrides hold either the class, under "algorithm.name", or an instance of it.
@@ -282,23 +302,26 @@ def _classes(method: Any) -> dict[str, Any]:
 
 
 def _differences(
-    winner: Winner, defaults: Mapping[str, Any], changes: Mapping[str, Any]
+    winner: Winner, preset: Mapping[str, Any], changes: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return a winner's tuned settings and those that differ from a preset's, `defaults`.
+    """Return a winner's tuned settings, and those that differ from the settings of the `preset`.
 
-    A component or dataset that is not the preset's contributes all of its settings.
+    If the preset could not be built, it is empty, and every setting differs.
     """
-    # Flat settings omit an absent component, which an override calls "none".
+    # Settings have no keys for an optional component that is absent, such as an attack. To remove
+    # such a component from the preset, an override has to set its name to "none".
     absent = {selector_key(slot): "none" for slot in OPTIONAL_SLOTS}
     stored = {**absent, **winner.settings}
-    preset = {**absent, **defaults} if defaults else {}  # Without a preset, everything differs.
+    defaults = {**absent, **preset} if preset else {}
 
+    # If the winner has a custom component, or another component or dataset than the preset, all
+    # settings of that slot are inherited, even those that equal the preset's.
     replaced_slots = set()
-    for slot, base in BASES.items():
+    for slot, base_class in BASES.items():
         selector = selector_key(slot)
-        if stored.get(selector) != preset.get(selector) or _is_custom(base, stored):
+        if stored.get(selector) != defaults.get(selector) or _is_custom(base_class, stored):
             replaced_slots.add(slot)
-    if stored["data.name"] != preset.get("data.name") and "data.name" not in changes:
+    if stored["data.name"] != defaults.get("data.name") and "data.name" not in changes:
         replaced_slots.add("data")
 
     differences = {}
@@ -306,22 +329,25 @@ def _differences(
         if key in _NOT_INHERITED or key.endswith(_COMPUTED):
             continue
         slot = key.partition(".")[0]
-        if value != preset.get(key) or key in winner.selection.chosen or slot in replaced_slots:
+        if value != defaults.get(key) or key in winner.selection.chosen or slot in replaced_slots:
             differences[key] = value
     return differences
 
 
-def _is_custom(base: type[Part], settings: Mapping[str, Any]) -> bool:
-    """Return whether a stored component's name refers to code, which reading must never run."""
-    name = settings.get(selector_key(base.slot))
-    code = settings.get(f"{base.slot}.code")
+def _is_custom(base_class: type[Part], settings: Mapping[str, Any]) -> bool:
+    """Return whether the stored component in the slot of `base_class` is the user's own code."""
+    name = settings.get(selector_key(base_class.slot))
     if name in (None, "none"):
         return False
-    # `code` is the hash of a custom class, or marks a built-in one that has been corrected.
+    # A custom class stores the hash of its code. A built-in class has this key only if a bug fix
+    # has changed its results, and the value then starts with `CORRECTION_PREFIX`.
+    code = settings.get(f"{base_class.slot}.code")
     if code and not code.startswith(CORRECTION_PREFIX):
         return True
+    # Without a hash, a name such as "FILE.py:NAME" still refers to the user's code.
     if ":" not in name:
         return False
-    # A name such as "timm:resnet18" has a colon too, but refers to no file of the user.
-    is_built_in = name in choices(base) or base.class_for(name)
+    # Some names have a colon without being custom: those among the built-in `choices`, and those
+    # for which `class_for` can create a class, such as "timm:resnet18".
+    is_built_in = name in choices(base_class) or base_class.class_for(name)
     return not is_built_in

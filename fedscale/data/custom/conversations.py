@@ -1,11 +1,10 @@
 """Recognize instruction data, chats and sentence pairs in tables.
 
-Each example is stored as one JSON text: a list of messages with a `role` and a `content`. A
-sentence pair is a user message followed by an assistant message.
+`find_layout` and `choose_columns` decide which columns of a user's table hold the examples. A
+layout is a known combination of column names, such as instruction, input and output.
 
-A layout is a known combination of column names, such as instruction, input and output. Names are
-compared by their `name_key`, which ignores case and spacing. A `Frame` is a table without its label
-and client columns.
+`encode_examples` then stores each example as one JSON text: a list of messages with a `role` and a
+`content`. A sentence pair is a user message followed by an assistant message.
 """
 
 from __future__ import annotations
@@ -29,6 +28,8 @@ Message = dict[str, str]
 
 CHAT_COLUMNS = ("messages", "conversations", "conversation")
 LAYOUTS = (
+    # An instruction, any columns of context, and a response under one of four names. The first
+    # layout that matches is used, so those with more columns come first.
     *(
         ("instruction", *context, response)
         for context in (("context", "input"), ("input",), ("context",), ())
@@ -42,7 +43,7 @@ LAYOUTS = (
     ("premise", "hypothesis"),
     ("#1_string", "#2_string"),
 )
-"""The columns of Alpaca, Dolly, prompt/completion and GLUE data; the last is the response."""
+"""The columns of Alpaca, Dolly, prompt/completion and GLUE data. Each ends with the response."""
 GENERIC_LAYOUTS = (
     ("question", "context", "answer"),
     ("question", "answer"),
@@ -82,8 +83,9 @@ def find_layout(table: pa.Table, generic: bool = True) -> list[str]:
     The columns are recognized by name, and the response comes last; [] means that there are none.
     `generic` also accepts names that ordinary tables may have, such as input and output.
     """
+    # Names are compared by their keys: `name_key` turns "System Prompt" into "system_prompt".
     names = {name_key(name): name for name in table.column_names}
-    system = [names[key] for key in SYSTEM_COLUMNS if key in names][:1]
+    system = [names[key] for key in SYSTEM_COLUMNS if key in names][:1]  # at most one column
     for key in CHAT_COLUMNS:
         if key in names and _holds_messages(table[names[key]]):
             return [*system, names[key]]
@@ -112,46 +114,60 @@ def _flatten_instances(table: pa.Table) -> pa.Table:
     """
     import pyarrow as pa
 
-    for name, kind in zip(table.column_names, table.schema.types, strict=True):
-        item_type = getattr(kind, "value_type", kind)  # the type of the items, if this is a list
-        if not pa.types.is_struct(item_type):
+    for name, column_type in zip(table.column_names, table.schema.types, strict=True):
+        # A nested cell is a record (a struct), or a list whose `value_type` is a record.
+        record_type = getattr(column_type, "value_type", column_type)
+        if not pa.types.is_struct(record_type):
             continue
-        fields = [field.name for field in item_type if field.name not in table.column_names]
-        if not _fields_complete_layout(table, fields):
-            continue
-
-        rows = []
-        instances = []
-        for row, cell in enumerate(table[name].to_pylist()):
-            for instance in _instances_in(cell):
-                rows.append(row)
-                instances.append(instance or {})
-        table = table.drop_columns([name]).take(rows)
-        for field in fields:
-            texts = [_first_text(instance.get(field)) for instance in instances]
-            table = table.append_column(field, pa.array(texts))
+        new_fields = [field.name for field in record_type if field.name not in table.column_names]
+        if _should_flatten(table, new_fields):
+            table = _flatten_column(table, name, new_fields)
     return table
 
 
-def _fields_complete_layout(table: pa.Table, fields: Sequence[str]) -> bool:
-    """Return whether nested `fields` provide the response that the table lacks for a layout."""
+def _should_flatten(table: pa.Table, fields: Sequence[str]) -> bool:
+    """Return whether the nested `fields` supply the response that a table lacks for a layout."""
     field_keys = {name_key(field) for field in fields}
-    keys = field_keys | {name_key(column) for column in table.column_names}
+    all_keys = field_keys | {name_key(column) for column in table.column_names}
     provides_response = any(
-        keys >= set(layout) and layout[-1] in field_keys for layout in (*LAYOUTS, *GENERIC_LAYOUTS)
+        all_keys.issuperset(layout) and layout[-1] in field_keys
+        for layout in (*LAYOUTS, *GENERIC_LAYOUTS)
     )
-    # A column with a name such as "image" or "features" shows that this is other data.
-    sample_keys = set(SAMPLES) - {*CONTEXT_COLUMNS, "inputs"}
-    return provides_response and keys.isdisjoint(sample_keys) and not find_layout(table)
+    # `SAMPLES` has column names such as "image" and "features", which show that the table is not
+    # instruction data. Names that instruction data also uses, such as "inputs", do not count.
+    other_data_keys = set(SAMPLES) - {*CONTEXT_COLUMNS, "inputs"}
+    return provides_response and all_keys.isdisjoint(other_data_keys) and not find_layout(table)
+
+
+def _flatten_column(table: pa.Table, name: str, fields: Sequence[str]) -> pa.Table:
+    """Replace the nested column `name` by a column for each field, with one row per instance."""
+    import pyarrow as pa
+
+    instances = []
+    source_rows = []  # the row of `table` from which each instance comes
+    for row, cell in enumerate(table[name].to_pylist()):
+        for instance in _instances_in(cell):
+            instances.append(instance or {})
+            source_rows.append(row)
+    # `take` repeats a row's other cells once for each of its instances.
+    flat = table.drop_columns([name]).take(source_rows)
+    for field in fields:
+        texts = [_first_text(instance.get(field)) for instance in instances]
+        flat = flat.append_column(field, pa.array(texts))
+    return flat
 
 
 def _instances_in(cell: Any) -> list[Any]:
-    """Return the records in a nested cell. An empty cell gives one, so that its row is kept."""
+    """Return the records in a nested cell. An empty cell gives one empty item, to keep its row."""
+    if isinstance(cell, list):
+        return cell or [{}]
     if isinstance(cell, dict) and all(isinstance(value, list) for value in cell.values()):
-        # Hugging Face stores a list of records as a record of lists.
-        records = zip_longest(*cell.values())
-        cell = [dict(zip(cell, record, strict=False)) for record in records]
-    return cell if cell and isinstance(cell, list) else [cell]
+        # Hugging Face stores a list of records as a record of lists, so {"a": [1, 2], "b": [3, 4]}
+        # stands for [{"a": 1, "b": 3}, {"a": 2, "b": 4}].
+        values_by_record = zip_longest(*cell.values())
+        records = [dict(zip(cell, values, strict=False)) for values in values_by_record]
+        return records or [{}]
+    return [cell]  # The cell is a single record, or None.
 
 
 def _first_text(value: Any) -> str | None:
@@ -165,9 +181,10 @@ def verbatim_columns(table: pa.Table, requested: str = "") -> list[str]:
 
     Parsing would turn the answer "42" into "42.0". `requested` is the value of `data.text`.
     """
-    if "+" in requested:
+    if "+" in requested:  # The user has named the columns, as in data.text=question+answer.
         keys = set(map(name_key, requested.split("+")))
         return [name for name in table.column_names if name_key(name) in keys]
+    # A column with one of the usual names of labels, such as "target", is left to be parsed.
     return [name for name in find_layout(table) if name_key(name) not in LABELS]
 
 
@@ -184,6 +201,7 @@ def is_response(table: pa.Table, name: str) -> bool:
     ends_layout = find_layout(table)[-1:] == [name]
     if not (ends_layout and _is_varied(table[name])):
         return False
+    # Class labels would have few words each, and few distinct values.
     return is_prose(name, table[name]) or len(table[name].unique()) > MAX_CATEGORIES
 
 
@@ -191,7 +209,7 @@ def choose_columns(frame: Frame, requested: str, labelled: bool) -> list[str]:
     """Return the columns that form a conversation or sentence pair, or [] for other data.
 
     Args:
-        frame: the table's input columns.
+        frame: the table without its label and client columns.
         requested: the value of `data.text`.
         labelled: whether the table has labels.
 
@@ -203,12 +221,16 @@ def choose_columns(frame: Frame, requested: str, labelled: bool) -> list[str]:
         return _requested_columns(table, requested)
 
     if layout := find_layout(table):
-        # Columns such as input and output may also be two of a labelled table's features.
-        others = Frame(table.drop_columns(layout), frame.train)
-        tabular = labelled and not find_layout(table, generic=False) and others.has_features()
-        return [] if tabular else layout
+        # A labelled table is ordinary tabular data if its layout has only generic names, such as
+        # input and output, and if its other columns include numeric or categorical features.
+        other_columns = Frame(table.drop_columns(layout), frame.train)
+        may_be_tabular = labelled and not find_layout(table, generic=False)
+        is_tabular = may_be_tabular and other_columns.has_features()
+        return [] if is_tabular else layout
     if labelled:
         return []
+
+    # Without a layout, a column of chats under any name counts if it is the table's only text.
     chats = [name for name in table.column_names if _holds_messages(table[name])]
     prose = [
         name for name in table.column_names if name not in chats and is_prose(name, table[name])
@@ -243,8 +265,9 @@ def _check_no_response_is_dropped(frame: Frame, prose: Sequence[str]) -> None:
     response = next((names[key] for key in RESPONSE_COLUMNS if key in names), "")
     if not response:
         return
+    # Find the column that the response may belong to: the first other prose, or else the column
+    # that `frame.text()` would read as plain text. Both are "" if there is no such column.
     first_other_prose = next((name for name in prose if name != response), "")
-    # `frame.text()` names the column that would be read as plain text, or is "".
     text_column = first_other_prose or frame.text()
     if text_column and text_column != response:
         raise BadDataError(
@@ -263,11 +286,15 @@ def describe_columns(table: pa.Table, used: Sequence[str]) -> Iterator[str]:
             f"each example is built from the columns {' + '.join(used)}; these columns are "
             f"ignored: {join_first(unused, 8)}"
         )
-        loses_text = set(map(name_key, unused)) & {*CONTEXT_COLUMNS, *RESPONSE_COLUMNS}
-        yield note if loses_text else Info(note)  # A plain string is a warning.
-    prompt = next((name for name in used if name_key(name) not in SYSTEM_COLUMNS), used[-1])
+        loses_text = any(name_key(name) in (*CONTEXT_COLUMNS, *RESPONSE_COLUMNS) for name in unused)
+        # A plain string is saved as a warning with the run's results, but an `Info` is only shown.
+        yield note if loses_text else Info(note)
+
     response = used[-1]
-    for name in dict.fromkeys([prompt, response]):  # One column of chats is both.
+    prompt = next((name for name in used if name_key(name) not in SYSTEM_COLUMNS), response)
+    # A column of chats is both the prompt and the response.
+    checked_columns = [prompt] if prompt == response else [prompt, response]
+    for name in checked_columns:
         values = table[name].to_pylist()
         empty = sum(value in (None, []) or not str(value).strip() for value in values)
         if empty:
@@ -297,7 +324,8 @@ def example_columns(preprocessing: str) -> list[str]:
 
     `preprocessing` is the JSON record of how the dataset was read. Plain text datasets give [].
     """
-    return list(json.loads(preprocessing or "{}").get("parts", ()))
+    record = json.loads(preprocessing or "{}")
+    return list(record.get("parts", ()))  # The conversion stores the column names as "parts".
 
 
 def as_pair(example: str) -> tuple[str, str]:
@@ -309,23 +337,31 @@ def as_pair(example: str) -> tuple[str, str]:
 
 
 def _to_messages(row: Mapping[str, Any], chat_columns: Sequence[str]) -> list[Message]:
-    """Convert a row to a chat. Its last text is the response, and the others form the prompt."""
+    """Convert a row to a chat, in which each cell adds a list of messages or a single text.
+
+    A text in the last column is the assistant's response. The earlier texts form the prompt, so
+    (instruction, input, output) gives one user message and one assistant message.
+    """
     messages: list[Message] = []
     for position, (name, cell) in enumerate(row.items(), 1):
-        is_chat_text = isinstance(cell, str) and name in chat_columns
-        value = _parse_message_list(cell) if is_chat_text else cell
+        is_chat_as_string = isinstance(cell, str) and name in chat_columns
+        value = _parse_message_list(cell) if is_chat_as_string else cell
         if isinstance(value, list):
-            turns = list(map(_parse_message, value))
-            # Preference datasets repeat the prompt at the start of each candidate chat.
-            repeats_prompt = turns[: len(messages)] == messages
-            messages = turns if repeats_prompt else messages + turns
+            chat = list(map(_parse_message, value))
+            # In preference datasets, the chat starts with a copy of the prompt column's messages.
+            repeats_prompt = chat[: len(messages)] == messages
+            messages = chat if repeats_prompt else messages + chat
             continue
+
         text = "" if value is None else _content(value)
-        if position == len(row):  # the last column
+        is_last_column = position == len(row)
+        if is_last_column:
             messages.append({"role": "assistant", "content": text})
-        elif not text.strip():
             continue
-        elif messages and messages[-1]["role"] == "user":  # Join, as for instruction and input.
+        if not text.strip():  # An empty part of the prompt is left out.
+            continue
+        follows_user_message = messages and messages[-1]["role"] == "user"
+        if follows_user_message:
             messages[-1]["content"] += f"\n\n{text}"
         else:
             role = "system" if name_key(name) in SYSTEM_COLUMNS else "user"
@@ -338,7 +374,8 @@ def _parse_message_list(text: str) -> Any:
     with suppress(ValueError, RecursionError):
         return json.loads(text or "[]")
     try:
-        return ast.literal_eval(text.strip().replace("}\n {", "}, {"))  # NumPy omits the commas.
+        # A printed NumPy array has line breaks instead of commas between its messages.
+        return ast.literal_eval(text.strip().replace("}\n {", "}, {"))
     except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
         raise BadDataError(
             f"the chat that starts with {text[:40]!r} is not a valid JSON list; check whether it "
@@ -387,7 +424,7 @@ def _holds_messages(column: pa.ChunkedArray) -> bool:
     if _is_string(column):
         cells = [cell for cell in column[:100].to_pylist() if cell]
         chats = [cell for cell in cells if _MESSAGE_LIST.match(cell)]
-        return 2 * len(chats) > len(cells)  # Most of the first cells decide.
+        return 2 * len(chats) > len(cells)  # More than half of them must look like chats.
     is_list = kinds.is_list(column.type) or kinds.is_large_list(column.type)
     if not is_list or not kinds.is_struct(column.type.value_type):
         return False
