@@ -1,9 +1,8 @@
-"""The models that pass from local training to aggregation, and what aggregation needs of them.
+"""The inputs of aggregation, and the conditions that decide how it is computed.
 
-`Block` and `Entries` map names to arrays or tensors with one row per client, or with a single row
-that all clients share. A `Step` is the plan of a round, or of one of its exchanges of messages, and
-`step.mixing` has its aggregation weights. Transforms are the privacy, compression and attack
-components, and `run.merge` is the aggregation rule.
+An `Exchange` holds the models that pass from local training to aggregation. The functions below
+tell the engine which shortcuts a run allows, such as aggregating for many clients in one call, or
+summing the clients' models on the workers before they reach the server.
 """
 
 from __future__ import annotations
@@ -24,18 +23,21 @@ if TYPE_CHECKING:
     from fedscale.engine.context import RunContext
 
 MAX_ROW_SENDERS = 8
-"""For neighbourhoods this small, adding the rows of a large tensor beats a matrix product."""
+"""Up to this many senders per receiver, adding their large tensors beats a matrix product."""
 
 
 @dataclass(frozen=True)
 class Exchange:
-    """The models that a server or a group of gossip clients aggregates in one round.
+    """The models that a server or a group of gossip clients aggregates in one call.
+
+    The types `Block` and `Entries` are dicts from names to arrays, and `Entries` may also hold
+    tensors. Each value has one row per client, or a single row that all clients share.
 
     Attributes:
         receivers: the C clients that aggregate. A server is represented by client 0.
         senders: the sorted IDs of the S clients whose messages are available.
         before, after: the receivers' parameters and other state before and after local training.
-        received: (S, …), the senders' tensors and, after training, their losses.
+        received: the tensors that the senders sent, each (S, …), and their losses if they trained.
         means: on a server, the tensors that the workers have already averaged; otherwise None.
     """
 
@@ -50,38 +52,47 @@ class Exchange:
         """Return a copy of these aggregation inputs for the one client `receivers[place]`.
 
         The copy contains the models of that client's neighbourhood, or those of all senders if
-        `all_senders` is set.
+        `all_senders` is set. `step` is the plan of the round, whose mixing matrix `step.mixing`
+        defines the neighbourhoods.
         """
         row = slice(place, place + 1)
 
         def row_of(block: Entries) -> Block:
-            return {name: rows[row] for name, rows in broadcast(block, len(self.receivers)).items()}
+            # `broadcast` repeats a shared row, so that every receiver has a row of its own.
+            per_receiver = broadcast(block, len(self.receivers))
+            return {name: rows[row] for name, rows in per_receiver.items()}
 
         receiver = self.receivers[row]
-        senders = self.senders if all_senders else step.mixing.neighbourhood(receiver)
-        # `as_rows` labels each row with its sender's ID, and `assemble` keeps those of `senders`.
-        received = assemble({}, senders, [as_rows(self.received, self.senders)])
-        return Exchange(receiver, senders, row_of(self.before), row_of(self.after), received)
+        kept_senders = self.senders if all_senders else step.mixing.neighbourhood(receiver)
+        # `as_rows` pairs the rows with the senders' IDs, and `assemble` selects rows by these IDs.
+        rows_by_sender = as_rows(self.received, self.senders)
+        received = assemble(shared={}, ids=kept_senders, sources=[rows_by_sender])
+        return Exchange(receiver, kept_senders, row_of(self.before), row_of(self.after), received)
 
 
 def aggregates_alone(run: RunConfig) -> bool:
-    """Return whether aggregation must handle one receiver at a time, with unaveraged updates."""
+    """Return whether a hook needs the individual updates that reach one receiver at a time."""
     if run.algorithm is not None and overrides_hook(run.algorithm, "aggregate"):
         return True
+    # Transforms are the privacy, compression and attack components. An omniscient attack, for
+    # example, reads all updates.
     return any(transform._reads_all_updates() for transform in transforms(run))
 
 
 def needs_all_messages(run: RunConfig) -> bool:
     """Return whether the server needs every client's model instead of only their weighted sum."""
+    # `run.merge` is the aggregation rule, whose default `merge` method is the weighted mean.
     return overrides_hook(run.merge, "merge") or aggregates_alone(run)
 
 
 def mixes_by_row(step: Step) -> bool:
-    """Return whether a step adds each client's few neighbours instead of multiplying by a matrix.
+    """Return whether weighted means may be computed by adding the senders' tensors one at a time.
 
-    The two methods round differently. Rounds with one exchange always use the matrix product.
+    The alternative is one product with the mixing matrix, which has different rounding errors.
+    Adding is reserved for gossip among few neighbours in which clients send several times a round.
     """
-    if not step._position.is_split:  # The round has a single exchange.
+    sends_several_times = step._position.is_split
+    if not sends_several_times:
         return False
     if step.mixing.row is not None:  # All receivers share one row of weights, as with a server.
         return False
@@ -90,22 +101,28 @@ def mixes_by_row(step: Step) -> bool:
 
 
 def only_averages(context: RunContext) -> bool:
-    """Return whether the received models are only averaged, apart from an `Algorithm`'s hooks.
+    """Return whether the engine does nothing with the received models except to average them.
 
-    Aggregation then modifies none of its inputs. It can also take all receivers in one call,
-    because an algorithm's `aggregate` hook is still called for each of them separately.
+    In that case, aggregation modifies none of its inputs, and one call can serve all receivers.
+    A run with an `Algorithm` can qualify too, because such a call still invokes the algorithm's
+    `aggregate` hook separately for each receiver.
     """
     run = context.run
+    # `run.local` is the local update rule. Its `receive` hook can change the aggregated model.
     if run.local is not None and overrides_hook(run.local, "receive"):
         return False
     if overrides_hook(run.merge, "merge") or transforms(run):
         return False
     if has_custom_hooks(context):
         return False
-    return not context.dense  # `dense` means that all of a worker's clients are processed at once.
+    # `context.dense` is set if a component needs to see all of a worker's clients at once.
+    return not context.dense
 
 
 def has_custom_hooks(context: RunContext) -> bool:
-    """Return whether aggregation calls a custom component, which may write in place."""
-    # `own_parts` are the user's components; these slots are the aggregation rule and local update.
+    """Return whether the aggregation rule or the local update rule is a class of the user's.
+
+    Aggregation calls the hooks of these two components, and a user's hook may write in place.
+    """
+    # `own_parts` lists the user's components, and a component's `slot` names its role in the run.
     return any(part.slot in ("merge", "local") for part in context.run.own_parts)

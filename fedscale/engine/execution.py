@@ -1,14 +1,14 @@
-"""The round: select, broadcast, train, aggregate and store, as calls on the workers.
+"""Execute each round as calls on the workers, the processes that simulate the clients.
 
-The orchestrator passes Ray references between the stages, and never holds the clients' state.
+A round passes through five stages: select, broadcast, train, aggregate and finish. This code runs
+in the orchestrator, which hands Ray references from stage to stage and never holds clients' state.
 
-A `Step` is the plan of a round. A round has one or more exchanges, each of which is a pass through
-the stages. An asynchronous round instead has waves, which are batches of client updates. Live nodes
-are an algorithm's gossip clients that stay on the device between exchanges. `Workers` provides
-`run`, `pool` and `call_all`, which starts a method on every worker.
+One pass through the stages is called an exchange, because the clients send messages once in it. A
+synchronous round usually has one exchange, but a method may ask for several. An asynchronous round
+instead makes one pass for each of its waves, which are successive batches of client updates.
 
-`StepExecutor.submit` starts a round: `_exchanges` divides it, `_stages` chooses the protocol's
-implementation, and `_run_round` calls it. `collect` later turns the reports into a row of results.
+`StepExecutor.submit` takes a `Step`, the plan of a round, and starts all its calls.
+`StepExecutor.collect` later waits for them and turns their reports into a row of results.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class PendingStep:
     Attributes:
         reports: the losses, bytes and durations of each call, in the order of submission.
         diagnostics, client_stats: the measurements for convergence diagnostics, if enabled.
-        exchanges: the step of each exchange as it was run, and its part of `reports`.
+        exchanges: for each exchange, the plan that was executed and its slice of `reports`.
     """
 
     step: Step
@@ -73,6 +73,10 @@ class PendingStep:
 @dataclass
 class StepExecutor(Workers):
     """Submits each round to the workers, and collects the results.
+
+    The base class provides the configuration `run` and access to the workers. `pool.call(index,
+    method, *args)` starts a method on one worker and returns a reference to its result, for which
+    `pool.get` waits. `call_all` starts a method on every worker.
 
     Attributes:
         observer: computes the protocol's diagnostics, or None. Its `watch` compares the clients'
@@ -91,23 +95,29 @@ class StepExecutor(Workers):
         before = []  # each worker's snapshot of its clients' parameters
         if self.observer is not None:
             before = self.call_all("snapshot")
-            # A survey measures per-client statistics for the diagnostics.
+            # `surveys` tells whether the diagnostics need the clients' losses before this round.
             if self.observer.surveys(step):
                 pending.client_stats = self.call_all("collect_client_stats")
         try:
             self._submit_exchanges(pending)
         except BaseException:
-            if self.has_live_nodes:  # An in-process worker must restore what its hooks changed.
-                self.has_live_nodes = None  # None makes the next round prepare new nodes.
+            # Live nodes are gossip clients that stay on the device between exchanges. After an
+            # error they are discarded, so that a worker in this process restores what their hooks
+            # have changed.
+            if self.has_live_nodes:
+                self.has_live_nodes = None  # This means "undecided", so the next round checks anew.
                 self.call_all("discard_nodes")
             raise
         if self.observer is not None:
+            # Worker 0 joins the snapshots, and calls `observer.watch(step, before, after)` on them.
             snapshots = before + self.call_all("snapshot")
             pending.diagnostics = self.pool.call(0, "watch", self.observer.watch, step, *snapshots)
         return pending
 
     def _enter_round(self, round: int) -> None:
         """Give the workers the training data of `round`, if an attack has begun or ended."""
+        # Transforms are the privacy, compression and attack components. An attack may act in only
+        # some of the rounds, and may change the training data while it does.
         active = active_transforms(self.run, round)
         if self.run.attack and active != self._active_transforms:
             for answer in self.call_all("_enter_round", round):
@@ -121,17 +131,22 @@ class StepExecutor(Workers):
             starts_run = pending.step.round == 1 and not pending.exchanges
             if starts_run and self.run.algorithm is not None:
                 pending.reports.append(self.pool.call(0, _initial_effort))
-            for stages in self._stages(exchange, pending.reports):
+            if exchange.waves:  # The round is asynchronous.
+                for stages in self._wave_stages(exchange, pending.reports):
+                    _run_round(stages)
+                executed = pending.step
+            else:
+                stages = self._stages(exchange, pending.reports)
                 _run_round(stages)
-            # A synchronous exchange has one pass through the loop above, in which an algorithm's
-            # `select` may have changed `stages.step`.
-            executed = pending.step if pending.step.waves else stages.step
+                executed = stages.step  # An algorithm's `select` hook may have changed the plan.
+            # The stages have appended their reports to `pending.reports`.
             pending.exchanges.append((executed, slice(first_report, len(pending.reports))))
 
     @cached_property
     def _batches(self) -> int:
         """The number of mini-batches per round if clients mix after each one; otherwise 0."""
-        return self.run.regime._batches_per_round(self.run, int(self.samples.max(initial=0)))
+        largest_client_size = int(self.samples.max(initial=0))
+        return self.run.regime._batches_per_round(self.run, largest_client_size)
 
     def _exchanges(self, step: Step) -> Iterator[Step]:
         """Yield the step of each exchange of a round.
@@ -139,35 +154,38 @@ class StepExecutor(Workers):
         An algorithm may need several exchanges per update, and these are repeated for every
         mini-batch if clients mix after each one. Two exchanges and three mini-batches give six.
         """
-        # A step with `remember` keeps the optimizer state (the moments) for the next step.
-        exchanges_per_update = exchanges(self.run.algorithm)
+        exchanges_per_update = exchanges(self.run.algorithm)  # The default is 1.
         mixes_every_batch = self._batches > 0
         is_divided = step.train and (exchanges_per_update != 1 or mixes_every_batch)
         if not is_divided:
+            # With `remember`, clients keep their optimizer state for the next step. They always
+            # keep it if they mix after every mini-batch.
             yield step.replace(remember=True) if mixes_every_batch else step
             return
         total = exchanges_per_update * max(1, self._batches)
         for index in range(total):
             is_last = index == total - 1
+            # Exchanges and mini-batches count from 1, and batch 0 stands for the whole round.
             position = Position(
                 exchange=index % exchanges_per_update + 1,
                 exchanges=exchanges_per_update,
                 batch=index // exchanges_per_update + 1 if mixes_every_batch else 0,
                 is_last=is_last,
             )
-            keeps_moments = step.remember or mixes_every_batch or not is_last
-            # The field `wave` numbers the parts of any divided round, not only asynchronous ones.
-            yield step.replace(wave=index, remember=keeps_moments, _position=position)
+            keeps_optimizer_state = step.remember or mixes_every_batch or not is_last
+            # Despite its name, the field `wave` also holds the index of an exchange in its round.
+            yield step.replace(wave=index, remember=keeps_optimizer_state, _position=position)
 
-    def _stages(self, step: Step, reports: list[Future]) -> Iterator[Stages[Any]]:
-        """Yield the stages of a synchronous round, or those of each wave of an asynchronous one."""
-        if not step.waves:
-            if ServerStages.suits(self, step):
-                yield ServerStages(self, step, reports)
-            elif LiveGossipStages.suits(self, step):
-                yield LiveGossipStages(self, step, reports)
-            else:
-                yield GossipStages(self, step, reports)
+    def _stages(self, step: Step, reports: list[Future]) -> Stages[Any]:
+        """Return the implementation of the stages that suits a synchronous exchange."""
+        if ServerStages.suits(self, step):  # All clients get the same aggregate.
+            return ServerStages(self, step, reports)
+        if LiveGossipStages.suits(self, step):  # Clients can stay on the device between exchanges.
+            return LiveGossipStages(self, step, reports)
+        return GossipStages(self, step, reports)
+
+    def _wave_stages(self, step: Step, reports: list[Future]) -> Iterator[Stages[Any]]:
+        """Yield the stages of each wave of an asynchronous round."""
         for wave in step.waves:
             if isinstance(wave, ServerWave):
                 yield AsyncServerStages(self, wave.step, reports, wave)
@@ -199,16 +217,18 @@ class StepExecutor(Workers):
             client_stats = self.collect_client_stats(pending.client_stats)
         reports = [report for _, exchange_reports in exchanges for report in exchange_reports]
         last_step, _ = exchanges[-1]
+        # The column "rho" holds the mixing factor ρ of the round's mixing matrix. With many clients
+        # it is costly and skipped in most rounds, but the diagnostics always need it.
         row = rows.step_row(
             last_step, reports, always_rho=self.observer is not None, exchanges=exchanges
         )
         for report in reports:
             self.effort.add(report.effort)
-        # These columns are None without local steps, as under the neural tangent kernel (NTK) rule.
+        # The columns on training work are None if clients take no gradient steps, which includes
+        # runs with the neural tangent kernel (NTK) aggregation rule.
         if not self.run.trains or self.run.merge.key == "ntk":
             row |= dict.fromkeys(("gradient_steps", "gradient_samples", "trained_weights"))
         if self.observer is not None:
-            # The column "rho" is the mixing factor ρ of the round's weights.
             watched = self.pool.get(pending.diagnostics)
             row |= self.observer.columns(pending.step, watched, row["rho"], client_stats)
         return row
@@ -220,11 +240,13 @@ class StepExecutor(Workers):
         `submitted` to wait for worker calls that were already started.
         """
         answers = submitted or self.call_all("collect_client_stats")
+        # Each worker returns a list with one dict of arrays for each chunk of its clients.
         chunks = [chunk for answer in answers for chunk in self.pool.get(answer)]
         return {key: np.concatenate([chunk[key] for chunk in chunks]) for key in chunks[0]}
 
     def _validate(self, round: int, ids: np.ndarray) -> float:
         """Return the mean of the value that early stopping monitors, or NaN if it is undefined."""
+        # `by_owner` splits the client IDs `ids` into one array per worker.
         answers = [
             self.pool.call(index, "_validate", round, owned)
             for index, owned in enumerate(self.by_owner(ids))
@@ -236,7 +258,8 @@ class StepExecutor(Workers):
 
     def evaluate(self, round: int, ids: np.ndarray) -> tuple[list[dict[str, Any]], dict[str, Any]]:
         """Evaluate clients `ids`; return each worker's per-client metrics and the overall ones."""
-        # Each call has two results, so that the summaries can go directly to worker 0.
+        # Each call returns two references: one to the per-client metrics, and one to a summary.
+        # Worker 0 combines the summaries, which therefore need not pass through this process.
         results = [
             self.pool.call(index, "evaluate", round, owned, returns=2)
             for index, owned in enumerate(self.by_owner(ids))

@@ -1,10 +1,9 @@
 """Estimate the memory and temporary disk space that a run needs.
 
-A client's payload is its parameters, buffers and algorithm state. A worker normally trains a small
-group of clients at a time, called a chunk; in the dense layout, it trains all its clients at once.
-It keeps their state in its client store, and the models that they send to peers in its outbox. The
-cohort is the set of clients that a round samples. The numbers of copies are allowances, not exact
-counts.
+`PayloadSizes` measures one client's payload: its parameters, buffers and algorithm state.
+`footprint` multiplies these sizes by the number of copies that the workers hold, which depends on
+how the run stores its clients, and returns a `MemoryEstimate`. The numbers of copies are rough
+allowances, not exact counts.
 """
 
 from __future__ import annotations
@@ -30,13 +29,16 @@ if TYPE_CHECKING:
 PROCESS_BYTES = 700 * 2**20
 """A Python process with torch loaded, and the activations of one forward and backward pass."""
 MIN_DEGREE = 4
-"""The number of neighbours that is assumed at least, because a custom graph may not state it."""
+"""The smallest number of neighbours to assume, because a custom graph may not state its own."""
 CHUNK_COPIES = 4
-"""Copies of a chunk's payload during training: parameters, gradients and optimizer state."""
+"""Copies of the payload of each client in a chunk, the small group that a worker trains at once.
+
+They allow for the parameters, the gradients and the optimizer state.
+"""
 _SHARED_COPIES = 4
 """The allowance for single models outside a chunk, such as the initial and the global one."""
 _STORED_COPIES = 2
-"""A client with its own model has one copy in the client store and one in the outbox."""
+"""Copies of a client's own model: one is stored on its worker, and one is offered to its peers."""
 
 
 def statistics_bytes(learner: Learner) -> int:
@@ -72,12 +74,16 @@ class PayloadSizes:
 
         The total includes the optimizer state and feature statistics that are created later.
         """
+        # `initial` maps names to one client's arrays, and `sent` names those that the client sends.
         sizes = {name: value.nbytes for name, value in initial.items()}
         statistics = statistics_bytes(learner) if run.head.from_statistics else 0
+        # A client stores its optimizer state between rounds with `optimizer.carry`, and in
+        # protocols such as SSD-FL, whose cycles consist of several rounds.
+        stores_optimizer_state = run.trains and (run.optimizer.carry or run.regime.cycles)
         moments = 0
-        # The optimizer state outlives a round with `carry`, or if rounds are grouped into cycles.
-        if run.trains and (run.optimizer.carry or run.regime.cycles):
-            moments = 2 * sum(sizes[name] for name in blocks.trained(initial))  # As in Adam
+        if stores_optimizer_state:  # Allow for Adam's two moments of each trained parameter.
+            moments = 2 * sum(sizes[name] for name in blocks.trained(initial))
+        # The server optimizer's state is among the initial arrays, but no client keeps it.
         server_state = sum(size for name, size in sizes.items() if name.startswith(SERVER_STATE))
         total = sum(sizes.values()) + statistics + moments
         message = sum(sizes[name] for name in sent) + statistics
@@ -114,10 +120,11 @@ class MemoryEstimate:
 
     def check_machines(self, workers: Sequence[dict[str, Any]]) -> None:
         """Raise a ConfigError if the workers' hosts lack the memory or temporary disk space."""
-        # Each worker is described by its host's name, total memory and free disk space.
+        # This copy differs only in the advice that its error message gives.
         for_disk = replace(
             self, advice="set TMPDIR to a larger disk, or lower data.clients or rounds"
         )
+        # Each worker is described by its host's name, total memory and free disk space.
         workers_on = Counter(worker["host"] for worker in workers)
         for worker in workers:
             share = workers_on[worker["host"]] / len(workers)  # The host's share of the run
@@ -131,10 +138,13 @@ def dense_reason(run: RunConfig) -> str:
     For example, a custom `receive` hook may change the global model differently on each client.
     Return "" if the configuration gives no such reason.
     """
-    # With the default `receive`, a client simply adopts the global model.
-    if not (run.regime.server and run.trains and overrides_hook(run.local, "receive")):
+    if not (run.regime.server and run.trains):
         return ""
-    if getattr(run.prompts or run.backbone, "init", "") == "per_client":
+    # With the default `receive` of the local update rule, a client adopts the global model.
+    if not overrides_hook(run.local, "receive"):
+        return ""
+    trained_component = run.prompts or run.backbone
+    if getattr(trained_component, "init", "") == "per_client":
         return f"{run.local.as_setting} starts from a different model on every client"
     # A user's class declares with `cohort_aware` that its hooks work on a subset of the clients.
     if has_custom_hook(run.local, "receive") and not type(run.local).cohort_aware:
@@ -147,7 +157,8 @@ def spills(run: RunConfig, dense: bool) -> bool:
 
     This suits server-based runs in which a round reads only the sampled clients' state.
     """
-    # `run.serves` means that the server trains a final model from all clients' models.
+    # Two kinds of run read every client's state: `dense` runs, whose workers process all clients at
+    # once, and those in which the server trains a final model from all clients' models (`serves`).
     return run.regime._shares_one_model() and not (dense or run.serves)
 
 
@@ -165,10 +176,10 @@ def footprint(
     chunk = min(scheduling.chunk_size(sizes.total), owned)  # clients that train at a time
     if dense:
         client_cost = _dense_cost(run, sizes, owned)
-    elif spills(run, dense):
-        chunk = min(chunk, cohort_size(run))
+    elif spills(run, dense):  # The clients share the server's model.
+        chunk = min(chunk, cohort_size(run))  # The cohort is the clients that a round samples.
         client_cost = _server_cost(run, sizes, owned, num_workers)
-    else:
+    else:  # Every client has its own model, as in gossip.
         client_cost = _gossip_cost(run, sizes, owned, chunk)
 
     model_bytes = (CHUNK_COPIES * chunk + _SHARED_COPIES) * sizes.total + weights
@@ -206,7 +217,8 @@ class _ClientCost:
 def _dense_cost(run: RunConfig, sizes: PayloadSizes, owned: int) -> _ClientCost:
     """Return the cost of training all of a worker's `owned` clients at once."""
     state_bytes = (CHUNK_COPIES + _STORED_COPIES) * owned * sizes.total
-    # Each sender has a message, and for each receiver a weight in float64 and in float32.
+    # Every client of the run may send to this worker. The worker then holds the sender's message,
+    # and a mixing weight for each owned client. A weight is kept in both float64 and float32.
     sender_bytes = sizes.sent + (8 + 4) * owned
     return _ClientCost(
         per_worker=state_bytes + run.data.clients * sender_bytes,
@@ -221,20 +233,21 @@ def _server_cost(run: RunConfig, sizes: PayloadSizes, owned: int, workers: int) 
     ever_sampled = min(run.data.clients, cohort * run.rounds)
     private_bytes = ever_sampled * sizes.private
     advice = "lower regime.clients_per_round"
-    # The factors below are rough allowances, not exact counts. The factor 3 leaves room for each
-    # gathered model and two temporary copies of it.
-    if stale_models := run.regime._models_in_flight(run):
-        # An asynchronous server also keeps the older global models from which clients are still
-        # training, and a checkpoint copies them.
-        gathered_models = 3 * (cohort + stale_models)
+    copies = 3  # This allows for each gathered model and two temporary copies of it.
+    # An asynchronous server keeps the older global models from which clients are still training,
+    # and a checkpoint copies them. For a synchronous server, their number is 0.
+    stale_models = run.regime._models_in_flight(run)
+    if stale_models:
+        gathered_models = copies * (cohort + stale_models)
         advice = "lower regime.concurrency"
     elif aggregates_alone(run) or "robust aggregation" in run.merge.offers:
-        # An algorithm's own `aggregate`, a transform that reads all updates, or a robust rule also
-        # flattens or copies the messages, so the allowance is doubled.
-        gathered_models = 6 * cohort
+        # `aggregates_alone` means that a hook, such as an algorithm's `aggregate`, reads the
+        # individual updates. Such hooks and robust rules also flatten or copy the messages, so the
+        # allowance is doubled.
+        gathered_models = 2 * copies * cohort
     elif overrides_hook(run.merge, "merge"):
-        # A rule with its own `merge` needs all messages on one worker, and copies of them.
-        gathered_models = 3 * cohort
+        # Any other aggregation rule with its own `merge` method needs all messages on one worker.
+        gathered_models = copies * cohort
     else:
         gathered_models = 0  # The mean needs only a running sum.
     # A worker keeps private state in memory up to its budget, and the rest in temporary files.
@@ -251,6 +264,7 @@ def _gossip_cost(run: RunConfig, sizes: PayloadSizes, owned: int, chunk: int) ->
     """Return the cost of clients with their own models, of which `chunk` aggregate together."""
     population = run.data.clients
     degree = math.ceil(run.graph._mean_degree(population)) if run.graph else 0
+    # Each client of a chunk needs its own message and those of its neighbours.
     senders = min(population, chunk * (1 + max(degree, MIN_DEGREE)))
     return _ClientCost(
         per_worker=_STORED_COPIES * owned * sizes.total + senders * sizes.sent,
@@ -260,7 +274,11 @@ def _gossip_cost(run: RunConfig, sizes: PayloadSizes, owned: int, chunk: int) ->
 
 
 def _snapshot_bytes(run: RunConfig, sizes: PayloadSizes) -> int:
-    """Return the memory for two copies of all clients, if `finalize` or diagnostics need them."""
+    """Return the memory for two copies of all clients' payloads, if one worker must collect them.
+
+    The server collects them to train a final model (`run.serves`). The diagnostics of a protocol
+    with cycles collect them to compare the models before and after a round.
+    """
     if run.serves or (run.diagnostics and run.regime.cycles):
         return 2 * run.data.clients * sizes.total
     return 0

@@ -3,8 +3,8 @@
 A 224 × 224 image takes 150 kB as bytes and 600 kB as floats. Above a size limit, inputs are
 computed on demand from the raw samples, which all processes on a machine share.
 
-A `Split` is a training or test set. Its `images` hold the raw samples of any kind, and `groups`
-fetches them one source dataset at a time, with their positions among the requested rows.
+`load_inputs` makes this choice. It returns either a plain tensor or an `OnDemand` view that is
+indexed like one, and the functions after it accept both.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class OnDemand:
     """A tensor-like view of dataset samples that preprocesses them only when they are indexed.
 
     Attributes:
-        split: the raw samples.
+        split: the training or test set that holds the raw samples.
         rows: (n,) indices into the split.
         prepare: the learner's preprocessing function.
     """
@@ -63,7 +63,10 @@ class OnDemand:
 
 @dataclass(frozen=True)
 class HostCache(OnDemand):
-    """Preprocessed model inputs that are cached in CPU memory and copied to the GPU per batch."""
+    """Preprocessed model inputs that are cached in CPU memory and copied to the GPU per batch.
+
+    Here, `rows` holds indices into `cache` instead of into the split.
+    """
 
     cache: Tensor
     gpu: torch.device
@@ -82,10 +85,14 @@ def preprocess_rows(
     `prepare` is the model's preprocessing function. `rows` must not be empty.
     """
     inputs: Tensor | None = None
+    # A split may combine several source datasets. For each one, `groups` yields the positions in
+    # `rows` that belong to it, and a copy of those samples.
     for positions, images in split.groups(rows):
         part = prepare(images)
-        # If one source has all rows, its bytes are already a copy and need not be copied again.
-        if len(positions) == len(rows) and part.dtype == torch.uint8:
+        # A uint8 result shares no memory with the dataset, so it can be returned directly if it
+        # already covers all rows.
+        has_all_rows = len(positions) == len(rows)
+        if has_all_rows and part.dtype == torch.uint8:
             return part.contiguous()
         if inputs is None:
             inputs = part.new_empty((len(rows), *part.shape[1:]))
@@ -112,19 +119,25 @@ def load_inputs(
         warn: called if a GPU worker can cache the inputs neither on the GPU nor on the host.
     """
     inputs = OnDemand(split, rows, prepare)
+    # One preprocessed sample shows the size, dtype and device of all inputs.
     first = inputs[:1]
     if not first.is_cuda:
         return _load_on_cpu(inputs, first)
+
     cache_bytes = first.nbytes * len(rows)
-    _, gpu_bytes = torch.cuda.mem_get_info(first.device)
-    if cache_bytes <= gpu_share * gpu_bytes / 4:
-        return _fill_cache(inputs, first)
-    # The second limit leaves host memory for the workers of the machine's other GPUs.
-    host_bytes = min(machine.total_memory() / 3, gpu_bytes / 2)
-    if cache_bytes <= gpu_share * host_bytes:
-        cache = _fill_cache(inputs, first.cpu())
-        # The rows of a `HostCache` are indices into its cache instead of into the split.
+    _, total_gpu_bytes = torch.cuda.mem_get_info(first.device)
+    fits_on_gpu = cache_bytes <= gpu_share * total_gpu_bytes / 4
+    if fits_on_gpu:
+        return _fill_cache(inputs, like=first)
+
+    # The workers of one GPU may together use a third of the host's memory. Their caches are also
+    # limited to half the size of that GPU, which leaves host memory for the workers of other GPUs.
+    host_bytes_per_gpu = min(machine.total_memory() / 3, total_gpu_bytes / 2)
+    fits_on_host = cache_bytes <= gpu_share * host_bytes_per_gpu
+    if fits_on_host:
+        cache = _fill_cache(inputs, like=first.cpu())
         return HostCache(split, np.arange(len(rows)), prepare, cache=cache, gpu=first.device)
+
     warn(
         "the preprocessed inputs do not fit in a worker's share of GPU or host memory, so they are "
         "recomputed for every batch, which is slower; use more GPUs or fewer samples"
@@ -133,19 +146,24 @@ def load_inputs(
 
 
 def _load_on_cpu(inputs: OnDemand, first: Tensor) -> Tensor | OnDemand:
-    """Cache the inputs if the split is small, either as raw samples or once it is preprocessed.
+    """Return the inputs as one tensor if their split is small, and otherwise unchanged.
 
-    `first` is one preprocessed sample. The sizes are those of the whole split, not of `inputs`.
+    A split is small if its raw samples or its preprocessed samples fit in `MAX_CACHE_BYTES`. The
+    whole split counts, even if `inputs` selects only some rows. `first` is one preprocessed sample.
     """
     split = inputs.split
-    raw_bytes = sum(images.nbytes for images in split.images)
+    raw_bytes = sum(images.nbytes for images in split.images)  # one array per source dataset
     if raw_bytes <= MAX_CACHE_BYTES:
-        if first.dtype == torch.uint8:  # Preprocessing only copies, which is faster in batches.
-            return _fill_cache(inputs, first)
-        return preprocess_rows(split, inputs.rows, inputs.prepare)  # all samples at once
+        # Inputs that stay uint8 need only be copied, and copying is faster in small batches. All
+        # other inputs are preprocessed in a single call.
+        if first.dtype == torch.uint8:
+            return _fill_cache(inputs, like=first)
+        return preprocess_rows(split, inputs.rows, inputs.prepare)
+
+    # Large raw samples may become small inputs, for example when images are scaled down.
     preprocessed_bytes = first.nbytes * len(split)
     if preprocessed_bytes <= MAX_CACHE_BYTES:
-        return _fill_cache(inputs, first)
+        return _fill_cache(inputs, like=first)
     return inputs
 
 
@@ -188,15 +206,18 @@ def evaluate(
     # `keep`, if given, is a (clients, samples, outputs) tensor that receives the logits.
     if isinstance(inputs, Tensor):
         return learner.evaluate(payload, inputs, labels, **_keep_argument(keep))
-    clients = len(next(iter(payload.values())))  # Each of its tensors has one row per client.
+    # `payload` maps parameter names to tensors with one row per client.
+    clients = len(next(iter(payload.values())))
+    all_clients = slice(None)
 
     def batch_results() -> Iterator[tuple[slice, slice, Tensor, Tensor]]:
         for part in iter_slices(inputs):
             options = _keep_argument(None if keep is None else keep[:, part])
-            scores, loss = learner.evaluate(payload, inputs[part], labels[part], **options)
-            # The items are the samples, the clients (all of them), the scores and the summed loss.
-            yield part, slice(None), scores, loss * len(labels[part])
+            scores, mean_loss = learner.evaluate(payload, inputs[part], labels[part], **options)
+            yield part, all_clients, scores, mean_loss * len(labels[part])
 
+    # `collect_scores` takes (sample slice, client slice, scores, summed losses) for each batch. It
+    # joins the scores into one (clients, samples) tensor, and averages the losses over all samples.
     return collect_scores(batch_results(), clients, len(labels), inputs.device)
 
 

@@ -1,9 +1,8 @@
 """Decide how many workers share a GPU under `gpus_per_worker=auto`, for sweeps and dry runs.
 
-A worker is a process that simulates some of a run's clients, and `run.blocks()` has one range of
-clients per worker. A share is the number of GPUs that a worker reserves from Ray, such as 0.25 if
-four workers share one. `plan` lists the sweep's runs, and `plan.widest` is the one with the most
-workers.
+A worker is a process that simulates some of a run's clients. Its share is the number of GPUs that
+it reserves from Ray, such as 0.25 if four workers share one GPU, or 0 if it runs on CPUs. A smaller
+share lets more runs proceed at once, but it is chosen automatically only for small models.
 """
 
 from __future__ import annotations
@@ -44,32 +43,21 @@ def plan_gpus(
 
     Without a memory estimate (`budget`), workers share a GPU only as far as one run requires.
     """
-    run = plan.widest
-    workers_per_run = len(run.blocks())
-    # This is the requested share, or for "auto" the largest with which the run fits. It is 0 for a
-    # run on CPUs.
-    share = capacity.check_fit(run, nodes)
-    run_limit = math.inf
-    if budget and plan.address == "local":
-        # Only this many runs fit into the machine's free memory.
-        run_limit = budget.local_limit()
+    run = plan.widest  # Of all runs in the sweep's plan, this one has the most workers.
+    workers_per_run = len(run.blocks())  # `blocks` has one range of clients per worker.
+    # `check_fit` returns the requested share or, for "auto", the largest with which the run fits.
+    default_share = capacity.check_fit(run, nodes)
+    run_limit = _run_limit(plan, budget)
 
-    advice = ""
-    # `gpu_share` parses a value of `gpus_per_worker`: "auto" gives -1, and a fraction is rounded
-    # down to a share that Ray can reserve.
-    is_automatic = share != 0 and gpu_share(run.gpus_per_worker) < 0
-    if is_automatic and budget and 0 < budget.model_bytes <= SMALL_MODEL_BYTES:
-        workers_per_gpu = _workers_per_gpu(plan, nodes, run_limit)
-        smaller_share = gpu_share(str(1 / workers_per_gpu))
-        if smaller_share < share:
-            share = smaller_share
-            advice = "; the model is small; gpus_per_worker=1 turns sharing off"
-    elif is_automatic:
-        advice = "; if several runs fit into a GPU's memory, set gpus_per_worker=0.5 or less"
+    uses_gpus = default_share != 0
+    if uses_gpus and run.gpus_per_worker == "auto":
+        share, advice = _automatic_share(plan, nodes, budget, default_share, run_limit)
+    else:
+        share, advice = default_share, ""
 
     fitting_workers = capacity.count_fitting_workers(nodes, run.cpus, share)
     parallel_runs = int(min(run_limit, fitting_workers // workers_per_run))
-    if not share:  # The sweep uses no GPU.
+    if not uses_gpus:
         return GpuPlan(share, parallel_runs, description="")
     if 0 < share < 1:
         division = f"{round(1 / share)} workers share each GPU"
@@ -81,22 +69,62 @@ def plan_gpus(
     return GpuPlan(share, parallel_runs, description)
 
 
+def _run_limit(plan: Plan, budget: MemoryBudget | None) -> float:
+    """Return how many runs fit into this machine's free memory at once.
+
+    The result is infinite if the sweep runs on a cluster, or if there is no memory estimate.
+    """
+    if budget and plan.address == "local":
+        return budget.local_limit()
+    return math.inf
+
+
+def _automatic_share(
+    plan: Plan,
+    nodes: Sequence[capacity.Machine],
+    budget: MemoryBudget | None,
+    default_share: float,
+    run_limit: float,
+) -> tuple[float, str]:
+    """Return the share for "auto", and the advice that is appended to the plan's description.
+
+    The share is `default_share`, unless the model is small and more workers can use each GPU.
+    """
+    is_small_model = budget is not None and 0 < budget.model_bytes <= SMALL_MODEL_BYTES
+    if not is_small_model:
+        advice = "; if several runs fit into a GPU's memory, set gpus_per_worker=0.5 or less"
+        return default_share, advice
+    workers_per_gpu = _workers_per_gpu(plan, nodes, run_limit)
+    # `gpu_share` takes the text of a fraction, and rounds it down to Ray's resolution of 0.0001.
+    small_model_share = gpu_share(str(1 / workers_per_gpu))
+    if small_model_share < default_share:
+        return small_model_share, "; the model is small; gpus_per_worker=1 turns sharing off"
+    return default_share, ""
+
+
 def _workers_per_gpu(plan: Plan, nodes: Sequence[capacity.Machine], run_limit: float) -> int:
-    """Return how many workers of a small model share a GPU, with at most `run_limit` runs."""
+    """Return how many workers of a small model share a GPU, with at most `run_limit` runs at once.
+
+    The number is limited by the GPU's memory, the CPUs beside it, and the sweep's remaining work.
+    """
     run = plan.widest
     gpu_bytes = UNKNOWN_GPU_BYTES
     if plan.address == "local":
         gpu_bytes = machine.gpu_memory() or UNKNOWN_GPU_BYTES
     by_memory = gpu_bytes // WORKER_GPU_BYTES
 
-    # Ray fills one GPU before the next. Room for more workers per GPU than the CPUs can run, or
-    # than the sweep needs, would therefore leave some GPUs idle.
+    # Ray fills one GPU before the next. If a GPU had room for more workers than the CPUs can run or
+    # the sweep needs, the workers would gather on the first GPUs and leave the others idle.
+    # `run.cpus` is the number of CPUs that one worker reserves.
     by_cpus = min(node.cpus // run.cpus // node.gpus for node in nodes if node.gpus)
     num_runs = run_limit
-    if plan.request.until is None:  # `--until` may add any number of runs.
-        unfinished_runs = plan.count - len(plan.done & plan.run_ids)
-        num_runs = min(run_limit, unfinished_runs)
-    by_demand = num_runs * len(run.blocks()) / _count_gpus(nodes)
+    if plan.request.until is None:  # Without `--until`, the number of runs is known in advance.
+        completed_runs = len(plan.done & plan.run_ids)
+        num_runs = min(run_limit, plan.count - completed_runs)
+    num_workers = num_runs * len(run.blocks())
+    by_demand = num_workers / _count_gpus(nodes)
+
+    # Demand is rounded up: five workers on two GPUs need room for three workers on each.
     return max(1, math.ceil(min(MAX_WORKERS_PER_GPU, by_memory, by_cpus, by_demand)))
 
 
