@@ -1,12 +1,8 @@
-"""FedOPAL's experiments: section IV. The paper's figures are illustrations.
+"""The experiments in section IV of the FedOPAL paper, declared for `fedscale reproduce`.
 
-This file declares them for `fedscale reproduce`. An `Item` is a table, whose rows and columns map
-labels to run settings. `named` and `levels` build such a mapping from the values of one setting,
-and `cross` combines mappings into columns. A cell is addressed as (row, *column labels).
-
-A `Claim`, with an ID such as "O1", says that the first cell of each pair is better, or that their
-difference lies `between` two bounds; `lead` is the published margin. `versus` pairs one row with
-others. `miniature` shrinks a cell's settings for a CPU.
+`ITEMS` describes the paper's three tables and its claims about them. Its figures are only
+illustrations, so they are omitted. `miniature` shrinks the experiments to run on a CPU, and `PAPER`
+joins these parts with the settings that all tables share.
 """
 
 from __future__ import annotations
@@ -17,6 +13,8 @@ from fedscale._papers.declaration import Claim, Item, Paper, Settings, cross, le
 
 OURS = "FedOPAL"
 DATASET_NAMES = {"cifar10": "CIFAR-10", "cifar100": "CIFAR-100", "svhn": "SVHN", "dtd": "DTD"}
+# `named` and `levels` map the labels of rows or columns to run settings. Here they give
+# {"CIFAR-10": {"data.name": "cifar10"}, …} and {"α = 0.01": {"data.alpha": 0.01}, …}.
 DATASETS = named("data.name", DATASET_NAMES)
 THREE_DATASETS = {name: DATASETS[name] for name in ("CIFAR-10", "CIFAR-100", "SVHN")}
 ALPHAS = levels("data.alpha", (0.01, 0.05, 0.1, 0.5), "α = {:g}")
@@ -34,12 +32,16 @@ DEFAULT = "μ = 0.1, λ = 1e-06, E = 5"
 """The label of table 3's row with the default settings."""
 LAMBDAS = levels("head.lam", (1e-3, 1, 10), "λ = {:g}")
 SENSITIVITY = cross(THREE_DATASETS, levels("data.alpha", (0.1, 1), "α = {:g}"))
+"""The columns of table 3. `cross` gives each combination a heading, such as ("SVHN", "α = 1")."""
 
 
 def _on_resnet(method: str) -> Settings:
     return {"method": method, **RESNETS[method]}
 
 
+# Each `Item` is a table. A cell runs with `PAPER.settings`, updated by the settings of its column
+# and its row, so a row with the settings {} runs FedOPAL. `choice` states what we chose where the
+# paper is silent.
 ITEMS = (
     Item(
         "table2",
@@ -53,14 +55,17 @@ ITEMS = (
             OURS: {},
         },
         columns=cross(DATASETS, ALPHAS),
-        # Section IV-B gives these without α, so they stand at its default.
+        # The key of a cell is its row's label, followed by its column's heading. Section IV-B gives
+        # these two accuracies without an α, so we assign them to the default, α = 0.1.
         published={(OURS, "DTD", "α = 0.1"): 64, ("FedCGS", "DTD", "α = 0.1"): 2.13},
+        # A `Claim` has an ID, a text and pairs of cells, of which the first should be better.
+        # `versus(row, other_rows, heading)` pairs a row with each of the others in one column.
         claims=(
             Claim(
                 "O2",
                 "FedOPAL beats FedCGS (CIFAR-100, α = 0.01)",
                 versus(OURS, ["FedCGS"], ("CIFAR-100", "α = 0.01")),
-                lead=10.17,
+                lead=10.17,  # the published difference, in percentage points
             ),
             Claim(
                 "O3", "FedOPAL beats FedCGS on DTD", versus(OURS, ["FedCGS"], ("DTD", "α = 0.1"))
@@ -72,7 +77,9 @@ ITEMS = (
                 "O5",
                 "α changes FedOPAL's accuracy on CIFAR-10 by less than a point",
                 [*combinations([(OURS, "CIFAR-10", alpha) for alpha in ALPHAS], 2)],
-                between=(-1, 1),  # The published spread is 0.32.
+                # With `between`, the claim is that each pair's difference lies in this range. The
+                # published spread is 0.32.
+                between=(-1, 1),
             ),
         ),
         choice="We join the lists of α in sections IV-A and IV-B. FedPFT has a frozen ResNet-50, "
@@ -121,6 +128,7 @@ ITEMS = (
             Claim(
                 "O6",
                 "λ changes the accuracy by less than half a point",
+                # The default row is paired with each row of `LAMBDAS`, in every column.
                 versus(DEFAULT, LAMBDAS, *SENSITIVITY),
                 between=(-0.5, 0.5),
             ),
@@ -145,21 +153,31 @@ SMALL_EPOCHS = {1: 1, 5: 2, 10: 4}
 
 
 def miniature(settings: Settings) -> Settings:
-    """Shrink the data. No ResNet is bundled, so those baselines get FedOPAL's transformer."""
-    domains = 1 if settings["data.name"] == "fashion" else 4  # The sizes count per domain.
+    """Return a cell's settings with little data, a small model and short training.
+
+    The caller has already replaced the paper's dataset by a bundled one: either "fashion", or
+    "offline", which joins four source datasets.
+    """
+    # The two size settings apply to each source dataset, so the totals are divided among them.
+    num_sources = 1 if settings["data.name"] == "fashion" else 4
     small = {key: value for key, value in settings.items() if key not in FROZEN}
     small["data.clients"] = 8
-    small["data.train_size"] = 480 // domains  # FedPFT needs over 10 images of a class.
-    small["data.test_size"] = 120 // domains
+    small["data.train_size"] = 480 // num_sources  # FedPFT needs over 10 images of a class.
+    small["data.test_size"] = 120 // num_sources
     if settings["method"] in ("dense", "coboosting"):
         return {**small, **SMALL_DISTILLATION}
-    small["backbone.name"] = "skills"  # a small bundled ViT
-    small["local.epochs"] = SMALL_EPOCHS[int(settings.get("local.epochs", 5))]
+
+    # No ResNet is bundled, so all other methods use "skills", a small bundled ViT.
+    small["backbone.name"] = "skills"
+    paper_epochs = int(settings.get("local.epochs", 5))
+    epochs = SMALL_EPOCHS[paper_epochs]
+    small["local.epochs"] = epochs
     small["local.batch_size"] = 4
-    small["local.steps"] = 2 * int(small["local.epochs"])
+    small["local.steps"] = 2 * epochs  # This limits the number of mini-batches in the round.
     small["local.prompt_lr"] = 0.02  # At the preset's rate, the prompts would hardly move.
-    # The baselines with a frozen ResNet train only a head, so they get no prompts.
-    if "backbone.train" in settings:
+    # Only the ResNet baselines have the `FROZEN` settings. They train only a head, without prompts.
+    is_resnet_baseline = "backbone.train" in settings
+    if is_resnet_baseline:
         small["prompts.count"] = 0
     return small
 
@@ -171,7 +189,8 @@ PAPER = Paper(
     settings={
         "method": "fedopal",
         "measure": "accuracy_mean",
-        # section IV-A; μ = 0.1, λ = 1e-6 and E = 5 are the defaults of `fedopal`
+        # These settings come from section IV-A. Its values μ = 0.1, λ = 1e-6 and E = 5 are already
+        # the defaults of the method `fedopal`.
         "backbone.name": "clip_b16",
         "data.clients": 10,
         "data.partition": "dirichlet",
@@ -183,7 +202,7 @@ PAPER = Paper(
     ),
     items=ITEMS,
     datasets=DATASET_NAMES,
-    # The miniature replaces these datasets by bundled ones; "offline" joins four small datasets.
+    # The miniature replaces these datasets by bundled ones. All others also run on "fashion".
     substitutes={"cifar10": "fashion", "cifar100": "offline"},
     miniature=miniature,
     miniature_summary="Eight clients share 480 images, take 4 steps each in place of 5 epochs, "

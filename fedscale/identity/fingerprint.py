@@ -1,9 +1,8 @@
 """Fingerprint a custom component: hash all code and values reachable from its class.
 
-The fingerprint is part of the run ID, so results are reused only while the code is unchanged. A
-`Walk` traverses the objects and computes the hash. A component (`Part`) has an `origin` if it is
-custom, and its code is not hashed if that origin is an `installed` package. `kind` is always a
-component's class.
+The fingerprint is part of the run ID, so results are reused only while the code is unchanged.
+`identify` computes it for a component class, which is a subclass of `Part`. `pin_fingerprints`
+keeps it the same during and after a run, even if the run modifies variables that were hashed.
 """
 
 from __future__ import annotations
@@ -23,7 +22,10 @@ log = logging.getLogger(__name__)
 LENGTH = 16
 """Hexadecimal digits of a fingerprint."""
 SOURCE_HASH_LENGTH = 12
-"""Hexadecimal digits of the source-file hash that run IDs had in the earlier release ff312ef."""
+"""Hexadecimal digits of the source-file hash that run IDs had in the earlier release ff312ef.
+
+`fedscale.compat` and `sweep.reuse` recognize the stored runs of that release by this length.
+"""
 
 
 @dataclass(frozen=True)
@@ -50,6 +52,7 @@ class Identity:
 _cache: dict[type[Part], Identity] | None = None
 """Fingerprints cached inside `cache_fingerprints`, and None outside it."""
 _warned: set[str] = set()
+"""The warnings about unhashable values that this process has already logged."""
 
 
 def identify(kind: type[Part]) -> Identity:
@@ -59,20 +62,11 @@ def identify(kind: type[Part]) -> Identity:
     """
     if _cache is not None and kind in _cache:
         return _cache[kind]
+    # A `Walk` visits and hashes everything that is reachable from the class. Afterwards, its
+    # attributes hold what it has found, under the same names as in `Identity`.
     walk = Walk()
     code = walk.hash(kind)[:LENGTH]
-    for variable, description in walk.strange.items():  # values that cannot be hashed
-        class_name = kind.origin.name if kind.origin else kind.__name__
-        # The text starts with the setting that selects the class, such as
-        # `merge.name=file.py:Rule`.
-        text = f"{kind.slot}.{kind.selector}={class_name}: in {variable}, {description}"
-        if text not in _warned:
-            _warned.add(text)
-            log.warning(
-                "%s, so this run cannot be reused or resumed later; create "
-                "the value inside the function that uses it",
-                text,
-            )
+    _warn_of_unhashable_values(kind, walk.strange)
     identity = Identity(
         code=code,
         read=walk.read,
@@ -84,6 +78,22 @@ def identify(kind: type[Part]) -> Identity:
     if _cache is not None:
         _cache[kind] = identity
     return identity
+
+
+def _warn_of_unhashable_values(kind: type[Part], descriptions: Mapping[str, str]) -> None:
+    """Warn once about each unhashable value, given its description by the variable's name."""
+    for variable, description in descriptions.items():
+        # The warning starts with the setting that selects the class, as in merge.name=file.py:Rule.
+        # A custom class has an `origin`, which says from where it was loaded.
+        class_name = kind.origin.name if kind.origin else kind.__name__
+        text = f"{kind.slot}.{kind.selector}={class_name}: in {variable}, {description}"
+        if text not in _warned:
+            _warned.add(text)
+            log.warning(
+                "%s, so this run cannot be reused or resumed later; create "
+                "the value inside the function that uses it",
+                text,
+            )
 
 
 @contextmanager
@@ -111,12 +121,17 @@ def pin_fingerprints(parts: Iterable[Part]) -> Iterator[None]:
     Raises:
         ConfigError: functions import two different files with the same module name.
     """
+    # Only custom components have an `origin`, and those of installed packages are not hashed.
     kinds = {type(part) for part in parts if part.origin and not part.origin.installed}
+    # Each class is walked before and after the run, to find the variables that the run changes.
     initial_walks = {kind: _walked(kind) for kind in kinds}
     try:
+        # `register_modules` puts modules into `sys.modules`, where imports in functions find them.
         with cache_fingerprints(), modules.register_modules(_late_imports(initial_walks.values())):
+            # Fill the cache before the run can change any variable. A hyperparameter search may
+            # plan further runs inside this block, and these must get the same fingerprints.
             for kind in kinds:
-                identify(kind)  # cache now: a search plans more runs after globals have changed
+                identify(kind)
             yield
     finally:
         for kind, initial_walk in initial_walks.items():
@@ -124,16 +139,17 @@ def pin_fingerprints(parts: Iterable[Part]) -> Iterator[None]:
 
 
 def _record_changed_variables(initial_walk: Walk, final_walk: Walk) -> None:
-    """Make later fingerprints hash the variables that a run has changed as they were before it.
+    """Record the variables that a run has changed, so that later fingerprints ignore the changes.
 
-    `Walk.seen` has the hash of each variable. Every later walk replaces such a hash by its entry in
-    `hashes_before_runs`, if it has one.
+    `Walk.seen` maps each variable to the hash of its value. If a run changes that hash from A to B,
+    this function sets `hashes_before_runs[variable][B] = A`. A later walk that finds the hash B for
+    this variable then uses A instead.
     """
     for variable, final_hash in final_walk.seen.items():
         initial_hash = initial_walk.seen.get(variable, final_hash)
         if initial_hash != final_hash:
             original_hashes = hashes_before_runs.setdefault(variable, {})
-            # If one run changes a value from A to B and the next from B to C, both map to A.
+            # If the next run changes the hash from B to C, then C must also map to A.
             original_hashes[final_hash] = original_hashes.get(initial_hash, initial_hash)
 
 

@@ -2,7 +2,8 @@
 
 A run's stored JSON configuration includes a hash of each custom component's source code (`code`).
 Editing such a component, or changing the evaluation settings, and repeating the sweep therefore
-adds runs beside the old ones.
+adds runs beside the old ones. The sweep records the code and the evaluation settings that it uses
+with `prefer_code`, and `drop_superseded` later uses this record to choose among such runs.
 """
 
 from __future__ import annotations
@@ -20,10 +21,17 @@ if TYPE_CHECKING:
     import pandas as pd
 
 PREFERRED = "_code.json"
-"""File that lists code hashes and evaluation settings, most recently used last."""
+"""The file in a sweep's folder that lists the versions it has used, with the most recent last.
+
+A version is a string of one of two kinds, which share the list. It describes either a run's code
+hashes (`RerunKey.code`) or its evaluation settings (`_evaluation`).
+"""
 
 REPETITION_KEYS = ("seed", "eval_every", *LAYOUT_KEYS)
-"""Keys that may differ between repetitions of the same configuration."""
+"""Keys that may differ between repetitions of the same configuration.
+
+`LAYOUT_KEYS` are resource settings and labels, such as `workers`, which do not affect results.
+"""
 
 
 @backward_compatible("calls.load")
@@ -61,17 +69,18 @@ def load(
         [1, 2]
     """
     records = reading.load(path_or_uri, table, where)
-    has_code = any(name.endswith(".code") for name in records.columns)
+    # A custom component has a column with its code hash, such as "merge.code".
+    has_custom_code = any(name.endswith(".code") for name in records.columns)
     evaluation_keys = [key for key in ("eval_every", "data.eval_size") if key in records.columns]
     evaluation_varies = (records[evaluation_keys].nunique() > 1).any()
-    may_have_reruns = has_code or evaluation_varies
+    may_have_reruns = has_custom_code or evaluation_varies
     if replaced or not may_have_reruns:
         return records
-    content = files.read_bytes(path_or_uri, PREFERRED)
-    runs = drop_superseded(
-        reading.load(path_or_uri, "runs"), json.loads(content) if content else ()
-    )
-    return records[records["run_id"].isin(runs["run_id"])].reset_index(drop=True)
+    content = files.read_bytes(path_or_uri, PREFERRED)  # None if the file does not exist
+    all_runs = reading.load(path_or_uri, "runs")
+    preferred = json.loads(content) if content else ()
+    current_runs = drop_superseded(all_runs, preferred)
+    return records[records["run_id"].isin(current_runs["run_id"])].reset_index(drop=True)
 
 
 def prefer_code(folder: Place, configs: Iterable[str]) -> None:
@@ -83,14 +92,15 @@ def prefer_code(folder: Place, configs: Iterable[str]) -> None:
         folder: The sweep's folder.
         configs: JSON configurations of the sweep's runs.
     """
-    # A version is a string that describes either a run's code hashes or its evaluation settings.
     versions: set[str] = set()
     for config in configs:
-        versions.update((RerunKey.of(config).code, _evaluation(config)))
+        versions.add(RerunKey.of(config).code)
+        versions.add(_evaluation(config))
     if not versions:
         return
     content = files.read_bytes(folder, PREFERRED)
     saved = json.loads(content) if content else ()
+    # The current versions move to the end of the list, which marks them as the most recent.
     earlier = [version for version in saved if version not in versions]
     files.write_bytes(folder, PREFERRED, json.dumps(earlier + sorted(versions)).encode())
 
@@ -108,23 +118,41 @@ def drop_superseded(runs: pd.DataFrame, preferred: Collection[str] = ()) -> pd.D
     """
     import pandas as pd
 
-    # `kept` has the index of `runs`, and the columns "settings", "seed" and "code".
-    kept = pd.DataFrame(map(RerunKey.of, runs["config"]), runs.index, RerunKey._fields)
-    # A more recently used version has a higher rank, and an unlisted one gets -1 below.
+    # `keys` has one row per run, with the index of `runs` and the fields of `RerunKey` as columns.
+    keys = pd.DataFrame(map(RerunKey.of, runs["config"]), runs.index, RerunKey._fields)
+    # A more recently used version has a higher rank. Versions that are not listed rank as -1.
     rank = {version: number for number, version in enumerate(preferred)}
-
-    # First, keep only the most recently used code for each combination of settings.
-    kept = kept.assign(code_rank=kept["code"].map(rank).fillna(-1), start=runs["start"])
-    kept = kept.sort_values(["code_rank", "start"], kind="stable")
-    kept = kept[kept["code"] == kept.groupby("settings")["code"].transform("last")]
-
-    # Then keep one run per settings and seed. The preferred one sorts last.
-    complete = runs["status"].eq("completed").reindex(kept.index)
-    evaluation_rank = runs["config"].map(lambda text: rank.get(_evaluation(text), -1))
-    kept = kept.assign(complete=complete, evaluation_rank=evaluation_rank)
-    kept = kept.sort_values(["complete", "evaluation_rank", "start"], kind="stable")
-    kept = kept.drop_duplicates(["settings", "seed"], keep="last")
+    with_latest_code = _keep_latest_code(keys, runs, rank)
+    kept = _keep_one_run_per_seed(with_latest_code, runs, rank)
     return runs[runs.index.isin(kept.index)]
+
+
+def _keep_latest_code(keys: pd.DataFrame, runs: pd.DataFrame, rank: dict[str, int]) -> pd.DataFrame:
+    """Return the rows of `keys` that have the latest code among the runs with equal settings.
+
+    The latest code has the highest `rank`, and ties go to the run that started last. The result
+    gains the column "start", the time at which each run started.
+    """
+    ranked = keys.assign(code_rank=keys["code"].map(rank).fillna(-1), start=runs["start"])
+    oldest_first = ranked.sort_values(["code_rank", "start"], kind="stable")
+    # For every row, this is the code of the last row that has the same settings.
+    latest_code = oldest_first.groupby("settings")["code"].transform("last")
+    return oldest_first[oldest_first["code"] == latest_code]
+
+
+def _keep_one_run_per_seed(
+    keys: pd.DataFrame, runs: pd.DataFrame, rank: dict[str, int]
+) -> pd.DataFrame:
+    """Return one row of `keys` for each combination of settings and seed.
+
+    Completed runs take precedence. Ties go to the evaluation settings with the highest `rank`, and
+    then to the run that started last.
+    """
+    complete = runs["status"].eq("completed").reindex(keys.index)
+    evaluation_rank = runs["config"].map(lambda text: rank.get(_evaluation(text), -1))
+    ranked = keys.assign(complete=complete, evaluation_rank=evaluation_rank)
+    best_last = ranked.sort_values(["complete", "evaluation_rank", "start"], kind="stable")
+    return best_last.drop_duplicates(["settings", "seed"], keep="last")
 
 
 def _evaluation(config: str) -> str:
@@ -145,14 +173,15 @@ class RerunKey(NamedTuple):
     @staticmethod
     def of(config: str) -> RerunKey:
         """Split a JSON run configuration into its settings, its seed and its code hashes."""
+        # Older releases stored fewer settings. Filling them in makes their runs comparable.
         tree = fill_added_settings(json.loads(config))
         settings = {key: value for key, value in tree.items() if key not in REPETITION_KEYS}
-        # `pop` also removes the hashes from `settings`.
-        code = {
-            key: component.pop("code", "")
-            for key, component in settings.items()
-            if isinstance(component, dict)
-        }
+        # Each component is a nested dict, from which its code hash is moved into `code`.
+        code: dict[str, Any] = {}
+        for key, component in settings.items():
+            if isinstance(component, dict):
+                code[key] = component.pop("code", "")
+        # Like `eval_every`, the number of evaluated samples may differ between reruns.
         settings.get("data", {}).pop("eval_size", None)
         return RerunKey(
             json.dumps(settings, sort_keys=True), tree["seed"], json.dumps(code, sort_keys=True)

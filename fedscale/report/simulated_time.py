@@ -1,14 +1,12 @@
 """Tables and figures of runs with simulated devices: score against time, and client activity.
 
 With the `devices.*` settings, a run simulates how long each client takes to compute and
-communicate, and records the elapsed time in the column `sim_seconds`. `rounds` and `runs` are the
-tables from `fedscale.load`, with one row per round and per run. Their dotted columns, such as
-`local.lr`, hold the run's settings. `keys` identify a configuration, and start with "name", its
-method or label.
+communicate, and records the elapsed time in the column `sim_seconds`. `time_report` combines three
+views of such runs: the table of `time_to_target`, the curves of `time_curve`, and the timelines of
+`activity_figure`.
 
-A `score` describes the task's primary metric: `score.mean` names its column of means over clients,
-and `score.factor` converts it for display (100 for percentages). `canvas` creates a figure with two
-panels, titled by `describe`, and `finish` adds the legend.
+Throughout, `rounds` and `runs` are the tables from `fedscale.load`, with one row per round and per
+run. Their dotted columns, such as `local.lr`, hold the run's settings.
 """
 
 from __future__ import annotations
@@ -53,6 +51,9 @@ MAX_TIMELINES = 12
 MAX_ROWS = 60
 """Maximum number of configurations in the printed table."""
 
+_Line = tuple[Any, pd.DataFrame]
+"""One curve: the values of the settings that identify its configuration, and its rounds."""
+
 
 def has_clock(runs: pd.DataFrame) -> bool:
     """Return whether any completed run recorded simulated wall-clock time for its rounds."""
@@ -63,9 +64,10 @@ def has_clock(runs: pd.DataFrame) -> bool:
 
 
 def _timed(rounds: pd.DataFrame) -> tuple[pd.DataFrame, list[str]]:
-    """Return the per-round results of runs with simulated time, and their `keys`.
+    """Return the rounds of runs with simulated time, and the columns that identify a configuration.
 
-    The results gain the columns `name` (display name) and `score` (primary metric).
+    The rounds gain the columns "name", the run's label or method, and "score", its primary metric.
+    The identifying columns, called `keys` in this file, are "name" and then the settings that vary.
     """
     if not has_clock(rounds):
         raise ValueError(
@@ -73,15 +75,28 @@ def _timed(rounds: pd.DataFrame) -> tuple[pd.DataFrame, list[str]]:
             "the speed of each client"
         )
     timed = rounds[rounds["devices.name"].notna()]
-    _, varying = compared_runs(timed)
+    _, varying = compared_runs(timed)  # the names of the settings that differ between runs
     settings = [key for key in varying if key != "method"]
     timed = timed.assign(name=run_names(timed), score=scores.round_scores(timed))
-    keys = ["name", *settings]
-    for key in reversed(settings):  # Drop the settings that follow from the others.
-        others = [name for name in keys if name != key]
-        if len(timed[others].drop_duplicates()) == len(timed[keys].drop_duplicates()):
-            keys = others
+    keys = _necessary_keys(timed, settings)
     return timed.sort_values("round", kind="stable"), keys
+
+
+def _necessary_keys(timed: pd.DataFrame, settings: list[str]) -> list[str]:
+    """Return "name", followed by those `settings` that are needed to tell configurations apart.
+
+    For example, `local.lr` is dropped if each method has only one learning rate.
+    """
+
+    def count_configurations(columns: list[str]) -> int:
+        return len(timed[columns].drop_duplicates())
+
+    keys = ["name", *settings]
+    for setting in reversed(settings):
+        others = [key for key in keys if key != setting]
+        if count_configurations(others) == count_configurations(keys):
+            keys = others
+    return keys
 
 
 def time_to_target(
@@ -99,11 +114,14 @@ def time_to_target(
         One row per configuration and `target`. `sim_seconds` and `sim_seconds_std` cover the
         `reached` seeds that got there, out of `runs`, which includes diverged and failed runs.
     """
+    # `finished_rounds` keeps the runs that completed, diverged or failed. It adds an empty row for
+    # each such run in `runs` that stored no round.
     timed, keys = _timed(finished_rounds(rounds, rounds if runs is None else runs))
     levels = np.atleast_1d(targets).tolist() or _default_targets(timed, keys)
     rows = []
     for values, group in timed.groupby(keys, dropna=False):
         for target in levels:
+            # The rows are sorted by round, so `drop_duplicates` keeps each run's earliest one.
             first_rounds_at_target = group[group["score"] >= target].drop_duplicates("run_id")
             times = first_rounds_at_target["sim_seconds"]
             num_runs = group["run_id"].nunique()
@@ -114,19 +132,22 @@ def time_to_target(
 
 def _default_targets(timed: pd.DataFrame, keys: list[str]) -> list[float]:
     """Return the `TARGET_SHARES` of the best final score, rounded to two significant digits."""
+    # `completed_rounds` keeps only the evaluated rounds of the runs that completed.
     finals = completed_rounds(timed).drop_duplicates("run_id", keep="last")
     best = finals.groupby(keys, dropna=False)["score"].mean().max()
-    # Each target lies below the best score even if that is negative, as R² can be.
+    # For a positive best score, this equals `share * best`. Unlike that product, it also lies below
+    # a negative best score, which R² can have.
     exact = [best - (1 - share) * abs(best) for share in TARGET_SHARES]
     return sorted({float(f"{level:.2g}") for level in exact})
 
 
 def render_times(table: pd.DataFrame, runs: pd.DataFrame) -> Table:
     """Format the simulated times to reach target scores as a table with one column per target."""
-    score = scores.primary_metrics(runs)[0]
-    # The columns before "target" identify a configuration.
+    score = scores.primary_metrics(runs)[0]  # This describes the metric, such as accuracy.
+    # `table` comes from `time_to_target`, so the columns before "target" identify a configuration.
     keys = list(table.columns[: list(table.columns).index("target")])
     targets = [scores.format_score(score, target) for target in table["target"].unique()]
+    # Each group is a configuration: its values of `keys`, and its rows, one for each target.
     groups = [*table.groupby(keys, dropna=False)]
     caption = (
         "Time of the first evaluation at or above each target: mean ± standard deviation over the "
@@ -136,9 +157,10 @@ def render_times(table: pd.DataFrame, runs: pd.DataFrame) -> Table:
         caption += f" Only the first {MAX_ROWS} rows are shown."
         groups = groups[:MAX_ROWS]
     names = [format_cell(values[0]) for values, _ in groups]
-    # A configuration may have a footnote, which its rows for all targets repeat. A mark after its
-    # name refers to the footnote.
+    # A note says how a configuration's training effort differs from that of the baseline. All rows
+    # of a group have the same note, so the first one suffices.
     notes = [_footnotes.from_columns(group)[0] for _, group in groups]
+    # `write` returns the mark that follows each name, and the footnotes that explain the marks.
     marks, footnotes = _footnotes.write(notes, names)
     shown = new_table(
         f"Simulated seconds to a target {scores.title(score)}",
@@ -167,12 +189,17 @@ def _label(keys: Sequence[str], values: Sequence[object]) -> str:
     parts = []
     for key, value in zip(keys, values, strict=True):
         if text := format_value(value):
-            parts.append(text if key in ("name", "case") else f"{legends.name(key)}={text}")
+            # The column "case" holds the name of a scenario that the sweep defines.
+            is_name = key in ("name", "case")
+            parts.append(text if is_name else f"{legends.name(key)}={text}")
     return ", ".join(parts)
 
 
 def _panel_key(timed: pd.DataFrame, keys: Sequence[str]) -> str:
-    """Return the first scenario or device setting that has exactly two values, or ""."""
+    """Return the key whose two values each get a panel, or "" if there is no such key.
+
+    It is the first scenario or device setting that all runs have, with exactly two values.
+    """
     for key in keys:
         is_condition = key == "case" or key.startswith("devices.")
         if is_condition and timed[key].nunique() == 2 and timed[key].notna().all():
@@ -194,38 +221,59 @@ def time_curve(rounds: pd.DataFrame) -> Figure:
     timed = completed_rounds(timed)
     panel_key = _panel_key(timed, keys)
     keys = [key for key in keys if key != panel_key]
-    lines = [*timed.groupby(keys, dropna=False)]  # (the values of `keys`, their rounds)
+    lines = [*timed.groupby(keys, dropna=False)]  # Each item is a `_Line`.
     note = ""
     if len(lines) > MAX_LINES:
         note = f"; the best {MAX_LINES} of {len(lines)} configurations"
         lines = sorted(lines, key=lambda line: -line[1]["score"].max())[:MAX_LINES]
     styles = line_styles(pd.DataFrame([values for values, _ in lines], columns=keys))
+
+    # `canvas` creates a figure with two panels, and `shared=False` gives each its own time axis.
     figure, panels = canvas(describe(timed), shared=False)
     panels[1].sharey(panels[0])
     for index, axes in enumerate(panels):
-        panel_value: Any
-        if panel_key:
-            panel_value = sorted(timed[panel_key].unique())[index]
+        panel_lines: Sequence[_Line]
+        if panel_key:  # The panel shows only the runs with one of the key's two values.
+            value: Any = sorted(timed[panel_key].unique())[index]
+            title = _label([panel_key], [value])
+            panel_lines = [(values, rows[rows[panel_key] == value]) for values, rows in lines]
             # `is_wide` tells whether the times span enough for a logarithmic axis.
-            is_logarithmic = is_wide(timed.loc[timed[panel_key] == panel_value, "sim_seconds"])
-        else:
-            panel_value = None  # This leaves the panel without a title.
+            is_logarithmic = is_wide(timed.loc[timed[panel_key] == value, "sim_seconds"])
+        else:  # Both panels show all runs.
+            title = ""
+            panel_lines = lines
             is_logarithmic = index == 1
-        for (values, line), (default_color, style) in zip(lines, styles, strict=True):
-            in_panel = line[line[panel_key] == panel_value] if panel_key else line
-            label = _label(keys, values)
-            mean = score.factor * _mean_over_seeds(in_panel)
-            (drawn,) = axes.step(mean.index, mean, where="post", linestyle=style, label=label)
-            # The user may have chosen a colour for this label or for its method.
-            drawn.set(color=legends.color([label, str(values[0])], default_color), marker="o")
-            drawn.set_markevery(slice(-1, None))  # Only the last point has a marker.
+        _draw_lines(axes, panel_lines, keys, styles, score.factor)
         axes.set(xlabel="simulated seconds", ylabel=split_label(score, rounds))
         if is_logarithmic:
             axes.set_xscale("log")
             axes.xaxis.set_major_formatter("{x:g}")
             axes.xaxis.set_minor_formatter(LogFormatter())
-        axes.set_title(plot_text(_label([panel_key], [panel_value])), fontsize="medium")
-    return finish(figure, panels[0], f"mean over seeds; a dot marks the end of the runs{note}", "")
+        axes.set_title(plot_text(title), fontsize="medium")
+    # `finish` adds a legend of the lines in the given panel.
+    legend_title = f"mean over seeds; a dot marks the end of the runs{note}"
+    return finish(figure, panels[0], title=legend_title, note="")
+
+
+def _draw_lines(
+    axes: Axes,
+    lines: Sequence[_Line],
+    keys: Sequence[str],
+    styles: Sequence[tuple[Any, str]],
+    factor: float,
+) -> None:
+    """Draw each configuration's mean score against simulated time as a step curve.
+
+    `styles` has each line's default colour and dash style. `factor` converts a score for display,
+    and is 100 for percentages.
+    """
+    for (values, rows), (default_color, style) in zip(lines, styles, strict=True):
+        label = _label(keys, values)
+        mean = factor * _mean_over_seeds(rows)
+        (drawn,) = axes.step(mean.index, mean, where="post", linestyle=style, label=label)
+        # The user may have chosen a colour for the whole label, or for the name that starts it.
+        drawn.set(color=legends.color([label, str(values[0])], default_color), marker="o")
+        drawn.set_markevery(slice(-1, None))  # Only the last point has a marker.
 
 
 def _mean_over_seeds(timed: pd.DataFrame) -> pd.Series:
@@ -245,7 +293,9 @@ def load_timeline(folder: files.Place, run_id: str) -> Timeline | None:
     saved = checkpoint.read(folder, run_id)
     if saved is None or "clock" not in saved.simulation:
         return None
-    return Timeline(**json.loads(saved.simulation["clock"].tobytes())["timeline"])
+    # The checkpoint stores the state of the simulated clock as JSON text in an array of bytes.
+    clock_state = json.loads(saved.simulation["clock"].tobytes())
+    return Timeline(**clock_state["timeline"])
 
 
 def activity_figure(folder: files.Place, run_ids: Mapping[str, str]) -> Figure:
@@ -282,8 +332,10 @@ def activity_figure(folder: files.Place, run_ids: Mapping[str, str]) -> Figure:
 
 
 def _draw_timeline(axes: Axes, timeline: Timeline) -> None:
+    """Draw one horizontal bar per client, coloured by what the client does at each time."""
     ids = sorted(timeline.clients)
-    # The horizon is the time up to which the log is complete.
+    # The time axis ends at the horizon, up to which the log is complete. If that is 0, the axis
+    # ends with the last logged round, or after one second if no time has passed at all.
     end = timeline.horizon or timeline.round_ends[-1] or 1.0
     # Each interval is (client, index in `ACTIVITIES`, start, stop).
     clients, activities, starts, stops = np.array(timeline.intervals).reshape(-1, 4).T
@@ -313,7 +365,9 @@ def time_report(results: files.Place, sweep: str) -> list[str]:
     folder = files.join(results, sweep)
     rounds, runs = tuning.load_for_report(results, sweep)
     table = time_to_target(rounds, runs=runs)
+    # This adds the columns with the notes on training effort, which `render_times` prints.
     _footnotes.add_columns(table, rounds, runs, keys=(), trials=tuning.trial_counts(folder, runs))
+    # `show_table` and `draw_figure` save their results, and return the paths of the files.
     written = show_table(results, f"{sweep}_time", table, render_times(table, runs), runs)
     written += draw_figure(results, f"{sweep}_time", partial(time_curve, rounds))
     run_ids = _timeline_runs(rounds)
@@ -324,6 +378,7 @@ def time_report(results: files.Place, sweep: str) -> list[str]:
 def _timeline_runs(rounds: pd.DataFrame) -> dict[str, str]:
     """Return the run ID of each configuration's first seed, by the title of its activity panel."""
     timed, keys = _timed(rounds)
+    # Sorting by the settings before the name puts methods with equal settings next to each other.
     ordered = completed_rounds(timed).sort_values([*keys[1:], "name", "seed"])
     first_seeds = ordered.drop_duplicates(keys).head(MAX_TIMELINES)
     shown = first_seeds[["run_id", *keys]].itertuples(index=False)

@@ -1,8 +1,7 @@
-"""Find and read the built-in datasets that are cached like custom ones; see `data.layouts`.
+"""Find and read the built-in datasets whose files are tables or texts, such as FEMNIST.
 
-These are the tables and texts, such as FEMNIST and Shakespeare. `SOURCES` describes their files. A
-source may have several "readings", each of which is a way to parse the files with its own suffix in
-`data.name`. `plays.NAMES` are the names of the Shakespeare dataset.
+These datasets are converted and cached in the same way as a user's own data. `SOURCES`, in
+`data.layouts`, describes the files of each one and the functions that parse them.
 """
 
 from __future__ import annotations
@@ -21,7 +20,13 @@ from fedscale.data.layouts import SOURCES, _Reading
 
 
 class NamedDataset(NamedTuple):
-    """A value of `data.name`: the key of its files in `SOURCES`, and how they are read."""
+    """The built-in dataset that a value of `data.name` stands for.
+
+    Attributes:
+        source: the key in `SOURCES` of the dataset's files.
+        reading: one way to parse these files. Its function `read` returns the training and test
+            data, and its `suffix` is appended to the name of the source.
+    """
 
     source: str
     reading: _Reading
@@ -32,6 +37,7 @@ NAMED = {
     for name, source in SOURCES.items()
     for reading in source.readings
 }
+"""The datasets by `data.name`. The source "heart" has two readings, "heart" and "heart_pooled"."""
 
 
 def find(name: str) -> NamedDataset | None:
@@ -43,19 +49,23 @@ def find(name: str) -> NamedDataset | None:
     if name not in NAMED:
         return None
     dataset = NAMED[name]
-    if name in plays.NAMES or not os.path.exists(name):
+    if name in plays.NAMES:  # This tuple contains only "shakespeare".
         return dataset
+    if not os.path.exists(name):
+        return dataset
+    # A local path has the dataset's name, so it is the user's own data unless it is the download.
     downloaded = sources.find(dataset.source)  # the dataset's folder, or None
-    return dataset if downloaded and downloaded.samefile(name) else None
+    is_downloaded_copy = downloaded is not None and downloaded.samefile(name)
+    return dataset if is_downloaded_copy else None
 
 
 def files_of(dataset: NamedDataset, folder: Path) -> list[File]:
     """Return the files in a dataset's folder that are read."""
     files = list_files(str(folder))
-    # `forms` has the alternative lists of required files, and the first is the one downloaded.
-    patterns = SOURCES[dataset.source].forms[0]
-    if dataset.source in plays.NAMES:  # Users may add further plays.
+    if dataset.source in plays.NAMES:  # All files count, because users may add further plays.
         return files
+    # `forms` holds alternative lists of file name patterns. The first list describes the download.
+    patterns = SOURCES[dataset.source].forms[0]
     return [file for file in files if any(fnmatch(file.name, pattern) for pattern in patterns)]
 
 

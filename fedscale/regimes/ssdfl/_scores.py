@@ -1,12 +1,11 @@
 """Score candidate clusterings of clients by the criteria of SSD-FL (arXiv:2606.06687).
 
-Each cluster must reach a minimum conductance, and a lower convergence bound is better.
+SSD-FL repeats a cycle of two phases: clients first train within their clusters, and then gossip
+over the whole graph. A clustering is acceptable if each cluster's conductance reaches `threshold`.
+Acceptable clusterings can be ranked by one of two convergence bounds: `stationarity_score` covers
+the first phase, and `cycle_score` the whole cycle.
 
-The names follow the paper, which calls clients devices. `eta` is the learning rate, `tau_a` and
-`tau_r` are the training and gossip steps per cycle, `B` bounds the gradient norms, and `gamma`
-holds the smoothness constants. A `part` is one cluster as a `Subgraph`: its `devices`, and the
-second largest and smallest eigenvalues of its mixing matrix. `Partitions` holds the graph; its
-`devices` is the number of clients, and its `remembered` caches one value per cluster.
+The symbols and equation numbers are those of the paper, which calls clients devices.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ class ScoreInputs:
     The bounds are used to compare clusterings of clients.
 
     Attributes:
-        eta: the learning rate.
+        eta: the learning rate η.
         tau_a, tau_r: the intra-cluster training steps and the global gossip steps per cycle.
         B: a bound on the norm of a client's gradient.
         gamma, loss: each client's smoothness constant, and its loss at the initial model.
@@ -80,14 +79,19 @@ def make_score_inputs(
 ) -> ScoreInputs:
     """Validate and collect the constants of SSD-FL's convergence bounds.
 
-    Most arguments become the attributes of `ScoreInputs` with the same names. Each client's class
-    `labels` and input `samples` give the `divergences`. `cycle=True` also computes the inner
-    products of the clients' initial `gradients`, which `cycle_score` needs.
+    The arguments that are not listed below become the attributes of `ScoreInputs` with the same
+    names.
+
+    Args:
+        partitions: the communication graph, with a cache of results for each cluster.
+        labels, samples: each client's class labels and inputs, which give the `divergences`.
+        gradients: the clients' initial gradients, (clients, parameters).
+        cycle: whether to prepare for `cycle_score`, which needs the Gram matrix of `gradients`.
 
     Raises:
         ValueError: an argument has an invalid value or length.
     """
-    n = partitions.devices
+    n = partitions.devices  # the number of clients
     for argument, per_client in (
         ("labels", labels),
         ("samples", samples),
@@ -100,6 +104,7 @@ def make_score_inputs(
             )
     divergences = None
     if labels is not None or samples is not None:
+        # `partitions.links` lists the graph's edges, and the result has one value per edge.
         divergences = heterogeneity.link_divergences(partitions.links, labels, samples)
     return ScoreInputs(
         eta=_positive("eta", eta),
@@ -130,15 +135,16 @@ def threshold(inputs: ScoreInputs, size: int, devices: int, clusters: int) -> fl
         devices, clusters: the total numbers of clients and clusters, excluding isolated clients.
     """
     cluster_size = size if inputs.per_cluster else devices // clusters
-    scale = inputs.tau_a if inputs.with_tau_a else 1
-    drift = 4 * inputs.eta * inputs.B * scale * math.sqrt(cluster_size) / inputs.tolerance
+    steps = inputs.tau_a if inputs.with_tau_a else 1
+    drift = 4 * inputs.eta * inputs.B * steps * math.sqrt(cluster_size) / inputs.tolerance
     return math.sqrt(2 * inputs.eta + drift)
 
 
 def amplification(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -> float:
     """Return a cluster's gradient noise factor: 1 + optimizer heterogeneity + data heterogeneity.
 
-    See Eqs. 38–41 of the SSD-FL paper.
+    See Eqs. 38–41 of the SSD-FL paper. `part` is the cluster, and `part.devices` holds the IDs of
+    its clients.
     """
 
     def compute() -> float:
@@ -147,10 +153,11 @@ def amplification(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -
             optimizers = [inputs.optimizers[device] for device in part.devices]
             factor += heterogeneity.optimizer_score(optimizers)
         if inputs.divergences is not None:
-            inner_edges = partitions.inside(part.devices)
+            inner_edges = partitions.inside(part.devices)  # indices of the edges in the cluster
             factor += heterogeneity.data_score(inputs.divergences[inner_edges])
         return factor
 
+    # `remembered` calls `compute` once per cluster, and caches the result under the given name.
     return partitions.remembered("amplification", part, compute)
 
 
@@ -181,26 +188,42 @@ def cycle_score(inputs: ScoreInputs, partitions: Partitions, parts: Sequence[Sub
     tau_r = inputs.tau_r
     B = inputs.B
     total = 0.0
+    # `start` returns the connected components. Like a cluster, each is a `Subgraph` with the
+    # smallest (`lambda_min`) and second largest (`lambda2`) eigenvalue of its own mixing matrix.
     components, _isolated_clients = partitions.start()
     for component in components:
+        # A cluster lies within one component, so its first client shows where it belongs.
         members = set(component.devices)
         clusters = [part for part in parts if part.devices[0] in members]
         size = len(component.devices)
-        lambda_min = min(part.lambda_min for part in clusters)
-        gamma = _effective_smoothness(inputs, component.devices, lambda_min)
+
+        # The intra-cluster mixing matrix has one diagonal block per cluster, so its smallest
+        # eigenvalue is the smallest of any cluster.
+        intra_lambda_min = min(part.lambda_min for part in clusters)
+        gamma_eff = _effective_smoothness(inputs, component.devices, intra_lambda_min)
         smoothness_constants = [smoothness(inputs, part) for part in clusters]
         noise_factor = max(amplification(inputs, partitions, part) for part in clusters)
-        # The remaining lines evaluate the right-hand side of Eq. 33 for this component.
-        denominator = eta - noise_factor * eta * eta * (gamma + tau_a * B * math.sqrt(size)) / 2
+
+        # The bound needs a small enough learning rate, and gossip that converges (λ₂ < 1).
+        component_smoothness = gamma_eff + tau_a * B * math.sqrt(size)  # as in `smoothness`
+        denominator = eta - noise_factor * eta * eta * component_smoothness / 2
         if denominator <= 0 or component.lambda2 >= 1:
             return math.inf
-        loss = float(inputs.loss[list(component.devices)].sum())
-        c1 = (tau_a + 2 * tau_r - 2) * eta * eta / 2
-        c2 = (tau_a * B) * (tau_a * B) * size * tau_r * (tau_a + tau_r - 1) ** 2
-        spectral_factor = gamma * (1 - component.lambda_min) / (1 - component.lambda2)
+
+        # The first part of Eq. 33 grows with the initial loss and the variance of the gradients.
+        initial_loss = float(inputs.loss[list(component.devices)].sum())
+        loss_term = (2 * tau_r - 1) * initial_loss
+        variance_coefficient = (tau_a + 2 * tau_r - 2) * eta * eta / 2
+        variance_term = ALPHA * variance_coefficient * sum(smoothness_constants)
+        total += (loss_term + variance_term) / denominator
+
+        # The second part grows with the bound on the gradient norms, and with the drift of the
+        # models during training. The drift counts more if gossip mixes slowly (λ₂ is near 1).
+        norm_term = (tau_a * B) * (tau_a * B) * size * tau_r * (tau_a + tau_r - 1) ** 2
+        spectral_factor = gamma_eff * (1 - component.lambda_min) / (1 - component.lambda2)
         squared_drift = sum(_drift(inputs, partitions, part) for part in clusters)
-        total += ((2 * tau_r - 1) * loss + ALPHA * c1 * sum(smoothness_constants)) / denominator
-        total += 4 * tau_r * spectral_factor * spectral_factor * eta * eta * squared_drift + 4 * c2
+        drift_term = 4 * tau_r * spectral_factor * spectral_factor * eta * eta * squared_drift
+        total += drift_term + 4 * norm_term
     return total if math.isfinite(total) else math.inf
 
 
@@ -246,8 +269,8 @@ def stationarity_bound(
 def smoothness(inputs: ScoreInputs, part: Subgraph) -> float:
     """Return the smoothness constant of a cluster's objective, Eq. 29 of the SSD-FL paper."""
     sqrt_size = math.sqrt(len(part.devices))
-    gamma = _effective_smoothness(inputs, part.devices, part.lambda_min)
-    return gamma + inputs.tau_a * inputs.B * sqrt_size
+    gamma_eff = _effective_smoothness(inputs, part.devices, part.lambda_min)
+    return gamma_eff + inputs.tau_a * inputs.B * sqrt_size
 
 
 def _stationarity(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -> float:
@@ -263,10 +286,11 @@ def _stationarity(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -
 def _effective_smoothness(inputs: ScoreInputs, devices: Sequence[int], lambda_min: float) -> float:
     """Return the effective smoothness constant of Eqs. 24 and 26 of the SSD-FL paper.
 
-    It is the devices' largest smoothness + 1 + (1 − `lambda_min`) / learning rate, where
-    `lambda_min` is the mixing matrix's smallest eigenvalue.
+    `devices` holds the IDs of some clients, and `lambda_min` is the smallest eigenvalue of the
+    matrix with which they mix their models.
     """
-    return float(inputs.gamma[list(devices)].max()) + 1 + (1 - lambda_min) / inputs.eta
+    largest_smoothness = float(inputs.gamma[list(devices)].max())
+    return largest_smoothness + 1 + (1 - lambda_min) / inputs.eta
 
 
 def _drift(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -> float:
@@ -280,13 +304,16 @@ def _drift(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -> float
     members = list(part.devices)
 
     def compute() -> float:
-        A = partitions.weights(part.devices)
+        A = partitions.weights(part.devices)  # the cluster's mixing matrix
         power = summed = np.eye(len(members))
         for _ in range(inputs.tau_a - 1):
             power = A @ power
             summed = summed + power
-        # With S = `summed` and the Gram matrix G, the squared norm is the trace of S G Sᵀ.
-        return max(0.0, float(((summed @ gram[np.ix_(members, members)]) * summed).sum()))
+        # Let S be `summed`, and let the rows of X be the centred gradients g − ḡ. Then G = X Xᵀ is
+        # their Gram matrix, and ‖S X‖² = trace(S G Sᵀ), the sum of the elementwise product S G ⊙ S.
+        cluster_gram = gram[np.ix_(members, members)]
+        squared_norm = float(((summed @ cluster_gram) * summed).sum())
+        return max(0.0, squared_norm)  # Rounding could make it negative.
 
     return partitions.remembered("drift", part, compute)
 
