@@ -46,11 +46,14 @@ class FjORD(fs.Algorithm):
 
     def check_model(self, server: fs.Server) -> None:
         """Require that the narrowest model fits into the full one."""
+        # This raises a ValueError if a tensor of the first model does not fit into the second.
         fs.submodel_indices(self.submodel(server, self.levels - 1), server.model)
 
     def submodel(self, party: fs.Client | fs.Server, level: int) -> nn.Module:
         """Return a new model with the width of a level; level 0 is the full model."""
+        # With 5 levels, the levels 0, 1, …, 4 have the width ratios 1, 0.8, …, 0.2.
         ratio = (self.levels - level) / self.levels
+        # `width_arguments` returns the constructor arguments that narrow the model by this ratio.
         return party.new_model(**party.config.backbone.width_arguments(ratio))
 
     def broadcast(self, server: fs.Server, client_id: int) -> dict[str, Any]:
@@ -59,31 +62,39 @@ class FjORD(fs.Algorithm):
         full = server.model.state_dict()
         # For each state dict key, the index selects the sub-model's slice of the full tensor.
         indices = fs.submodel_indices(self.submodel(server, level), server.model)
-        buffers = dict(server.model.named_buffers()) if level else {}
-        weights = {key: full[key][index] for key, index in indices.items() if key not in buffers}
+        omitted = {} if level == 0 else dict(server.model.named_buffers())
+        weights = {key: full[key][index] for key, index in indices.items() if key not in omitted}
         return {"weights": weights}
 
     def client_update(self, client: fs.Client, message: dict[str, Any]) -> dict[str, Any]:
         """In each step, train a sub-model of a uniformly drawn width."""
+        # The client can afford its own level and all higher ones, which are narrower.
         levels = range(client.id % self.levels, self.levels)
         models = [self.submodel(client, level) for level in levels]
         widest = models[0]
         indices = [fs.submodel_indices(model, widest) for model in models]
-        widest.load_state_dict(message["weights"], strict=False)
+        widest.load_state_dict(message["weights"], strict=False)  # The buffers may be missing.
 
         def loss(model: nn.Module, x: Any, y: Tensor) -> Tensor:
+            """Return the loss of one mini-batch; `client.train` passes `widest` as `model`."""
             drawn = random.randrange(len(models))
             if drawn == 0:  # The widest model has no teacher.
                 return client.loss(client.predict(model, x), y)
-            # The narrower model computes with slices of the widest, which receives the gradients.
-            weights = {key: value[indices[drawn][key]] for key, value in model.named_parameters()}
+
+            # Given `weights`, `predict` uses them in place of the narrower model's own parameters.
+            # They are slices of the widest model, which therefore receives the gradients.
+            index_of = indices[drawn]
+            weights = {key: value[index_of[key]] for key, value in model.named_parameters()}
             student = client.predict(models[drawn], x, weights)
-            if not self.alpha:
+            if self.alpha == 0:
                 return client.loss(student, y)
+
+            # With the cross-entropy CE, the loss is
+            # CE(teacher) + (1 − α) · CE(student) + α · KL(teacher ‖ student).
             teacher = client.predict(model, x)
-            soft = F.kl_div(student.log_softmax(1), teacher.detach().softmax(1), reduction="sum")
-            hard = client.loss(teacher, y) + (1 - self.alpha) * client.loss(student, y)
-            return hard + self.alpha * soft / len(y)
+            kl_sum = F.kl_div(student.log_softmax(1), teacher.detach().softmax(1), reduction="sum")
+            label_loss = client.loss(teacher, y) + (1 - self.alpha) * client.loss(student, y)
+            return label_loss + self.alpha * kl_sum / len(y)
 
         client.train(widest, loss)
         trained = widest.state_dict()
@@ -96,6 +107,7 @@ class FjORD(fs.Algorithm):
             level: fs.submodel_indices(self.submodel(server, level), server.model)
             for level in sorted(set(levels))
         }
+        # Each part has a client's tensors, their place in the full model and its averaging weight.
         parts = [
             (update["weights"], indices[level], update.weight)
             for update, level in zip(updates, levels, strict=True)

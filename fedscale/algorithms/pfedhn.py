@@ -56,7 +56,9 @@ class PFedHN(fs.Algorithm):
             torch.randn(fan_out, fan_in, device=device) * (2 / fan_in) ** 0.5
             for fan_in, fan_out in pairwise(widths)
         ]
-        # With zero heads, every client starts from the run's initial weights.
+        # A head has the shape (*parameter.shape, hidden), so its product with the last hidden
+        # activation has the parameter's shape. That product is added to the run's initial weights.
+        # The heads start at zero, so every client starts from those weights.
         heads = {
             name: parameter.new_zeros(*parameter.shape, self.hidden)
             for name, parameter in server.model.named_parameters()
@@ -66,7 +68,7 @@ class PFedHN(fs.Algorithm):
 
     def generate(self, state: dict[str, Any], client_id: int) -> dict[str, Tensor]:
         """Return the hypernetwork's output for a client, by parameter name."""
-        h = state["embeddings"][client_id]
+        h = state["embeddings"][client_id]  # (embedding,), and (hidden,) after each layer
         for weight in state["layers"]:
             h = F.leaky_relu(weight @ h)
         return {key: head @ F.normalize(h, dim=0) for key, head in state["heads"].items()}
@@ -80,9 +82,11 @@ class PFedHN(fs.Algorithm):
 
     def client_update(self, client: fs.Client, message: dict[str, Any]) -> dict[str, Any]:
         """Train the generated model, and upload its change Δθ."""
+        # Training starts from the same model that is evaluated; see `eval_model` below.
         model = self.eval_model(client, message)
         client.train(model)
         after = model.state_dict()
+        # The buffers stay on the client, in `client.state`, which lasts from round to round.
         buffers = dict(model.named_buffers())
         client.state.update({key: value for key, value in after.items() if key in buffers})
         return {"delta": {key: after[key] - value for key, value in message["model"].items()}}
@@ -96,12 +100,16 @@ class PFedHN(fs.Algorithm):
         optimizer = torch.optim.SGD(parameters, self.lr)
         for update in updates:
             theta = self.generate(state, update.client_id)
-            # −Δθ stands in for the gradient of the client's loss with respect to θ.
+            # −Δθ stands in for the gradient of the client's loss with respect to θ, so a descent
+            # step moves θ towards the trained model θ + Δθ. The values of `update.weight` sum to
+            # 1, so the accumulated gradient is a weighted mean over the round's clients.
             gradients = [-update.weight * update["delta"][key] for key in theta]
             torch.autograd.backward(list(theta.values()), gradients)
         optimizer.step()
 
     def eval_model(self, client: fs.Client, message: dict[str, Any]) -> nn.Module:
         """Return the generated model with the client's own buffers."""
+        # fedscale has already loaded `message["model"]`, the generated parameters, into
+        # `client.model`. Only the buffers in `client.state` remain to be loaded.
         client.model.load_state_dict(client.state, strict=False)
         return client.model

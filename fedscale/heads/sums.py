@@ -3,8 +3,11 @@
 Each client sends sums over its features once. Aggregation gives it the mean over all M clients, or
 an estimate of it under gossip, and multiplying by M recovers the global sums.
 
-The statistics are tensors in the clients' `Payload`, a dict with a row per client. `under(STATS)`
-adds their name prefix, `inside(STATS)` selects them and removes it, and `at(row)` selects a client.
+With the feature vector h of length d and the one-hot label y of length K, the statistics are:
+
+- "gram", the Gram matrix Σ h hᵀ, of which only the upper triangle is stored, as a vector;
+- "sums", the per-class feature sums Σ h yᵀ, of shape (d, K);
+- "counts", the number of samples in each class, of shape (K,).
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from fedscale.payload import Payload, find_distinct_models
 class Sums(Head):
     """Base class of heads computed from summed feature statistics. Subclasses implement `solve`."""
 
-    needs: ClassVar[Set[str]] = {"classes"}
+    needs: ClassVar[Set[str]] = {"classes"}  # The task must be classification.
     counted: ClassVar[bool] = False
     """Whether clients also send their number of samples per class."""
 
@@ -35,13 +38,17 @@ class Sums(Head):
         """
         from fedscale.local import statistics
 
+        names = ("gram", "sums", "counts") if self.counted else ("gram", "sums")
         by_name: dict[str, list[torch.Tensor]] = {}
-        width = clients.model.width
-        classes = clients.client_stats["labels"].shape[1]
+        width = clients.model.width  # the feature dimension d
+        classes = clients.client_stats["labels"].shape[1]  # These counts have the shape (M, K).
         for index in range(len(clients.ids)):
-            sums = statistics.client_statistics(clients.features(index), width, classes)
-            for name in ("gram", "sums", *(["counts"] if self.counted else [])):
-                by_name.setdefault(name, []).append(getattr(sums, name))
+            # `clients.features` yields the batches of one client's features and labels.
+            of_client = statistics.client_statistics(clients.features(index), width, classes)
+            for name in names:
+                by_name.setdefault(name, []).append(getattr(of_client, name))
+        # A `Payload` is a dict of tensors with one row per client. `under` prefixes their names
+        # with `STATS`, which marks them as statistics to send.
         return Payload({name: torch.stack(rows) for name, rows in by_name.items()}).under(STATS)
 
     def eval_parameters(self, clients: Clients) -> Payload:
@@ -52,14 +59,18 @@ class Sums(Head):
         Raises:
             SingularSystemError: The statistics are rank-deficient and `lam` is 0.
         """
-        if f"{STATS}.gram" not in clients.payload:
+        if f"{STATS}.gram" not in clients.payload:  # No statistics have been computed yet.
             return Payload()
-        statistics = clients.payload.inside(STATS)
-        population = len(clients.client_stats["samples"])
-        # Client c has the same statistics as the client in row `distinct_rows[solution_index[c]]`.
-        distinct_rows, solution_index = find_distinct_models(statistics)
-        totals = (statistics.at(row) * population for row in distinct_rows)
-        solved = [self.solve(_denoise(sums) if clients.run.privacy else sums) for sums in totals]
+        # `inside` selects the tensors with the prefix `STATS`, and removes it from their names.
+        means = clients.payload.inside(STATS)
+        population = len(clients.client_stats["samples"])  # M
+        # For three clients with the statistics A, A and B, `distinct_rows` is [0, 2], the first
+        # client with each value, and `solution_index` is [0, 0, 1], the value of each client.
+        distinct_rows, solution_index = find_distinct_models(means)
+        totals = (means.at(row) * population for row in distinct_rows)  # `at` selects one client.
+        solved = [self.solve(_denoise(total) if clients.run.privacy else total) for total in totals]
+        # Indexing copies each solution to its clients, with the shapes (clients, K, d) and
+        # (clients, K).
         weight = torch.stack([w.T.float() for w, _ in solved])[solution_index]
         bias = torch.stack([b.float() for _, b in solved])[solution_index]
         return Payload({"head.weight": weight, "head.bias": bias})
@@ -80,14 +91,15 @@ class Sums(Head):
         Client u's error is ‖W_u − W‖ / ‖W‖, where W is the head computed from the pooled feature
         statistics of all clients.
         """
+        # `average` has the head that `eval_parameters` computed from the mean statistics of all
+        # clients, if there are any yet. `deployed` has the head of each client.
         if "head.weight" not in average:
             return {}
-        # `average` has the head of the averaged model, and `deployed` the head of each client.
         exact = np.asarray(average["head.weight"], dtype=np.float64)
-        heads = np.asarray(deployed["head.weight"], dtype=np.float64)
+        heads = np.asarray(deployed["head.weight"], dtype=np.float64)  # (clients, K, d)
         exact_norm = np.linalg.norm(exact)
-        gaps = np.linalg.norm((heads - exact).reshape(len(heads), -1), axis=1)
-        return {"head_error": float(gaps.mean() / exact_norm)} if exact_norm else {}
+        errors = np.linalg.norm((heads - exact).reshape(len(heads), -1), axis=1)
+        return {"head_error": float(errors.mean() / exact_norm)} if exact_norm else {}
 
 
 def _denoise(sums: Payload) -> Payload:
@@ -99,8 +111,10 @@ def _denoise(sums: Payload) -> Payload:
     from fedscale.local.statistics import pack_symmetric, unpack_symmetric
 
     values, vectors = torch.linalg.eigh(unpack_symmetric(sums["gram"]))
-    noise_level = -values[0]  # The eigenvalues ascend.
+    # The eigenvalues ascend. If none is negative, this bound is at most 0 and changes nothing.
+    noise_level = -values[0]
     raised_values = values.clamp(min=noise_level)
+    # The product is V diag(raised_values) Vᵀ, with the eigenvectors V.
     return sums | {"gram": pack_symmetric((vectors * raised_values) @ vectors.T)}
 
 

@@ -1,8 +1,8 @@
 """The training samples that hooks read as `clients.data`.
 
-`CohortData` holds the group's stored inputs and labels. They are a tensor or an `OnDemand` object,
-which loads samples when it is indexed. A `Learner` runs the model; its optional `ready` method
-resizes and normalizes a batch of stored images.
+A worker stores images as bytes, whereas a hook expects the normalized tensors that the model
+receives. `TrainingData` converts them when a hook asks for them: all at once if the result is small
+enough to keep, and otherwise on every access.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from fedscale.models.learner import Learner
 
 _preprocessed = WeakIdKeyDictionary()
-"""The preprocessed copy of each cached tensor of inputs that a hook has read."""
+"""Maps a tensor of stored inputs to its preprocessed copy, for as long as that tensor exists."""
 
 
 @dataclass(frozen=True)
@@ -34,25 +34,33 @@ class TrainingData:
     """
 
     stored: CohortData
+    """The inputs and labels of the group's clients, as the worker caches them."""
     learner: Learner
+    """The object that runs the model."""
 
     @property
     def inputs(self) -> Tensor | ondemand.OnDemand | _PreprocessedOnAccess:
         """The model's inputs: a tensor or, if that would be too large, an object to index."""
         stored = self.stored.inputs
+        # Only some learners have the method `ready`, which resizes and normalizes a batch.
         preprocess = getattr(self.learner, "ready", None)
         if preprocess is None:
             return stored
+        # Inputs that do not fit in memory are an `OnDemand` object, which loads them when indexed.
         if not isinstance(stored, Tensor):
             return _PreprocessedOnAccess(stored, preprocess)
-        if stored not in _preprocessed:
-            first = stored[:1]
-            sample = preprocess(first)
-            if sample is first:  # These inputs need no preprocessing.
-                return stored
-            if sample.nbytes * len(stored) > ondemand.MAX_CACHE_BYTES:
-                return _PreprocessedOnAccess(stored, preprocess)
-            _preprocessed[stored] = preprocess(stored)
+        if stored in _preprocessed:
+            return _preprocessed[stored]
+
+        # Preprocess one sample to find out whether a copy is needed, and how large it would be.
+        raw_sample = stored[:1]
+        preprocessed_sample = preprocess(raw_sample)
+        if preprocessed_sample is raw_sample:  # `ready` returns inputs other than images unchanged.
+            return stored
+        copy_bytes = preprocessed_sample.nbytes * len(stored)
+        if copy_bytes > ondemand.MAX_CACHE_BYTES:
+            return _PreprocessedOnAccess(stored, preprocess)
+        _preprocessed[stored] = preprocess(stored)
         return _preprocessed[stored]
 
     @property

@@ -1,13 +1,10 @@
 """The base classes of communication protocols, and client sampling.
 
-A protocol (`Regime`) is the component that plans each round as a `Step`: who trains, and with which
-weights each client averages. The cohort is the set of clients that take part in a round, and a
-survey is a call of `collect_client_stats` on all clients. A `SparseVector` has one value per client
-and stores only the IDs and values that are not zero. In `run`, the components `local`, `merge` and
-`head` are the local update rule, the aggregation rule and the classifier head.
+A protocol (`Regime`) plans each round as a `Step`, which says who trains and with which weights
+each client averages. The public methods of `Regime` are the hooks for custom protocols. Its private
+methods let the engine, the simulated clock and privacy accounting ask about the built-in ones.
 
-The public methods of `Regime` are the hooks for custom protocols. Its private methods let the
-engine, the simulated clock and privacy accounting ask about the built-in ones.
+`SamplingRegime` adds the sampling of a cohort, the set of clients that take part in a round.
 """
 
 from __future__ import annotations
@@ -47,6 +44,7 @@ class Groups:
         cluster_of = np.full(clients, -1)
         for cluster, members in enumerate(self.members):
             cluster_of[list(members)] = cluster
+        # The first test finds a missing client, and the second one a client that is listed twice.
         if (cluster_of < 0).any() or sum(map(len, self.members)) != clients:
             raise ValueError(
                 f"clusters={self.members!r:.80}: the clusters must contain each of {clients} "
@@ -75,6 +73,7 @@ class Regime(Part):
         [8, 8]
     """
 
+    # A slot is the field of the run's configuration that holds a component, here `run.regime`.
     slot: ClassVar[str] = "regime"
     server: ClassVar[bool] = False
     """Whether a central server aggregates the updates and broadcasts one model."""
@@ -86,7 +85,10 @@ class Regime(Part):
     forms_clusters: ClassVar[bool] = False
     """Whether the protocol clusters the clients; `rounds=0` then only computes the clusters."""
     _supports: ClassVar[Set[str]] = {"transform", "privacy", "attack", "compression", "merge"}
-    """The slots that may act on this protocol's updates; "merge" stands for robust rules."""
+    """The slots whose components may process the clients' updates under this protocol.
+
+    The entry "merge" allows robust aggregation rules, such as the median.
+    """
 
     @property
     def offers(self) -> Set[str]:
@@ -125,15 +127,17 @@ class Regime(Part):
     def _releases(self, run: RunSettings, round: int) -> tuple[int, int]:
         """Return upper bounds on how often a client uses its data in the steps up to `round`.
 
-        The two counts are the steps that train and those that compute feature statistics. Privacy
-        accounting uses this default, and no override, for a protocol with a custom schedule.
+        Privacy accounting needs two counts: the steps that train, and the steps that compute
+        feature statistics. This default assumes that every step does both. Built-in protocols may
+        return lower counts, but a subclass with a custom schedule is always charged this default.
         """
         return round, round
 
     def _accepts_cohorts(self) -> bool:
-        """Return whether a clock or private sampling may choose the clients of each round.
+        """Return whether the protocol can plan a round for a cohort that is chosen elsewhere.
 
-        Such a protocol plans every round with `_cohort_step`.
+        The simulated clock does that to replace offline clients, and privacy to sample clients in
+        the way that its accounting assumes. Such a protocol implements `_cohort_step`.
         """
         return False
 
@@ -148,14 +152,19 @@ class Regime(Part):
         return int(run.data.clients)
 
     def _delivers_updates(self, run: RunSettings) -> bool:
-        """Return whether each aggregation gets new updates, as `Algorithm.aggregate` expects."""
-        is_custom = bool(self.origin)  # Built-in protocols opt in by overriding this method.
+        """Return whether each aggregation gets new updates, as `Algorithm.aggregate` expects.
+
+        A custom protocol is assumed to deliver them, unless it has cycles. Built-in protocols that
+        deliver them override this method.
+        """
+        is_custom = bool(self.origin)  # `origin` is where a custom class was loaded from, or None.
         return is_custom and not self.cycles
 
     def _batches_per_round(self, run: RunSettings, largest: int) -> int:
-        """Return how many mini-batches a round has if each is followed by an exchange, or else 0.
+        """Return the number of mini-batches per round, if clients mix after every mini-batch.
 
-        `largest` is the number of samples of the largest client.
+        The result is 0 if they mix only once per round. `largest` is the number of samples of the
+        largest client.
         """
         return 0
 
@@ -200,12 +209,14 @@ class Regime(Part):
 
 
 ClientsPerRound = Annotated[int, Field(ge=0, le=10**9)]
+"""The type of the setting `clients_per_round`, in which 0 lets `participation` decide."""
 
 
 class SamplingRegime(Regime):
     """Base class of protocols that sample each round's clients uniformly without replacement."""
 
-    # Each subclass declares these settings itself, so that a change of protocol resets them.
+    # These two settings are declared here only for type checkers; each subclass defines its own.
+    # A setting of a common base class would keep its value when the user switches protocols.
     if TYPE_CHECKING:
         participation: float
         clients_per_round: int
@@ -233,7 +244,7 @@ class SamplingRegime(Regime):
             )
 
     def _updates_per_round(self, run: RunSettings) -> int:
-        return self.clients_per_round or _rounded(run, self.participation)
+        return self.clients_per_round or _size_for_rate(run, self.participation)
 
     def _delivers_updates(self, run: RunSettings) -> bool:
         return True
@@ -265,23 +276,26 @@ def require_plain_updates(run: RunSettings) -> None:
 
 def _synchronous_component(run: RunSettings) -> Part | None:
     """Return the first of the run's components that needs synchronous rounds, or None."""
-    component: Part | None = None
-    if run.head.from_statistics:  # a closed-form head, computed from feature statistics
-        component = run.head
-    elif not run.trains or overrides_hook(run.merge, "finalize"):
-        # The aggregation rule replaces local training, or builds the final model on the server.
-        component = run.merge
-    elif run.local._synchronous_only or overrides_hook(run.local, "receive"):
-        component = run.local
-    return component
+    # The classifier head is computed in closed form from all clients' feature statistics.
+    if run.head.from_statistics:
+        return run.head
+    # The aggregation rule `run.merge` replaces local training, or its `finalize` hook builds the
+    # final model on the server.
+    if not run.trains or overrides_hook(run.merge, "finalize"):
+        return run.merge
+    # The local update rule `run.local` declares that it needs synchronous rounds, as SCAFFOLD does,
+    # or its `receive` hook post-processes the aggregated model.
+    if run.local._synchronous_only or overrides_hook(run.local, "receive"):
+        return run.local
+    return None
 
 
 def sample_clients(run: RunSettings, participation: float, round: int) -> np.ndarray:
     """Sample a fraction of the clients for a round and return a boolean mask over all clients."""
-    return _sample(run, _rounded(run, participation), round).toarray()
+    return _sample(run, _size_for_rate(run, participation), round).toarray()
 
 
-def _rounded(run: RunSettings, participation: float) -> int:
+def _size_for_rate(run: RunSettings, participation: float) -> int:
     """Return the number of clients for a participation rate, rounded half up and at least 1."""
     return max(1, int(np.floor(participation * run.data.clients + 0.5)))
 
@@ -293,4 +307,5 @@ def _sample(run: RunSettings, count: int, round: int) -> SparseVector:
         ids = np.sort(run.stream("participation", round).choice(clients, count, replace=False))
     else:
         ids = np.arange(clients)
+    # A `SparseVector` stores its length, the IDs of its non-zero elements, and their values.
     return SparseVector(clients, ids, np.ones(len(ids), bool))

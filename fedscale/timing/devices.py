@@ -1,8 +1,8 @@
 """The `Devices` component: the hardware and network of the clients and the server.
 
-A component (`Part`) has its settings as annotated fields. `slot` is their prefix, as in
-`devices.deadline`, `key` is the value of `devices.name` that selects a class, and `columns` lists
-the metrics that it adds to the results. `run.regime` is the communication protocol.
+A `Device` describes the hardware of one client. `Devices` is the base class of the components that
+give every client a `Device`. Its annotated fields are the user's settings, such as
+`devices.deadline`. `Uniform` and `LogNormalDevices` are two built-in choices.
 """
 
 from __future__ import annotations
@@ -20,9 +20,14 @@ if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset
 
 MIN_AVAILABILITY = 1e-4
-"""The smallest availability above zero, which bounds the search for a device's next period."""
+"""The smallest availability above zero.
+
+The simulation draws period after period until a device is online, which takes 1 / availability
+draws on average.
+"""
 
 Sigma = Annotated[float, Field(ge=0, le=10)]
+"""The type of a setting that is the σ of a log-normal distribution."""
 
 
 class Device(NamedTuple):
@@ -48,8 +53,8 @@ class Device(NamedTuple):
 
     def validate(self) -> None:
         """Raise a ValueError if the speed, bandwidth, latency or availability is out of range."""
-        # The first three fields are the speed and the two bandwidths.
-        for name, value in zip(self._fields, self[:3], strict=False):
+        rates = {"speed": self.speed, "upload": self.upload, "download": self.download}
+        for name, value in rates.items():
             if not 0 < value < math.inf:
                 raise ValueError(
                     f"the simulated device's {name} is {value:g} but must be positive and finite"
@@ -77,6 +82,7 @@ class Devices(Part):
         30.0
     """
 
+    # `slot` is the prefix of these settings, and `columns` lists the metrics added to the results.
     slot: ClassVar[str] = "devices"
     columns: ClassVar[tuple[str, ...]] = ("sim_seconds", "late_clients", "staleness")
 
@@ -116,7 +122,7 @@ class Devices(Part):
         return float(rng.lognormal(0, self.jitter))
 
     def _for_dataset(self, run: RunSettings, dataset: Dataset) -> Devices:
-        """Return the devices of a run whose clients come from `dataset`."""
+        """Return this component adapted to the clients of `dataset`; by default, unchanged."""
         return self
 
     @property
@@ -127,21 +133,28 @@ class Devices(Part):
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
         """Return the device settings that have no effect in this run, each with a reason."""
         ignored = {}
-        regime = run.regime
+        regime = run.regime  # the communication protocol
         if not self.deadline:
             ignored["late"] = "there is no devices.deadline"
-        # The classifier is fitted in closed form, or the server trains a model after the last
-        # round.
-        if run.head.from_statistics or getattr(run, "serves", False):
+
+        # `from_statistics` says that the classifier is fitted in closed form to all clients' data,
+        # and `serves` that the server trains a final model after the last round.
+        needs_complete_run = run.head.from_statistics or getattr(run, "serves", False)
+        if needs_complete_run:
             reason = "the final model needs every round and every client"
             ignored |= dict.fromkeys(("budget", "deadline", "over_selection", "late"), reason)
-        elif not regime._accepts_cohorts():
+        elif not regime._accepts_cohorts():  # The clock cannot choose which clients take part.
             reason = f"{regime.as_setting} has no server that waits for a cohort"
             ignored |= dict.fromkeys(("deadline", "over_selection", "late"), reason)
-        elif not cast(SamplingRegime, regime).samples_clients:
-            ignored["over_selection"] = "all clients already train in every round"
-        # A custom protocol, which has an `origin`, may use a server, and TT-HF does periodically.
-        if not (regime.server or regime.origin or regime.key == "tthf"):
+        else:
+            sampling_regime = cast(SamplingRegime, regime)  # Only these protocols accept cohorts.
+            if not sampling_regime.samples_clients:
+                ignored["over_selection"] = "all clients already train in every round"
+
+        # A custom protocol, which has an `origin`, may use a server without declaring one. The
+        # built-in protocol TT-HF gossips in most steps, but a server aggregates periodically.
+        may_use_server = regime.server or regime.origin or regime.key == "tthf"
+        if not may_use_server:
             ignored["server_bandwidth"] = f"{regime.as_setting} has no server"
         return ignored
 
@@ -153,13 +166,14 @@ def effective_devices(run: RunSettings) -> Devices:
     """
     devices = cast(Devices, run.devices)
     fields = type(devices).model_fields
-    return devices.model_copy(update={k: fields[k].default for k in devices.ignored_settings(run)})
+    defaults = {name: fields[name].default for name in devices.ignored_settings(run)}
+    return devices.model_copy(update=defaults)
 
 
 class Uniform(Devices):
     """Every client has the same device."""
 
-    key: ClassVar[str] = "uniform"
+    key: ClassVar[str] = "uniform"  # `devices.name=uniform` selects this class.
 
     speed: Positive = 10.0
     """Compute speed in GFLOP/s."""
@@ -184,8 +198,10 @@ class Uniform(Devices):
                 f"devices.availability={self.availability:g}: no client would ever be available; "
                 f"use a fraction from {MIN_AVAILABILITY:g} to 1"
             )
-        # A custom subclass, which has an `origin`, may give its clients other latencies.
-        if not self.origin and 0 < effective_devices(run).deadline <= 2 * self.latency:
+        if self.origin:  # This is a custom subclass, which may give its clients other latencies.
+            return
+        deadline = effective_devices(run).deadline  # This is 0 if no deadline applies to the run.
+        if 0 < deadline <= 2 * self.latency:
             raise ValueError(
                 f"devices.deadline={self.deadline:g}: no client can meet it, because latency alone "
                 f"takes {2 * self.latency:g} s; raise the deadline"
@@ -208,7 +224,13 @@ class LogNormalDevices(Uniform):
         One random factor scales the median speed, and another scales both upload and download
         bandwidth.
         """
-        speed, upload, download, *others = super().device(client, rng)
-        compute = rng.lognormal(0, self.speed_sigma)
-        link = rng.lognormal(0, self.bandwidth_sigma)
-        return Device(speed * compute, upload * link, download * link, *others)
+        speed, upload, download, latency, availability = super().device(client, rng)
+        speed_factor = rng.lognormal(0, self.speed_sigma)
+        link_factor = rng.lognormal(0, self.bandwidth_sigma)
+        return Device(
+            speed * speed_factor,
+            upload * link_factor,
+            download * link_factor,
+            latency,
+            availability,
+        )

@@ -1,9 +1,10 @@
 """Simulate a synchronous server that replaces offline clients or stops waiting for stragglers.
 
-The protocol (`run.regime`) plans each round as a `Step`, whose `cohort` is a sparse mask of the
-sampled clients. These clocks change the cohort before the round is executed. `fleet` holds the
-clients' simulated devices, with the `devices.*` settings in `fleet.settings`, and `workload` the
-operations and bytes of one local update.
+The communication protocol plans each round as a `Step`, with a cohort of sampled clients. The two
+clocks here change that cohort before the round is executed. `SamplingClock` replaces offline
+clients. `DeadlineClock` also predicts when each update arrives, and drops those that come too late.
+
+Times are simulated seconds since the start of the run, and a clock's `now` is the current one.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from fedscale.timing.fleet import SimulationError, Workload
 from fedscale.timing.synchronous import RoundTrip, SynchronousClock
 
 TOLERANCE = 1 + 1e-12
-"""An arrival exactly at the deadline must not be late because of rounding."""
+"""A factor that absorbs rounding errors, so that an update due exactly at the deadline counts."""
 
 
 class SamplingClock(SynchronousClock):
@@ -30,16 +31,21 @@ class SamplingClock(SynchronousClock):
 
     def steps(self, client_stats: ClientStats, start: int) -> Iterator[Step]:
         """Yield each round's plan (a `Step`), with offline or late clients replaced or removed."""
-        steps = super().steps(client_stats, start)
+        steps = super().steps(client_stats, start)  # the protocol's own plans
+        # `step.cohort` is a sparse mask over all clients, and its `ids` are the sampled ones.
         return (self._plan(step) if len(step.cohort.ids) else step for step in steps)
 
     def _plan(self, step: Step) -> Step:
-        return self._with_cohort(step, self._invite(step, len(step.cohort.ids)))
+        """Return the round's plan with its offline clients replaced by online ones."""
+        online_ids = self._invite(step, len(step.cohort.ids))
+        return self._with_cohort(step, online_ids)
 
     def _with_cohort(self, step: Step, ids: np.ndarray) -> Step:
         """Return the protocol's plan of the same round with the clients `ids`."""
         cohort = SparseVector(step.cohort.size, ids, np.ones(len(ids), bool))
-        regime: Regime = self.run.regime  # Its `_accepts_cohorts` selected this clock.
+        # These clocks are used only with protocols that implement `_cohort_step`, which computes
+        # the aggregation weights and messages of a given cohort.
+        regime: Regime = self.run.regime
         return regime._cohort_step(self.run, self.client_stats, step.round, cohort)
 
     def _invite(self, step: Step, count: int) -> np.ndarray:
@@ -47,21 +53,25 @@ class SamplingClock(SynchronousClock):
 
         If all clients are offline, advance the simulated time until one comes online.
         """
-        fleet = self.fleet
+        fleet = self.fleet  # the simulated devices of all clients
         invited = []
-        online_from: dict[int, float] = {}
-        others = fleet.shuffled(fleet.stream("invitations", step.round))
-        for client in chain(step.cohort.ids.tolist(), others):
-            if client not in online_from:
-                online_from[client] = fleet.next_online(client, self.now)
-                if online_from[client] <= self.now:
-                    invited.append(client)
-                if len(invited) == count:
-                    break
-        if not invited:
-            self.now = min(online_from.values())
-            invited = [client for client, time in online_from.items() if time == self.now][:count]
-        return np.sort(invited)
+        online_from: dict[int, float] = {}  # when each client that was asked is next online
+        # The sampled clients are asked first, and then all clients in a random order.
+        everyone = fleet.shuffled(fleet.stream("invitations", step.round))
+        for client in chain(step.cohort.ids.tolist(), everyone):
+            if client in online_from:
+                continue
+            online_from[client] = fleet.next_online(client, self.now)
+            if online_from[client] <= self.now:
+                invited.append(client)
+            if len(invited) == count:
+                break
+        if invited:
+            return np.sort(invited)
+
+        self.now = min(online_from.values())
+        first_online = [client for client, time in online_from.items() if time == self.now]
+        return np.sort(first_online[:count])
 
 
 class DeadlineClock(SamplingClock):
@@ -71,18 +81,20 @@ class DeadlineClock(SamplingClock):
     """
 
     def _initialize(self) -> None:
+        """Set up the clock, and reject a deadline that no client can meet."""
         super()._initialize()
         fleet = self.fleet
-        deadline = fleet.settings.deadline
+        deadline = fleet.settings.deadline  # `settings` holds the run's `devices.*` settings.
         if not deadline:
             return
-        # Reject a deadline that no client can meet.
         fastest = math.inf
-        for client in range(len(fleet.samples)):
-            if fleet.samples[client] and fleet.device(client).availability:
-                fastest = min(fastest, self._shortest_trip(client))
-                if fastest <= deadline * TOLERANCE:
-                    return
+        for client in range(len(fleet.samples)):  # `samples` has each client's training set size.
+            can_train = fleet.samples[client] and fleet.device(client).availability
+            if not can_train:
+                continue
+            fastest = min(fastest, self._shortest_trip(client))
+            if fastest <= deadline * TOLERANCE:
+                return
         raise SimulationError(
             f"devices.deadline={deadline:g}: no client can meet it, because the fastest needs "
             f"{fastest:.4g} s per round; raise the deadline, or lower local.epochs or "
@@ -95,76 +107,106 @@ class DeadlineClock(SamplingClock):
         Training counts as one mini-batch if the server accepts partial work, and otherwise in full.
         """
         fleet = self.fleet
-        work = self.workload
-        device = self.fleet.device(client)
-        step_limit = 1 if fleet.settings.late == "partial" else None
-        samples = fleet.processed(client, step_limit)
-        # A random slowdown may not recur, so the nominal speed counts if round 1 is slower.
+        work = self.workload  # the operations and bytes of one local update
+        device = fleet.device(client)  # Its rates are in FLOP/s and bytes/s.
+        batch_limit = 1 if fleet.settings.late == "partial" else None
+        samples = fleet.processed(client, batch_limit)  # how many it trains on, over all epochs
+        # `fleet.speed` gives the speed in round 1, including that round's random slowdown. Another
+        # round may have no slowdown, so the nominal speed is used if it is higher.
         speed = max(device.speed, fleet.speed(client, 1))
-        seconds = 2 * device.latency + work.passes * work.gradient_flops * samples / speed
-        seconds += work.model_bytes / min(device.download, fleet.server_rate)
-        return float(seconds + work.message_bytes / min(device.upload, fleet.server_rate))
+        # `passes` counts the training loops per update, and `gradient_flops` is per sample.
+        training = work.passes * work.gradient_flops * samples / speed
+        download = work.model_bytes / min(device.download, fleet.server_rate)
+        upload = work.message_bytes / min(device.upload, fleet.server_rate)
+        return float(2 * device.latency + training + download + upload)
 
     def _plan(self, step: Step) -> Step:
         """Time the round, advance `now` to its end, and keep the clients that answer in time."""
         settings = self.fleet.settings
         wanted = len(step.cohort.ids)
-        # `TOLERANCE` keeps a rounding error in the product from inviting one more client.
+        # In floating point, 50 × 1.1 is slightly above 55. Dividing by `TOLERANCE` keeps such a
+        # product from being rounded up to 56.
         ids = self._invite(step, math.ceil(wanted * settings.over_selection / TOLERANCE))
         step = self._with_cohort(step, ids)
-        closing = self.now + (settings.deadline or math.inf)
+        closing = self.now + (settings.deadline or math.inf)  # the time at which the deadline falls
         step, trip, trained_fully = self._time_trips(step, ids, closing)
 
-        # The round ends with the first `wanted` arrivals, or at the deadline. Equal arrival times
-        # are ordered at random, so that low IDs are not favoured.
-        ties = self.fleet.stream("ties", step.round).random(len(ids))
-        earliest = np.sort(np.lexsort((ties, trip.arrived))[:wanted])  # Positions in `ids`
-        self.now = float(min(closing, trip.arrived[earliest].max()))
+        # `lexsort` sorts by its last key, the arrival time, and breaks ties by the random numbers,
+        # so that low IDs are not favoured.
+        tie_breakers = self.fleet.stream("ties", step.round).random(len(ids))
+        # `by_arrival`, `earliest` and `accepted` hold positions in `ids`, not client IDs.
+        by_arrival = np.lexsort((tie_breakers, trip.arrived))
+        earliest = np.sort(by_arrival[:wanted])
         accepted = earliest[trip.arrived[earliest] <= closing * TOLERANCE]
+        # The round ends once `wanted` updates have arrived, or at the deadline if that is sooner.
+        self.now = float(min(closing, trip.arrived[earliest].max()))
 
-        self._record_trip(ids, trip, self.now)
-        late = len(ids) - int(trained_fully[accepted].sum())  # Partial work counts as late too.
-        self.columns = {"late_clients": late, "active_clients": len(accepted)}  # for the results
+        self._record_trip(ids, trip, self.now)  # This logs the times for the report's timeline.
+        # Every invited client is late, unless the server accepts its complete update.
+        late = len(ids) - int(trained_fully[accepted].sum())
+        # The base class adds `columns` to the round's results.
+        self.columns = {"late_clients": late, "active_clients": len(accepted)}
         if not len(accepted):
-            # The model stays as it is: the server "averages" the copy of one client, which neither
-            # trains nor sends a message.
-            no_messages = SparseVector(step.cohort.size, ids[:0], ids[:0])
-            return self._with_cohort(step, ids[:1]).replace(train=False, messages=no_messages)
+            return self._idle_round(step, ids)
+        # A new plan has no `step_limits`, so any limits from `_time_trips` are carried over.
         return self._with_cohort(step, ids[accepted]).replace(step_limits=step.step_limits)
+
+    def _idle_round(self, step: Step, ids: np.ndarray) -> Step:
+        """Return the plan of a round that leaves the global model unchanged.
+
+        The aggregation weights must sum to 1, so the cohort cannot be empty. It consists of the
+        first client in `ids`, which neither trains nor sends a message.
+        """
+        empty = ids[:0]
+        no_messages = SparseVector(step.cohort.size, ids=empty, values=empty)
+        return self._with_cohort(step, ids[:1]).replace(train=False, messages=no_messages)
 
     def _time_trips(
         self, step: Step, ids: np.ndarray, closing: float
     ) -> tuple[Step, RoundTrip, np.ndarray]:
         """Compute when each client ends its download, training and upload, starting `now`.
 
-        With `devices.late=partial`, clients take fewer local steps in order to arrive by the time
-        `closing`. Return the plan with any such limits, the times, and a mask of the clients whose
-        training is not shortened.
+        With `devices.late=partial`, clients train on fewer mini-batches in order to arrive by the
+        time `closing`.
+
+        Returns:
+            The round's plan, whose `step_limits` hold any such limits on mini-batches; the times,
+            with one element per client; and a mask of the clients whose training is not shortened.
         """
         work = self.workload
         start = np.full(len(ids), self.now)
+        # `_download` and `_upload` return the times at which the transfers end.
         received = self._download(ids, start, work.model_bytes)
         fully_computed = received + self._compute_seconds(step, ids, work)
         computed = fully_computed
         arrived = self._upload(step, ids, computed, work)
         if self.fleet.settings.late == "partial" and arrived.max() > closing * TOLERANCE:
-            step = step.replace(step_limits=self._affordable_steps(step, ids, closing - received))
+            limits = self._affordable_batches(step, ids, closing - received)
+            step = step.replace(step_limits=limits)
             computed = received + self._compute_seconds(step, ids, work)
             arrived = self._upload(step, ids, computed, work)
-        return step, RoundTrip(start, received, computed, arrived), computed == fully_computed
+        trained_fully = computed == fully_computed
+        return step, RoundTrip(start, received, computed, arrived), trained_fully
 
-    def _affordable_steps(self, step: Step, ids: np.ndarray, seconds: np.ndarray) -> SparseVector:
-        """Return how many local steps each client can take and still upload within `seconds`.
+    def _affordable_batches(self, step: Step, ids: np.ndarray, seconds: np.ndarray) -> SparseVector:
+        """Return how many mini-batches each client can train on and still upload within `seconds`.
 
-        The result is at least 1, and assumes that all clients upload at the same time.
+        The result is at least 1.
         """
         fleet = self.fleet
         work = self.workload
-        devices = self.fleet.devices(ids)
-        upload = work.message_bytes / np.minimum(devices.upload, fleet.server_rate / len(ids))
-        flops = (seconds - upload - devices.latency) * self._speeds(step, ids)
-        steps = fleet.steps_within(ids, flops / ((work.passes or 1) * work.gradient_flops))
-        return SparseVector(step.cohort.size, ids, np.maximum(1, steps))
+        devices = fleet.devices(ids)
+        # All clients are assumed to upload at the same time, and to share the server's bandwidth.
+        upload_rates = np.minimum(devices.upload, fleet.server_rate / len(ids))
+        upload_seconds = work.message_bytes / upload_rates
+        training_seconds = seconds - upload_seconds - devices.latency
+        available_flops = training_seconds * self._speeds(step, ids)
+        # `passes` is 0 for an update without training, which must not cause a division by zero.
+        flops_per_sample = (work.passes or 1) * work.gradient_flops
+        # `steps_within` converts each client's number of samples into whole mini-batches.
+        batches = fleet.steps_within(ids, available_flops / flops_per_sample)
+        return SparseVector(step.cohort.size, ids, np.maximum(1, batches))
 
     def _advance(self, step: Step, ids: np.ndarray, measured: Workload) -> float:
-        return self.now  # `_plan` has already advanced the time.
+        """Keep the time unchanged after a round is executed, since `_plan` has advanced it."""
+        return self.now

@@ -1,9 +1,10 @@
 """Compute the result columns of an `Algorithm`'s `metrics` hook.
 
 The hook receives a client, its model and a loader of its evaluation samples, and returns numbers by
-name. Each name becomes a column of the results with one value per client. A client's stored state
-is a `Block`, a dict of arrays with its model's tensors and, under CLIENT, its encoded `state`.
-`OnDemand` stands for inputs that are loaded batch by batch.
+name. Each name becomes a column of the results with one value per client.
+
+Often all clients have the same model and test set, and would get the same numbers. The hook is then
+called only once, unless `_WatchedClient` finds that it reads something specific to its client.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ from fedscale.records.state import Block
 from fedscale.tasks.base import as_targets
 
 _IDENTIFYING_ATTRIBUTES = frozenset({"id", "num_samples", "state"})
-"""The attributes through which everything that distinguishes a client is read."""
+"""The attributes that differ between clients with the same model.
+
+A client's own methods, such as `loader`, also read them, and are therefore noticed too.
+"""
 
 
 class _WatchedClient(Client):
@@ -35,6 +39,7 @@ class _WatchedClient(Client):
 
     def __getattribute__(self, name: str) -> Any:
         if name in _IDENTIFYING_ATTRIBUTES:
+            # `_call_hook` looks for this entry. A `Client` refuses ordinary attribute assignment.
             vars(self)["_is_identified"] = True
         return super().__getattribute__(name)
 
@@ -44,8 +49,11 @@ class AlgorithmMetrics:
     """Calls `metrics` for the clients of one evaluation.
 
     Attributes:
-        read: returns a client's stored state.
-        samples_of: returns the inputs and targets on which a client is evaluated.
+        runner: holds the algorithm's hooks and the models on this worker.
+        round: the round after which the evaluation takes place.
+        read: returns the arrays that are stored for a client ID, by name.
+        samples_of: returns the inputs and targets on which a client is evaluated, or None if it has
+            none. Inputs that do not fit in memory are an `OnDemand` object, which loads batches.
         batch_size: the number of samples per forward pass.
     """
 
@@ -60,16 +68,20 @@ class AlgorithmMetrics:
     ) -> dict[str, np.ndarray]:
         """Return the columns of clients `ids`, with NaN for those without samples to evaluate.
 
-        `model_of` takes a position in `ids`. If `is_shared`, all clients have the same model and
-        samples, so one call is enough unless the hook looks at the client.
+        Args:
+            ids: the IDs of the clients.
+            model_of: returns the model of the client at a given position in `ids`.
+            is_shared: whether all clients have the same model and the same samples.
         """
         columns: dict[str, np.ndarray] = {}
         for place, client_id in enumerate(ids.tolist()):
             samples = self.samples_of(client_id)
             if samples is None:
                 continue
+            # `error_context` adds the round and the client to the message of any error.
             with error_context(f"round {self.round}, evaluation", [client_id]):
                 values, is_identified = self._call_hook(client_id, model_of(place), samples)
+            # If the first call did not depend on its client, all other calls would repeat it.
             if is_shared and place == 0 and not is_identified:
                 return {name: np.full(len(ids), value, float) for name, value in values.items()}
             for name, value in values.items():
@@ -80,32 +92,38 @@ class AlgorithmMetrics:
     def _call_hook(
         self, client_id: int, model: nn.Module, samples: tuple[Tensor | OnDemand, Tensor]
     ) -> tuple[dict[str, float], bool]:
-        """Return a client's columns, and whether the hook has looked at which client it is."""
+        """Return a client's metrics, and whether the hook read any `_IDENTIFYING_ATTRIBUTES`."""
         runner = self.runner
         models = runner.models
-        block = self.read(client_id)
+        stored = self.read(client_id)
         inputs, targets = samples
 
         def load(rows: np.ndarray) -> tuple[Any, Tensor]:
+            """Return the samples `rows` as a batch on the device, preprocessed for the model."""
             x = load_rows(inputs, rows)
             y = load_rows(targets, rows)
             return models.factory.inputs(x), as_targets(y.to(models.device))
 
         client = _WatchedClient(
-            runner.setting,
-            runner.evaluation_step(self.round),
+            runner.setting,  # what all clients of the run share, such as its configuration
+            runner.evaluation_step(self.round),  # gives `client.round` its value
             id=client_id,
             hook="metrics",
-            state=block[CLIENT],
-            weights=partial(models.state_dict, block),
+            state=stored[CLIENT],  # This entry is the serialized `client.state`.
+            weights=partial(models.state_dict, stored),  # called if the hook reads `client.model`
         )
-        loader = Loader(Samples(len(targets), load), self.batch_size, rng=None)
-        # All clients get the seed of client 0, so that equal models have equal columns.
-        values = runner.hooks.call("metrics", client, 0, model.eval(), loader)
-        # `log` checks each name and value, and the client's activity record collects them.
+        loader = Loader(Samples(len(targets), load), self.batch_size, rng=None)  # no shuffling
+        # `hooks.call` seeds the global random generators by the client ID that it is given. Every
+        # client passes the same ID, so that equal models get equal results even from a random hook.
+        seed_id = 0
+        values = runner.hooks.call("metrics", client, seed_id, model.eval(), loader)
+
+        # Passing the values through `client.log` validates their names and shapes.
         for name, value in values.items():
             try:
                 client.log(name, value)
             except (TypeError, ValueError) as error:
                 raise runner.hooks.error("metrics", str(error)) from None
-        return client._activity.logged(), "_is_identified" in vars(client)
+        logged = client._activity.logged()  # the mean of the logged values, by name, as floats
+        is_identified = "_is_identified" in vars(client)
+        return logged, is_identified

@@ -1,11 +1,11 @@
-"""Refuse a transform that never reaches what the clients of an `Algorithm` learn.
+"""Refuse a run in which an attack or compression has no effect on the clients' updates.
 
-A transform, such as an attack or the compression of uploads, acts on the change that
-`client_update` makes to the model. A method that takes its gradient step in `aggregate` has no such
-change, so it would look perfectly robust.
+Such a component is called a transform. It acts on the change that an `Algorithm`'s `client_update`
+makes to the model. If a method takes its gradient step in `aggregate` instead, that change is zero.
+The transform then does nothing, and the method would falsely appear to be perfectly robust.
 
-Two transforms need no such check: compressed gossip acts on the whole model, and privacy itself
-refuses these methods.
+This check does not concern compressed gossip, which acts on the whole model and not on its change.
+Nor does it concern differential privacy, which has a check of its own for these methods.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from fedscale.steps.step import Step
 from fedscale.updates._transform import Outgoing, parameters
 
 PATIENCE = 2
-"""The number of whole steps without an effect after which a run is refused. One is not enough,
-because a method may apply each gradient one step later.
+"""The number of steps in which the transforms may have no effect before the run is refused.
 
-A step is a round, or one mini-batch of it if clients mix after each mini-batch.
+One step is not enough, because a method may apply each gradient one step later. A step is a round,
+or one mini-batch of it if clients mix after each mini-batch.
 """
 
 
@@ -30,42 +30,53 @@ class UnreachedTransforms:
     def __init__(self, run: Any) -> None:
         self.run = run  # the run's configuration
         self.has_effect = False
+        """Whether any update has given the transforms something to act on, which ends the check."""
         self._idle_steps: set[tuple[int, int]] = set()
         """The (round, mini-batch) of each step in which the transforms had nothing to act on."""
 
     def record(self, step: Step, id: int, is_deferred: bool, outgoing: Outgoing) -> None:
         """Check the update of the client `id` after the transforms.
 
-        `is_deferred` means that the client sent the weights that it had received, and left its
-        gradient step to another hook.
+        Args:
+            step: the plan of the current round.
+            id: the client's ID.
+            is_deferred: whether the client sent the weights that it had received, and left its
+                gradient step to another hook.
+            outgoing: the client's tensors `before` training and `after` the transforms. Its mask
+                `altered` says whether any transform applied to this client.
 
         Raises:
             ConfigError: the transforms have found nothing to act on.
         """
-        # `outgoing.before` has the tensors before training, and `outgoing.after` those after
-        # training and the transforms. `altered` marks the clients that a transform applied to.
         if self.has_effect or not outgoing.altered.any():
             return
-        names = parameters(outgoing.sent)
-        is_intact = all(outgoing.after[name].equal(outgoing.before[name]) for name in names)
-        is_idle = is_deferred and is_intact
+        names = parameters(outgoing.sent)  # the names of the trainable tensors that were sent
+        is_unchanged = all(outgoing.after[name].equal(outgoing.before[name]) for name in names)
+        is_idle = is_deferred and is_unchanged
         if not is_idle:
             self.has_effect = True
             return
+        # `_position.batch` numbers the mini-batches if clients mix after each, and is otherwise 0.
         self._idle_steps.add((step.round, step._position.batch))
-        # A run or an attack may end before the patience does. `total_steps` is the run's last
-        # round, and `attack_end` is 0, which is no round, unless an attack stops earlier.
+        # The current step may have further updates to check, so only the earlier ones count.
+        finished_idle_steps = len(self._idle_steps) - 1
+        if finished_idle_steps >= PATIENCE or self._is_last_chance(step):
+            raise ConfigError(self._refusal(id))
+
+    def _is_last_chance(self, step: Step) -> bool:
+        """Return whether the run or its attack ends with this step, so that waiting is useless."""
+        # `attack_end` is 0 without an attack that stops early. No round has the number 0.
         attack_end = self.run.attack.last_round if self.run.attack else 0
         is_final_round = step.round in (self.run.total_steps, attack_end)
-        is_last_chance = is_final_round and step._position.is_last  # the round's last exchange
-        if len(self._idle_steps) > PATIENCE or is_last_chance:
-            raise ConfigError(self._refusal(id))
+        # A round may consist of several exchanges of messages, and `is_last` marks the final one.
+        return is_final_round and step._position.is_last
 
     def _refusal(self, id: int) -> str:
         """Return the error message, which names the transform that applied to the client `id`."""
         run = self.run
         attack = run.attack
-        # An attack changes updates in its `corrupt` hook, and `faulty` marks the attacking clients.
+        # The attack is the cause if it changes updates, which it does in its `corrupt` hook, and if
+        # this client is an attacker. `faulty` returns a mask of the attackers over all clients.
         if attack and overrides_hook(attack, "corrupt") and attack.faulty(run)[id]:
             component = attack
             remedy = "use attack.name=gaussian, alie, ipm or label_flip"

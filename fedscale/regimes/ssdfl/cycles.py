@@ -4,9 +4,9 @@ A cycle has τ_a steps in which devices train and mix within their cluster (equa
 τ_r steps of mixing over the whole graph without training (equation 18). The baselines differ in
 which devices mix during training.
 
-Equation numbers refer to the paper (arXiv:2606.06687), which calls clients devices and a step with
-training an instance. Each step is one communication round, planned as a `Step`. A survey measures
-each client's loss and gradient for the clustering and the diagnostics.
+Each step is one communication round. `Cycles` plans these rounds, and its subclasses choose the
+clusters. Equation numbers refer to the paper (arXiv:2606.06687), which calls a client a device, and
+a step with training an instance.
 """
 
 from __future__ import annotations
@@ -63,6 +63,7 @@ class Cycles(Regime):
         Examples are a graph that changes every round, and learning rate decay with
         `diagnostics=True`.
         """
+        # The survey measures each client's loss and gradient before round 1.
         if run.data.clients > MAX_CLUSTERED_CLIENTS and self.needs_survey(run):
             raise ValueError(
                 f"data.clients={run.data.clients}: SSD-FL's cluster formation and diagnostics "
@@ -105,17 +106,21 @@ class Cycles(Regime):
         Only cluster formation and diagnostics use the gradient norm bound `bound` and the
         smoothness constant `gamma`.
         """
-        return (
-            {} if self.needs_survey(run) else dict.fromkeys(("bound", "gamma"), "diagnostics=False")
-        )
+        if self.needs_survey(run):
+            return {}
+        return {"bound": "diagnostics=False", "gamma": "diagnostics=False"}
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
         """Return search ranges for the training (`tau_a`) and mixing (`tau_r`) steps per cycle.
 
         Tuning adjusts `rounds` so that the number of training steps does not increase.
         """
-        longest = min(10, run.rounds * self.tau_a)
-        return {"tau_r": "1..5", **({"tau_a": f"1..{longest}"} if longest > 1 else {})}
+        space: dict[str, object] = {"tau_r": "1..5"}
+        # One cycle cannot have more training steps than the whole run has now.
+        max_tau_a = min(10, run.rounds * self.tau_a)
+        if max_tau_a > 1:
+            space["tau_a"] = f"1..{max_tau_a}"
+        return space
 
     def total(self, run: RunSettings) -> int:
         """Return the run's total number of steps: `rounds` × (training steps + gossip steps)."""
@@ -123,7 +128,9 @@ class Cycles(Regime):
 
     def _training_steps(self, run: RunSettings) -> int:
         """Return the number of communication rounds with local training in one cycle."""
-        return self.tau_a * (run.local.steps if self.mix_after == "batch" else 1)
+        if self.mix_after == "batch":  # Each of the `local.steps` mini-batches is then a round.
+            return self.tau_a * run.local.steps
+        return self.tau_a
 
     def _releases(self, run: RunSettings, round: int) -> tuple[int, int]:
         """Count the steps up to `round` that train, and those that send feature statistics.
@@ -131,8 +138,10 @@ class Cycles(Regime):
         Privacy accounting uses both numbers. These protocols never send statistics.
         """
         training_steps = self._training_steps(run)
-        full_cycles, rest = divmod(round, training_steps + self.tau_r)
-        return full_cycles * training_steps + min(rest, training_steps), 0
+        full_cycles, remaining_steps = divmod(round, training_steps + self.tau_r)
+        # The remaining steps belong to an unfinished cycle, whose training steps come first.
+        steps_that_train = full_cycles * training_steps + min(remaining_steps, training_steps)
+        return steps_that_train, 0
 
     def needs_survey(self, run: RunSettings) -> bool:
         """Return whether clustering or diagnostics need the clients' initial gradients."""
@@ -173,40 +182,51 @@ class Cycles(Regime):
         training_steps = self._training_steps(run)
         cycle_length = training_steps + self.tau_r
         clients = run.data.clients
-        # A limit of one mini-batch per step for every client.
+        # With `mix_after="batch"`, this vector of ones limits each client to one mini-batch a step.
         one_batch = SparseVector(clients, np.arange(clients), np.ones(clients, np.int64))
-        # "Intra" steps use only the links within clusters, and "inter" steps use all links.
-        # `client_stats["cluster"]` has each client's cluster index.
+        # Training ("intra") steps use only the links within clusters, and gossip ("inter") steps
+        # use all links. `client_stats["cluster"]` has each client's cluster index.
         intra_edges = _intra_cluster_edges(all_edges, client_stats["cluster"])
         intra_weights = self._metropolis_weights(intra_edges)
         inter_weights = self._metropolis_weights(all_edges)
-        link_drop = run.graph.link_drop
+
         for round in range(start, self.total(run) + 1):
+            # Rounds and cycles count from 1, and the position within a cycle from 0.
             earlier_cycles, position = divmod(round - 1, cycle_length)
             cycle = earlier_cycles + 1
             is_training = position < training_steps
-            edges = intra_edges if is_training else all_edges
-            weights = intra_weights if is_training else inter_weights
-            drop_probability = 0.5 if self.half_links and is_training else link_drop
-            if drop_probability:
+            if is_training:
+                edges = intra_edges
+                weights = intra_weights
+                drop_probability = 0.5 if self.half_links else run.graph.link_drop
+            else:
+                edges = all_edges
+                weights = inter_weights
+                drop_probability = run.graph.link_drop
+            if drop_probability:  # The weights are computed again for the links that remain.
                 rng = run.stream("link_drop", round)
                 weights = self._metropolis_weights(edges.drop_links(drop_probability, rng))
+
             is_evaluated_cycle = cycle % run.eval_every == 0 or cycle == run.rounds
+            ends_cycle = position == cycle_length - 1
+            training_continues = position + 1 < training_steps
             yield Step(
                 round=round,
                 phase="intra" if is_training else "inter",
                 train=is_training,
                 weights=weights,
-                measure=is_evaluated_cycle and position == cycle_length - 1,
-                # Mix the models from before training, then add each client's own update.
+                # `measure` says whether the models are evaluated after this step.
+                measure=is_evaluated_cycle and ends_cycle,
+                # "combine" mixes the models from before training, then adds each client's update.
                 order="combine",
-                # Keep the optimizer's state until the training phase ends.
-                remember=position < training_steps - 1,
+                # `remember` keeps the optimizer's state for the next step.
+                remember=training_continues,
                 cycle=cycle,
                 step_limits=one_batch if self.mix_after == "batch" else None,
             )
 
     def _metropolis_weights(self, edges: EdgeList) -> Mixing:
+        """Return the graph's Metropolis mixing matrix W, or (I + W)/2 if `lazy` is set."""
         return Mixing.of(mixing.sparse_metropolis(edges, self.lazy))
 
 
@@ -269,7 +289,7 @@ class PDFL(Cycles):
 
     def clusters(self, run: RunSettings) -> list[list[int]]:
         """Return one singleton cluster per client."""
-        return [[device] for device in range(run.data.clients)]
+        return [[client] for client in range(run.data.clients)]
 
 
 class STC(SDFL):
@@ -287,12 +307,12 @@ class CSTC(Cycles):
 
     def clusters(self, run: RunSettings) -> list[list[int]]:
         """Assign the clients at random to a random number of clusters, omitting empty ones."""
-        n = run.data.clients
+        num_clients = run.data.clients
         rng = run.stream("clusters")
-        count = int(rng.integers(1, n + 1))
-        group = rng.integers(0, count, size=n)
-        clusters: list[list[int]] = [[] for _ in range(count)]
-        for client, cluster in enumerate(group.tolist()):
+        num_clusters = int(rng.integers(1, num_clients + 1))
+        cluster_of = rng.integers(0, num_clusters, size=num_clients)
+        clusters: list[list[int]] = [[] for _ in range(num_clusters)]
+        for client, cluster in enumerate(cluster_of.tolist()):
             clusters[cluster].append(client)
         return [members for members in clusters if members]
 
@@ -303,6 +323,7 @@ def intra_cluster_graph(network: nx.Graph, cluster: Sequence[int] | np.ndarray) 
 
 
 def _check_batch_mixing(run: RunSettings) -> None:
+    """Require that `local.steps` fixes the number of mini-batches in each training instance."""
     if not run.local.steps or run.local.epochs != 1:
         raise ValueError(
             "regime.mix_after=batch: every mini-batch is a communication round, so their number "
@@ -313,5 +334,6 @@ def _check_batch_mixing(run: RunSettings) -> None:
 
 def _intra_cluster_edges(edges: EdgeList, cluster: np.ndarray) -> EdgeList:
     """Keep the edges whose two ends have the same index in `cluster`."""
-    first, second = cluster[edges.pairs].T
-    return EdgeList(edges.nodes, edges.pairs[first == second])
+    end_clusters = cluster[edges.pairs]  # Both this and `edges.pairs` have the shape (edges, 2).
+    is_within_cluster = end_clusters[:, 0] == end_clusters[:, 1]
+    return EdgeList(edges.nodes, edges.pairs[is_within_cluster])

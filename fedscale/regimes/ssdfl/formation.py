@@ -25,7 +25,11 @@ CLUSTERING = {
     "paper": {"rule": "literal"},
     "cycle": {"rule": "sound", "accept": "cycle"},
 }
-"""The arguments of `form_clusters` for each value of `regime.clustering`."""
+"""The arguments of `form_clusters` for each value of `regime.clustering`.
+
+The rule "literal" follows the paper, and "sound" takes the fewest well-connected clusters. With
+`accept="cycle"`, the candidate clustering with the lowest convergence bound is taken instead.
+"""
 GRADIENT_SAMPLES = 256
 """Samples per client from which gradients at the initial point are estimated."""
 
@@ -42,14 +46,18 @@ def survey(clients: Clients) -> Payload:
     Raises:
         FloatingPointError: an estimate is not finite.
     """
-    # Sample at random, because the rows may be sorted by label. "slopes" names the random stream.
+    # The samples are drawn at random, because they may be sorted by label. `clients.data.rows` has
+    # each client's sample indices, and `seeds.stream` returns a generator for the arguments (seed,
+    # name of the stream, round, client).
     sampled_rows = [
-        seeds.stream(clients.run.seed, "slopes", 0, client).permutation(part)[:GRADIENT_SAMPLES]
-        for client, part in zip(clients.ids, clients.data.rows, strict=True)
+        seeds.stream(clients.run.seed, "slopes", 0, client).permutation(rows)[:GRADIENT_SAMPLES]
+        for client, rows in zip(clients.ids, clients.data.rows, strict=True)
     ]
-    with_data = [place for place, part in enumerate(sampled_rows) if len(part)]
+    # These are the positions in `clients.ids` of the clients that have samples.
+    with_data = [place for place, rows in enumerate(sampled_rows) if len(rows)]
     count = len(clients.ids)
-    parameter_count = sum(value[0].numel() for value in clients.trained.values())
+    # `clients.trained` maps each trainable parameter's name to a tensor of shape (clients, ...).
+    parameter_count = sum(stacked[0].numel() for stacked in clients.trained.values())
     stats = {
         "loss": torch.zeros(count, dtype=torch.float64),
         "gradient": torch.zeros(count, parameter_count),
@@ -58,7 +66,8 @@ def survey(clients: Clients) -> Payload:
     if not with_data:
         return Payload(stats) | _pixels(clients)
 
-    # The clients' samples form one batch, in which they have `batch_sizes` samples in turn.
+    # All clients' samples are concatenated into one batch, and `batch_sizes` says how many of them
+    # belong to each client.
     index = torch.from_numpy(np.concatenate([sampled_rows[place] for place in with_data]))
     # `stored` holds the samples in the form in which the learner (`clients.model`) reads them.
     inputs = clients.data.stored.inputs[index].to(clients.model.device)
@@ -66,7 +75,8 @@ def survey(clients: Clients) -> Payload:
     batch_sizes = [len(sampled_rows[place]) for place in with_data]
 
     # The smoothness is ‖g′ − g‖ / ‖η g‖, with the gradients g before and g′ after one SGD step.
-    params = clients.trained.at(with_data)
+    params = clients.trained.at(with_data)  # `at` selects these clients in every tensor.
+    # `gradients` returns each client's gradients, by parameter name, and its mean loss.
     grads, losses = clients.model.gradients(params, inputs, labels, batch_sizes)
     eta = clients.run.local.lr
     moved = Payload({name: value - eta * grads[name] for name, value in params.items()})
@@ -91,17 +101,21 @@ def _pixels(clients: Clients) -> Payload:
     """Sample a fixed number of images per client and flatten each to a row of pixels."""
     from fedscale.regimes.ssdfl._heterogeneity import IMAGES_PER_DEVICE
 
-    train = clients.dataset.train  # Its `images` has one array per source dataset.
-    same_size = len({images.shape[1:] for images in train.images}) == 1 and train.has_images
-    if not (same_size and clients.client_stats["samples"].all()):  # "samples" has their counts.
+    train = clients.dataset.train
+    # A dataset may combine several sources, and `train.images` has one array for each of them.
+    has_one_image_size = len({images.shape[1:] for images in train.images}) == 1
+    sample_counts = clients.client_stats["samples"]  # This covers all clients of the run.
+    if not (has_one_image_size and train.has_images and sample_counts.all()):
         return Payload(pixels=torch.zeros(len(clients.ids), 0, 0, dtype=torch.uint8))
     channels = 1 if train.grey else 3  # Grayscale images have one feature per pixel.
     drawn = []
+    # `clients.rows` has each client's indices into `train`.
     for client, rows in zip(clients.ids, clients.rows, strict=True):
-        # Index 0 of this stream is for draws that all clients share.
+        # The ID is shifted by 1, because the generator of ID 0 draws the random clusters of CSTC.
         rng = seeds.stream(clients.run.seed, "clusters", 0, client + 1)
         picked = rng.choice(rows, IMAGES_PER_DEVICE, replace=len(rows) < IMAGES_PER_DEVICE)
-        # `groups` yields (positions, images) pairs.
+        # `train.groups` yields a (positions, images) pair for each source. The images have the
+        # shape (count, height, width, channels).
         images = np.concatenate([images for _, images in train.groups(np.sort(picked))])
         drawn.append(images[..., :channels].reshape(IMAGES_PER_DEVICE, -1))
     return Payload(pixels=torch.from_numpy(np.stack(drawn)))
@@ -114,20 +128,23 @@ def bound_constants(run: RunSettings, client_stats: ClientStats) -> dict[str, An
     `client_stats`, unless the user set `regime.bound` or `regime.gamma`.
     """
     regime: Any = run.regime
+    # The default of both settings is 0, which selects the estimate.
     bound = regime.bound or float(np.linalg.norm(client_stats["gradient"], axis=1).max())
     gamma = np.full(run.data.clients, regime.gamma) if regime.gamma else client_stats["smoothness"]
-    classes = np.arange(client_stats["labels"].shape[1])
+    class_counts = client_stats["labels"]  # (clients, classes)
+    classes = np.arange(class_counts.shape[1])
     pixels = client_stats["pixels"]
     return {
-        # Expand each client's class counts into a list of labels.
-        "labels": [np.repeat(classes, row) for row in client_stats["labels"]],
-        "samples": [row / 255 for row in pixels] if pixels.size else None,
+        # A client with the class counts [2, 0, 1] gets the labels [0, 0, 2].
+        "labels": [np.repeat(classes, counts) for counts in class_counts],
+        "samples": [images / 255 for images in pixels] if pixels.size else None,
         "optimizers": describe_optimizers(run),
         "eta": run.local.lr,
         "tau_a": regime.tau_a,  # the training steps within clusters per cycle
         "tau_r": regime.tau_r,  # the global gossip steps per cycle
-        "B": bound or 1.0,  # the bound on the gradient norm
+        "B": bound or 1.0,  # the bound on the gradient norm, or 1 if all gradients are zero
         "gamma": gamma.tolist(),  # each client's smoothness constant
+        # The baselines lack this setting, and get SSD-FL's default.
         "tolerance": getattr(regime, "tolerance", 10.0),
         "loss": client_stats["loss"].tolist(),
         "gradients": client_stats["gradient"],
@@ -139,7 +156,8 @@ def describe_optimizers(run: RunSettings) -> list[tuple[str, float, float]]:
     if run.optimizer.key == "mixed":  # Each client has a randomly assigned optimizer.
         return assign_optimizers(run.seed, range(run.data.clients))
     momentum = getattr(run.optimizer, "momentum", 0.0)
-    shared = (run.optimizer.display_name, getattr(run.local, "mu", 0.0), momentum)
+    proximal_coefficient = getattr(run.local, "mu", 0.0)
+    shared = (run.optimizer.display_name, proximal_coefficient, momentum)
     return [shared] * run.data.clients
 
 
@@ -156,14 +174,16 @@ def form_groups(run: RunSettings, client_stats: ClientStats) -> Groups:
     options = {"split": regime.split, "order": regime.order}
     overrides = {name: value for name, value in options.items() if value != "by_rule"}
     formed = form_clusters(
-        run.graph.network(run),
+        run.graph.network(run),  # the topology as a NetworkX graph
         **bound_constants(run, client_stats),
         lazy=regime.lazy,
         threshold=regime.threshold,
         threshold_size=regime.threshold_size,
         **{**CLUSTERING[regime.clustering], **overrides},
     )
-    candidates = formed.candidates.to_dict("records")  # one per number of clusters
+    # `formed.members` is the selected clustering. `formed.candidates` is a DataFrame with a row for
+    # each number of clusters that was tried, and its column "chosen" marks the selected one.
+    candidates = formed.candidates.to_dict("records")
     rows = [{str(column): value for column, value in row.items()} for row in candidates]
     return build_groups(run, formed.members, rows, formed.warnings)
 
@@ -191,11 +211,14 @@ def build_groups(
     if (components := len(edges.components())) > 1:
         problem = f"the graph has {components} disconnected components"
         warnings = (*warnings, f"{problem}; graph.connect=bridge joins them")
-    # "S" is the number of clusters.
-    default_row = {**dict.fromkeys(COLUMNS), "S": len(members), "clusters": members, "chosen": True}
-    links = edges.pairs.tolist()
+    # Fixed clusters have no candidates, so they get a single row. It is None in all `COLUMNS` of
+    # the result table except these three, of which "S" is the number of clusters.
+    only_row = {**dict.fromkeys(COLUMNS), "S": len(members), "clusters": members, "chosen": True}
+    candidates = rows or [only_row]
+
+    links = edges.pairs.tolist()  # the two client IDs of each edge
     optimizers = [name for name, _, _ in describe_optimizers(run)]
     plot_data: dict[str, Any] = {"links": links, "optimizers": optimizers}
-    no_plot_data: dict[str, Any] = dict.fromkeys(plot_data)
-    table = [row | (plot_data if row["chosen"] else no_plot_data) for row in rows or [default_row]]
+    no_plot_data: dict[str, Any] = {"links": None, "optimizers": None}
+    table = [row | (plot_data if row["chosen"] else no_plot_data) for row in candidates]
     return Groups([list(cluster) for cluster in members], table, warnings)
