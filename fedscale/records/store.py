@@ -7,9 +7,10 @@
     <root>/<sweep>/all-columns.parquet           no rows; the columns of all tables
     <root>/<sweep>/_live/RUN/rounds-00001-00005.parquet   a file of an unfinished run
 
-`root` is a folder or any URI that pyarrow supports. This module writes under `_live`, and
-`fedscale.records.packs` compacts finished runs into packs. A standalone run gets separate packs,
-such as `runs/run-RUN.parquet`.
+`root` is a folder or any URI that pyarrow supports, and RUN is a run ID. This module writes only
+the small files under `_live`. Later, `fedscale.records.packs` merges the files of finished runs
+into the larger "pack" files. A run outside a sweep gets packs of its own, such as
+`runs/run-RUN.parquet`.
 
 Each table's folder is a Parquet dataset with fixed column types that pandas reads directly. Reading
 the whole sweep folder as one dataset stacks the tables, using the schema of `all-columns.parquet`.
@@ -65,9 +66,9 @@ def write_run(root: Place, sweep: str, record: Mapping[str, Any]) -> str:
         ValueError: A field, name or status is invalid.
         StoreError: The file cannot be written.
     """
-    row = run_table({**record, "sweep": sweep})
-    check_names(sweep, record["run_id"])
-    system, folder = folder_of(root, sweep)
+    row = run_table({**record, "sweep": sweep})  # a validated Arrow table with one row
+    check_names(sweep, record["run_id"])  # Both must be safe as folder names.
+    system, folder = folder_of(root, sweep)  # the pyarrow filesystem, and the sweep's path in it
     path = f"{folder}/{LIVE}/{record['run_id']}/{file_name('runs')}"
     write(system, path, row)
     return path
@@ -78,10 +79,9 @@ def write_rows(
 ) -> str:
     """Save new result rows, such as per-round metrics, of a run; return the file's path.
 
-    Each file holds a range of rounds, and no round is stored twice.
-
-    A file with the same range of rounds is overwritten, files within the
-    new range are deleted afterwards, and nothing is written if a larger file covers the range.
+    Each file holds a range of rounds, and no round is stored twice. A resumed run may save rounds
+    again. A file with the same range is then overwritten, and files within the new range are
+    deleted. If a larger file already covers the range, nothing is written and its path is returned.
 
     Args:
         root: The results folder or URI.
@@ -98,6 +98,38 @@ def write_rows(
     """
     check_names(sweep, run_id)
     data = to_table(table, [{"run_id": run_id, **row} for row in rows])
+    _reject_duplicates(table, rows)
+    first, last = _round_range(table, rows)
+    system, folder = _run_folder(root, sweep, run_id)
+    path = f"{folder}/{file_name(table, first, last)}"
+
+    superseded = []
+    # Each existing file of the table holds the rounds from its `first` to its `last`.
+    for other in list_live_files(system, folder, table):
+        is_disjoint = other.last < first or last < other.first
+        if is_disjoint or other.path == path:  # The file at `path` is overwritten below.
+            continue
+        covers_new_range = other.first <= first and last <= other.last
+        if covers_new_range:
+            return other.path
+        is_within_new_range = first <= other.first and other.last <= last
+        if not is_within_new_range:
+            raise StoreError(
+                f"{other.path}: this result file partly overlaps the rounds {first}..{last} that "
+                "are being saved; delete the run's folder and rerun it"
+            )
+        superseded.append(other.path)
+
+    # The new file is written before the old ones are deleted, so that a crash loses no rounds.
+    write(system, path, data)
+    for other_path in superseded:
+        with files.as_store_error(other_path):  # This turns a filesystem error into a StoreError.
+            system.delete_file(other_path)
+    return path
+
+
+def _reject_duplicates(table: str, rows: Sequence[Mapping[str, Any]]) -> None:
+    """Raise a ValueError if two rows describe the same thing, such as the same round."""
     # `ROW_KEYS` lists the columns that identify a row within its run, such as round and client.
     keys = [tuple(row[name] for name in ROW_KEYS[table]) for row in rows]
     if len(set(keys)) < len(keys):
@@ -105,35 +137,25 @@ def write_rows(
             f"{table}: two rows have the same {' and '.join(ROW_KEYS[table])}; "
             "remove the duplicate before writing to this result table"
         )
-    # `clusters` has no rounds, which the range 0..0 stands for.
-    round_numbers = [row["round"] for row in rows] if "round" in ROW_KEYS[table] else [0]
+
+
+def _round_range(table: str, rows: Sequence[Mapping[str, Any]]) -> tuple[int, int]:
+    """Return the first and last round of distinct `rows`, or (0, 0) for a table without rounds.
+
+    Raise a ValueError if the table "rounds" lacks a row for a round in between.
+    """
+    if "round" not in ROW_KEYS[table]:
+        return 0, 0
+    round_numbers = [row["round"] for row in rows]
     first = min(round_numbers)
     last = max(round_numbers)
-    if table == "rounds" and len(rows) <= last - first:
+    expected_rows = last - first + 1
+    if table == "rounds" and len(rows) < expected_rows:
         raise ValueError(
             f"rounds: expected one row for each round {first}..{last}, got {round_numbers}; "
             "add the missing rounds before saving these results"
         )
-    system, folder = _run_folder(root, sweep, run_id)
-    path = f"{folder}/{file_name(table, first, last)}"
-    # Each existing file is disjoint from the new range, covers it, or lies within it.
-    superseded = []
-    for other in list_live_files(system, folder, table):
-        if other.path == path or other.last < first or last < other.first:
-            continue
-        if other.first <= first and last <= other.last:
-            return other.path
-        if not (first <= other.first and other.last <= last):
-            raise StoreError(
-                f"{other.path}: this result file partly overlaps the rounds {first}..{last} that "
-                "are being saved; delete the run's folder and rerun it"
-            )
-        superseded.append(other.path)
-    write(system, path, data)
-    for other_path in superseded:
-        with files.as_store_error(other_path):
-            system.delete_file(other_path)
-    return path
+    return first, last
 
 
 def set_status(root: Place, sweep: str, run_id: str, status: str, reason: str) -> None:
@@ -142,6 +164,7 @@ def set_status(root: Place, sweep: str, run_id: str, status: str, reason: str) -
     Call this before `packs.pack` merges the run's result files with those of other runs.
     """
     system, folder = _run_folder(root, sweep, run_id)
+    # An unfinished run has exactly one file of the table "runs", which has one row.
     (file,) = list_live_files(system, folder, "runs")
     (row,) = read_file(system, "runs", file).to_pylist()
     write(system, file.path, update_run_row(row, status=status, reason=reason))

@@ -1,15 +1,11 @@
 """Plot sweep results with matplotlib: learning curves, and final metrics against a setting.
 
-`rounds` and `runs` are the tables from `fedscale.load`, with one row per round and per run. Their
-dotted columns, such as `local.lr`, hold the run's settings. `table` is their summary from
-`sweep_table`, with one row per configuration: its `name` (the method or label), its settings, its
-number of completed `runs`, and each metric's mean and `*_std`. `reference` marks the baselines that
-the sweep declares. `finals` has one row per completed run.
+`sweep_curve` plots final results against a swept setting, and switches to `configuration_scatter`
+if there would be too many lines. `rounds_curve` plots learning curves. Every figure has two panels,
+which usually show two different metrics.
 
-A `Panel` describes a plotted metric: its `column` in `table`, its column `recorded` in `rounds`,
-and the `factor` that converts it for display. `canvas` creates a figure with two panels, titled by
-`describe`, and `finish` adds a legend of the lines in one of them. `records_of` selects the rows
-that belong to one line, and `legends.color` replaces a default colour by the user's, if any.
+The figures start from `sweep_table`, which averages each configuration over its seeds. A reference
+is a baseline that the sweep declares for comparison; its lines are dashed.
 """
 
 from __future__ import annotations
@@ -56,7 +52,10 @@ MARKERS = "osD"
 MAX_LINES = 24
 """Maximum number of lines in a figure. Larger sweeps use a scatter plot or show only the best."""
 _CHOSEN = "_chosen"
-"""A copy of the column that `y` selects, which the summary table treats as an extra metric."""
+"""The column name under which the metric that the user chose with the argument `y` is plotted.
+
+`sweep_table` averages a column of this name over seeds, as it does any custom metric.
+"""
 
 
 def epsilon_curve(
@@ -104,25 +103,37 @@ def sweep_curve(
     """
     if y:  # Filling forward puts each run's last recorded value into its final round.
         rounds = rounds.assign(**{_CHOSEN: rounds.groupby("run_id")[y].ffill()})
+    # `table` has one row per configuration. Its columns are "name" (the method, or a reference's
+    # label), the flag "reference", the swept settings, "runs" (the number of completed seeds), and
+    # each metric's mean and its standard deviation in "<metric>_std".
     table = sweep_table(rounds, key, runs=runs, order=order)
-    finals = summarize_runs(rounds)
+    finals = summarize_runs(rounds)  # one row per completed run, with its final metrics
     if finals.empty:
         raise ValueError(_NOTHING_TO_DRAW)
     others = _line_keys(table, key, varying_keys(rounds if runs is None else runs))
-    if len(table[["name", *others]].drop_duplicates()) > MAX_LINES:
-        return configuration_scatter(table, [key, *others], describe(finals), y)
+    num_lines = len(table[["name", *others]].drop_duplicates())
+    title = describe(finals)
+    if num_lines > MAX_LINES:
+        return configuration_scatter(table, [key, *others], title, y)
+
     curve = _Curve(table, finals, key, others)
-    figure, all_axes = canvas(describe(finals))
+    figure, all_axes = canvas(title)  # a figure with two panels
+    # `panels` chooses two metrics and returns a `Panel` for each. A panel names the metric's
+    # `column` in `table` and its `recorded` column in `rounds`, and has a `factor` for display,
+    # such as 100 for percentages.
     for axes, panel in zip(all_axes, _with_chosen(panels(finals, beside), y), strict=True):
         curve.draw(axes, panel)
         axes.set_ylabel(panel.label)
         axes.set_xlabel(axis_label(key))
         set_x_scale(axes, list(curve.position.items()))
-        if not panel.is_score:
+        if not panel.is_score:  # The metric is a diagnostic or a cost, such as the bytes sent.
             _set_diagnostic_scale(axes, table, panel)
-    legend = "mean ± standard deviation; faint dots: single runs" if table["runs"].max() > 1 else ""
-    score_axes = all_axes[1 if y else 0]  # A method may lack `y`, but every method has a score.
-    return finish(figure, score_axes, legend, _not_completed(table, [key, *others]))
+    has_several_seeds = table["runs"].max() > 1
+    caption = "mean ± standard deviation; faint dots: single runs" if has_several_seeds else ""
+    # `finish` adds a legend of one panel's lines. The primary metric's panel has all lines, whereas
+    # a method may not have recorded `y`.
+    score_axes = all_axes[1 if y else 0]
+    return finish(figure, score_axes, caption, _not_completed(table, [key, *others]))
 
 
 def _set_diagnostic_scale(axes: Axes, table: pd.DataFrame, panel: Panel) -> None:
@@ -140,24 +151,30 @@ def _line_keys(table: pd.DataFrame, x_key: str, varying: Sequence[str]) -> list[
     others = [name for name in varying if name != x_key]
     if not x_key.endswith(".name"):
         return others
-    # The x axis selects a component, as `graph.name` does. A setting of it, such as `graph.degree`,
-    # that has only one value per component is implied by the x axis and must not split a line.
+    # The x axis selects a component, as `graph.name` does. If only the graph "regular" has a
+    # `graph.degree`, and always the same one, then the x axis implies that setting. It must not
+    # split a line, although it differs between the runs.
+    prefix = x_key.removesuffix("name")  # such as "graph."
+    settings = [name for name in others if name.startswith(prefix)]
     by_component = table.groupby(x_key, dropna=False)
-    settings = [name for name in others if name.startswith(x_key.removesuffix("name"))]
     implied = [name for name in settings if by_component[name].nunique(dropna=False).max() == 1]
     return [name for name in others if name not in implied]
 
 
 def _with_chosen(default: list[Panel], y: str) -> list[Panel]:
     """Return the default panels, or a panel for the column `y` beside the primary metric."""
-    return [Panel(_CHOSEN, _CHOSEN, 1.0, plot_text(y)), default[0]] if y else default
+    if not y:
+        return default
+    chosen = Panel(column=_CHOSEN, recorded=_CHOSEN, factor=1.0, label=plot_text(y))
+    return [chosen, default[0]]
 
 
 class _Curve:
     """Plots a metric against one swept setting.
 
-    `key` is that setting, and `others` are the other swept settings. Each combination of a method
-    and their values gets a separate line.
+    `key` is that setting, and `others` are the other swept settings. There is a separate line for
+    each method and each combination of values of `others`. `table` has one row per configuration,
+    and `finals` one per completed run.
     """
 
     def __init__(
@@ -166,9 +183,10 @@ class _Curve:
         self.finals = finals
         self.key = key
         self.line_keys = ["name", *others]
+        # `position` maps each value of the setting to its x coordinate. A number is its own
+        # coordinate, whereas a category's coordinate is its index.
         self.position = x_positions(table.loc[table["runs"] > 0, key].dropna())
-        # A number is its own x coordinate, whereas a category's is its index.
-        self.categorical = any(value != where for value, where in self.position.items())
+        self.categorical = any(value != x for value, x in self.position.items())
         self.lines = table.groupby(["reference", *self.line_keys], dropna=False)
         self.offsets = self._line_offsets(table)
 
@@ -177,30 +195,28 @@ class _Curve:
         # Rows that lack the setting become horizontal bands, which need no shift.
         points = table[table[self.key].notna() & (table["runs"] > 0)]
         num_lines = len(points.drop_duplicates(["reference", *self.line_keys]))
-        max_offset = 0.0
-        if self.categorical and points[self.key].duplicated().any():
-            max_offset = min(0.3, 0.09 * (num_lines - 1))  # Categories are 1 apart.
+        markers_overlap = self.categorical and points[self.key].duplicated().any()
+        # Categories are 1 apart. Neighbouring markers are 0.18 apart, or closer if that would put
+        # one more than 0.3 from its category. Three lines get the shifts −0.18, 0 and 0.18.
+        max_offset = min(0.3, 0.09 * (num_lines - 1)) if markers_overlap else 0.0
         return np.linspace(-1, 1, num_lines) * max_offset
 
     def draw(self, axes: Axes, panel: Panel) -> None:
         """Plot the metric that `panel` names: its mean over seeds, and a faint dot for each run."""
         swept_looks = cycle(product(MARKERS, COLORS))
         reference_looks = cycle(product(MARKERS, GREYS))
-        offsets = iter(self.offsets)
-        for (reference, *values), all_rows in self.lines:
+        offsets = iter(self.offsets)  # There is one for each line that is not a horizontal band.
+        for (reference, *line_values), all_rows in self.lines:
             rows = all_rows[all_rows["runs"] > 0]
             if rows.empty:
                 continue
-            marker, color = next(reference_looks if reference else swept_looks)
-            name = legend_text(values, self.line_keys, rows["runs"].tolist())
-            color = legends.color(names_of(name, values), color)
-            mean = panel.factor * rows[panel.column]
-            # Costs have no column with a standard deviation.
-            zeros = 0 * rows[panel.column]
-            std = panel.factor * rows.get(f"{panel.column}_std", zeros)
-            std = std.fillna(0.0)
+            marker, default_color = next(reference_looks if reference else swept_looks)
+            label = legend_text(line_values, self.line_keys, rows["runs"].tolist())
+            # The user may have chosen a colour for the line's label or for one of its values.
+            color = legends.color(names_of(label, line_values), default_color)
+            mean, std = _mean_and_std(rows, panel)
             if rows[self.key].isna().all():
-                _horizontal_band(axes, mean.iloc[0], std.iloc[0], color, name)
+                _horizontal_band(axes, mean.iloc[0], std.iloc[0], color, label)
                 continue
             offset = next(offsets)
             axes.errorbar(
@@ -209,14 +225,16 @@ class _Curve:
                 yerr=std,
                 marker=marker,
                 capsize=3,
-                label=name,
+                label=label,
                 zorder=3,
                 color=color,
                 linestyle=self._line_style(bool(reference)),
             )
             if rows["runs"].max() > 1:
-                runs = records_of(self.finals, bool(reference), self.line_keys, values)
-                _faint_dots(axes, self._x(runs, offset), panel.factor * runs[panel.recorded], color)
+                # `records_of` selects the runs that belong to this line.
+                line_runs = records_of(self.finals, bool(reference), self.line_keys, line_values)
+                x = self._x(line_runs, offset)
+                _faint_dots(axes, x, panel.factor * line_runs[panel.recorded], color)
 
     def _x(self, rows: pd.DataFrame, offset: float) -> list[float]:
         return [self.position[value] + offset for value in rows[self.key]]
@@ -225,6 +243,17 @@ class _Curve:
         if self.categorical:
             return ""  # Categories have no order, so they are not connected.
         return "--" if is_reference else "-"
+
+
+def _mean_and_std(rows: pd.DataFrame, panel: Panel) -> tuple[pd.Series, pd.Series]:
+    """Return the mean and standard deviation of a panel's metric, in the units of its axis.
+
+    The standard deviation is 0 where it is missing, as it is for a single seed or for a cost.
+    """
+    mean = panel.factor * rows[panel.column]
+    zeros = 0 * rows[panel.column]
+    std = panel.factor * rows.get(f"{panel.column}_std", zeros)
+    return mean, std.fillna(0.0)
 
 
 def _horizontal_band(axes: Axes, mean: float, std: float, color: str, label: str) -> None:
@@ -236,8 +265,8 @@ def _horizontal_band(axes: Axes, mean: float, std: float, color: str, label: str
 def _faint_dots(axes: Axes, x: Sequence[float], y: pd.Series, color: str) -> None:
     """Draw each seed's result as a faint dot, just to the right of the marker for the mean."""
     assert axes.figure is not None
-    right = ScaledTranslation(7 / 72, 0, axes.figure.dpi_scale_trans)  # 7 points, in inches
-    # Matplotlib does not extend the axis for a plot with such a transform.
+    shift_right = ScaledTranslation(7 / 72, 0, axes.figure.dpi_scale_trans)  # 7 points, in inches
+    # Matplotlib does not extend the axes to fit shifted points, so the y range is extended here.
     axes.update_datalim([(0.0, float(value)) for value in y.dropna()], updatex=False)
     axes.plot(
         x,
@@ -248,7 +277,7 @@ def _faint_dots(axes: Axes, x: Sequence[float], y: pd.Series, color: str) -> Non
         markersize=4,
         markeredgewidth=0,
         alpha=0.4,
-        transform=axes.transData + right,
+        transform=axes.transData + shift_right,
     )
 
 
@@ -263,20 +292,27 @@ def configuration_scatter(
         title: The figure's title.
         y: The name of the column that `sweep_curve` plots instead of the primary metric.
     """
-    figure, all_axes = canvas(title, shared=False)
-    # `measures.score` takes a run's settings, and gives the metric's name, title and factor.
+    figure, all_axes = canvas(title, shared=False)  # The panels have different x axes.
+    # `sweep_table` lists the names of the primary metrics in `attrs`. `measures.score` looks up a
+    # metric's description, including its factor for display, from the setting `task.measures`.
     first_score_name = table.attrs["scores"][0]
     score = measures.score({"task.measures": first_score_name})
-    column = _CHOSEN if y else score.name
-    factor = 1.0 if y else score.factor
-    best_word = "highest" if y else "best"  # It is unknown whether a higher `y` is better.
+    if y:
+        column = _CHOSEN
+        factor = 1.0
+        best_word = "highest"  # It is unknown whether a higher `y` is better.
+    else:
+        column = score.name
+        factor = score.factor
+        best_word = "best"
     done = table[table["runs"] > 0]
     x_keys = [*keys, *keys][:2]  # A single setting is drawn in both panels.
     for axes, key in zip(all_axes, x_keys, strict=True):
-        position = x_positions(done[key].dropna())
+        position = x_positions(done[key].dropna())  # each value's x coordinate
         colors = cycle(COLORS)
         for (reference, name), rows in done.groupby(["reference", "name"]):
             label = f"{format_value(name)} ({len(rows)} configurations)"
+            # A reference, or a method that lacks this setting, is drawn as a horizontal line.
             if reference or rows[key].isna().all():
                 best = factor * rows[column].max()
                 axes.axhline(best, color=next(colors), linestyle="--", label=f"{best_word} {label}")
@@ -324,40 +360,52 @@ def rounds_curve(
     """
     table = sweep_table(rounds, key, runs=runs)
     columns = list(table.columns)
-    # The swept settings are the columns between these two.
+    # The table has one row per configuration, and its columns are "name", "reference", the swept
+    # settings, "runs" and the metrics, in this order.
     keys = columns[columns.index("reference") + 1 : columns.index("runs")]
-    done = completed_rounds(rounds)
+    done = completed_rounds(rounds)  # the evaluated rounds of the completed runs
     captions = []
-    num_swept = int((~table["reference"]).sum())
-    if num_swept > MAX_LINES:
-        best = _objective.ranking(table)[~table["reference"]].nlargest(MAX_LINES // 2)
-        table = table.loc[[*best.index, *table.index[table["reference"]]]]
+    is_reference = table["reference"]
+    num_swept = int((~is_reference).sum())
+    if num_swept > MAX_LINES:  # Keep only the best swept rows, followed by all references.
+        quality = _objective.ranking(table)  # one number per row, which is higher for better rows
+        best = quality[~is_reference].nlargest(MAX_LINES // 2)
+        table = table.loc[[*best.index, *table.index[is_reference]]]
         captions.append(f"the best {len(best)} of {num_swept:,} configurations")
     if table["runs"].max() > 1:
         captions.append("mean and standard deviation over seeds")
+
     figure, all_axes = canvas(describe(done))
     for axes, panel in zip(all_axes, _with_chosen(panels(done), y), strict=True):
-        rows = done
-        if panel.column == _CHOSEN:  # Plot every round of a completed run that has recorded `y`.
-            rows = rounds.assign(**{_CHOSEN: rounds[y]})
-            rows = rows[rows["status"].eq("completed") & rows[y].notna()]
-        _draw_rounds(axes, rows, table, keys, panel)
+        plotted_rounds = _rounds_with_metric(rounds, y) if panel.column == _CHOSEN else done
+        _draw_rounds(axes, plotted_rounds, table, keys, panel)
         _shade_attack(axes, done)
         if panel.is_score:
-            _zoom_if_crowded(axes)
+            _zoom_if_crowded(axes)  # With many curves, this cuts off the early rounds' low scores.
         set_integer_axis(axes, "communication round")
         axes.set_ylabel(panel.label)
         if panel.column == "consensus_error" and is_wide(done[panel.recorded]):
             axes.set_yscale("log")
         low, high = axes.get_ylim()
-        if high - low < 1e-4 * high:  # Do not magnify rounding noise.
+        is_nearly_constant = high - low < 1e-4 * high
+        if is_nearly_constant:  # The automatic limits would magnify rounding noise.
             axes.set_ylim(0, 1.5 * high)
-    score_axes = all_axes[1 if y else 0]
+    score_axes = all_axes[1 if y else 0]  # The legend lists the primary metric's lines.
     return finish(figure, score_axes, "; ".join(captions), _not_completed(table, keys))
+
+
+def _rounds_with_metric(rounds: pd.DataFrame, y: str) -> pd.DataFrame:
+    """Return the rounds of completed runs that recorded `y`, with its values in `_CHOSEN`.
+
+    These may include rounds without an evaluation.
+    """
+    rows = rounds.assign(**{_CHOSEN: rounds[y]})
+    return rows[rows["status"].eq("completed") & rows[y].notna()]
 
 
 def _shade_attack(axes: Axes, done: pd.DataFrame) -> None:
     """Shade the rounds of an attack that begins late or ends early, if all attacks share them."""
+    # `reindex` gives null columns if no run has an attack.
     windows = done.reindex(columns=["attack.first_round", "attack.last_round"])
     windows = windows.dropna().drop_duplicates()
     if len(windows) != 1:
@@ -378,22 +426,26 @@ def _draw_rounds(
 ) -> None:
     """Plot one metric against the round, with one line per row of the summary table."""
     num_swept = int((~table["reference"]).sum())  # The references are the last rows.
+    num_references = len(table) - num_swept
+    # The labels omit the method if all swept lines have the same one and differ in their settings.
     shows_names = not keys or table["name"].iloc[:num_swept].nunique() > 1
-    styles = line_styles(table[["name", *keys]].iloc[:num_swept])
-    styles += [(GREYS[index % len(GREYS)], "--") for index in range(len(table) - num_swept)]
-    # A benchmark's stored baselines were not trained in this sweep, and are drawn more faintly.
-    # `own_rows` selects the other rows, which the sweep has trained itself.
+    styles = line_styles(table[["name", *keys]].iloc[:num_swept])  # (colour, dash style) pairs
+    styles += [(GREYS[index % len(GREYS)], "--") for index in range(num_references)]
+    # A benchmark comes with stored results of baselines, which this sweep did not train itself.
+    # `own_rows` removes their rows from a table.
     has_stored = len(_baselines.own_rows(done)) < len(done)
     for row, (color, style) in zip(table.to_dict("records"), styles, strict=True):
         reference = bool(row["reference"])
         values = [row[name] for name in ("name", *keys)]
-        line_rounds = records_of(done, reference, ["name", *keys], values)
+        line_rounds = records_of(done, reference, ["name", *keys], values)  # this line's rounds
         if line_rounds.empty:
             continue
         label_keys = ["name", *keys] if shows_names or reference else keys
         label = legend_text([row[name] for name in label_keys], label_keys, [row["runs"]])
         is_own = len(_baselines.own_rows(line_rounds)) > 0
+        # `_emphasis` returns plot options that draw the sweep's own lines thicker than stored ones.
         emphasis = _emphasis(is_own, rcParams["lines.linewidth"]) if has_stored else {}
+        # `mean_band` draws the mean over seeds, with a band of one standard deviation.
         mean_band(
             axes,
             line_rounds.groupby("round")[panel.recorded],
@@ -409,13 +461,19 @@ def _draw_rounds(
 
 
 def _not_completed(table: pd.DataFrame, keys: Sequence[str]) -> str:
-    """Return the legend's note on the first three rows with runs that did not complete, or ""."""
+    """Return the legend's note on the runs that did not complete, or "" if all did.
+
+    The note lists up to three configurations, each like "2 diverged (fedavg, local.lr=10)".
+    """
     parts = []
     for row in table.to_dict("records"):
+        # The table counts the incomplete runs in one column per status, such as "failed".
         counts = [f"{row[status]} {status}" for status in schemas.STATUSES if row.get(status)]
-        if counts:
-            where = [f"{key}={format_value(row[key])}" for key in keys if format_value(row[key])]
-            parts.append(f"{', '.join(counts)} ({', '.join([row['name'], *where])})")
+        if not counts:
+            continue
+        # `format_value` returns "" for a setting that the configuration lacks.
+        settings = [f"{key}={format_value(row[key])}" for key in keys if format_value(row[key])]
+        parts.append(f"{', '.join(counts)} ({', '.join([row['name'], *settings])})")
     if not parts:
         return ""
     if len(parts) > 3:

@@ -1,12 +1,14 @@
 """Estimate a sweep's duration from saved runs, or by timing a few training steps.
 
-The three sources, in order of preference, are `_saved_durations`, `_from_image_timings` (constants
-for one model) and `_time_examples`. `_format_estimate` turns seconds per run into a message.
+`preview` gives the estimate of a dry run, and `expected` that of a sweep that is about to start.
+Runs that differ only in their seed take about equally long, so one run of each configuration serves
+as its example. The seconds per example come from the first of these sources that applies:
 
-A `Plan` lists a sweep's runs: `grid` holds (configuration, label) pairs, `space` the search space
-or None, and `every` the configurations that stand for all runs. `searched` counts the runs of a
-search, and `request` holds the options. A `Problem` is a run's loaded data and pretrained weights.
-The examples are one run per configuration, by `_cost_key`. `counted` iterates and prints progress.
+1. `_saved_durations` reads how long the sweep's completed runs took.
+2. `_from_image_timings` uses constants that were measured for one pretrained model.
+3. `_time_examples` trains for a few steps, which only a dry run does.
+
+`_format_estimate` then turns the seconds per run into a message about the whole sweep.
 """
 
 from __future__ import annotations
@@ -39,12 +41,12 @@ if TYPE_CHECKING:
     from fedscale.sweep.plan import Plan
 
 BUDGET = 8.0
-"""The seconds of measuring after which a dry run times no further variant of a method.
+"""The seconds of measuring after which a dry run times no second configuration of any method.
 
-With 0, it loads no data or model at all.
+The first configuration of each method may still be timed. With 0, nothing is loaded or timed.
 """
 FIRST_BUDGET = 40.0
-"""The seconds of measuring after which a dry run stops."""
+"""The limit on all measuring in a dry run, in seconds, including each method's first timing."""
 FROM_SAVED_RUNS = "from earlier runs"
 FROM_TIMING = "from timing a few steps"
 TRAIN_SECONDS = 0.045
@@ -56,7 +58,7 @@ STARTUP_SECONDS = 20.0
 PARALLEL_SLOWDOWN = 1.6
 """Largest assumed slowdown of parallel runs, which compete for memory bandwidth and disk."""
 _SAVED_RUNS_SLOWDOWN = 1.2
-"""The same for an estimate from saved runs, whose durations already include that competition."""
+"""Largest assumed slowdown relative to saved runs, whose durations include that competition."""
 _TIME_UNITS = ((86400, "days"), (3600, "hours"), (60, "minutes"))
 """The seconds in each larger unit, and its name."""
 
@@ -71,15 +73,24 @@ def preview(
 ) -> list[str]:
     """Return dry-run messages: completed runs, pending downloads and, last, the duration.
 
-    `load` returns a run's data and weights, if the caller keeps them.
+    Args:
+        plan: the sweep's runs. Its `request` holds the command's options.
+        max_parallel: a limit on the number of runs at a time.
+        load: returns a run's data and pretrained weights. A caller that has already loaded them
+            passes this function, so that they are not loaded again.
     """
     done: frozenset[str] = frozenset()
-    if not (plan.request.fresh or plan.request.tune):  # With --tune, the winners are not known yet.
+    # --fresh reuses no run. With --tune, the final runs are unknown until the tuning has ended.
+    if not (plan.request.fresh or plan.request.tune):
         done = reading.completed_run_ids(plan.request.results, plan.sweep.name)
+    # `plan.grid` has a (configuration, label) pair for each run that is known in advance. A search
+    # draws further runs from `plan.space`, which is None for a plain grid.
     pending = [config for config, _ in plan.grid if config.run_id not in done]
     lines = [f"{len(plan.grid) - len(pending)} of the runs are already complete"]
     if plan.request.tune:
         lines = ["the estimate covers all trials and test runs; completed ones will be reused"]
+    # `plan.every` includes sample configurations from the search space. `downloads.pending` returns
+    # a message for each missing dataset or model, without which no training step can be timed.
     if missing := downloads.pending(pending or plan.every):
         return [*lines, *missing, *_from_image_timings(plan, pending, max_parallel)]
     if not pending and not plan.space:
@@ -93,27 +104,30 @@ def _estimate_for_dry_run(
     max_parallel: float,
     load: Callable[[RunConfig], Problem] | None,
 ) -> list[str]:
-    """Estimate the duration from saved runs, else from stored timings, else by timing steps."""
+    """Estimate the duration from saved runs, the timings per image, or a few training steps."""
     examples = _examples(plan, pending)
-    seconds = {key: saved for key, saved in _saved_durations(plan).items() if key in examples}
-    unknown = {key: run for key, run in examples.items() if key not in seconds}
-    # `source` says where `seconds` come from or, if there are none, why the timing has failed.
-    source = FROM_SAVED_RUNS
-    if unknown:
-        if estimate := _from_image_timings(plan, pending, max_parallel):
-            return estimate
-        source = "from earlier runs of other settings" if seconds else ""
-        if plan.address == "local" and BUDGET:  # Steps can only be timed on this machine.
-            from fedscale.engine.problems import load_problem
+    saved = {key: seconds for key, seconds in _saved_durations(plan).items() if key in examples}
+    unknown = {key: run for key, run in examples.items() if key not in saved}
+    if not unknown:
+        return [_format_estimate(plan, pending, saved, FROM_SAVED_RUNS, max_parallel)]
+    if estimate := _from_image_timings(plan, pending, max_parallel):
+        return estimate
 
-            timed, source_or_reason = _time_examples(unknown, load or load_problem)
-            if timed or not seconds:
-                source = source_or_reason
-            seconds |= timed
-    if seconds:
-        return [_format_estimate(plan, pending, seconds, source, max_parallel)]
-    if source:
-        return [f"the duration could not be estimated: {source}"]
+    failure = ""
+    # `plan.address` is that of a Ray cluster, or "local". Only this machine's speed can be timed.
+    if plan.address == "local" and BUDGET:
+        from fedscale.engine.problems import load_problem
+
+        timed, explanation = _time_examples(unknown, load or load_problem)
+        if timed:
+            return [_format_estimate(plan, pending, saved | timed, explanation, max_parallel)]
+        failure = explanation
+
+    if saved:
+        source = "from earlier runs of other settings"
+        return [_format_estimate(plan, pending, saved, source, max_parallel)]
+    if failure:
+        return [f"the duration could not be estimated: {failure}"]
     return ["the duration could not be estimated"]
 
 
@@ -125,8 +139,10 @@ def expected(plan: Plan, max_parallel: float = math.inf) -> list[str]:
     pending = [config for config, _ in plan.grid]
     runs = _representative_runs(plan, pending)
     seconds = {}
-    if runs and plan.request.until is None:  # With --until, the number of runs is unknown.
+    # --until adds seeds until the results are precise enough, so the number of runs is unknown.
+    if runs and plan.request.until is None:
         seconds = _saved_durations(plan)
+    # `counted` yields the items unchanged, and prints the progress if the iteration takes long.
     if seconds and all(_cost_key(run) in seconds for run in counted(runs, "estimating time")):
         return [_format_estimate(plan, pending, seconds, FROM_SAVED_RUNS, max_parallel)]
     return _from_image_timings(plan, pending, max_parallel)
@@ -147,11 +163,12 @@ def _from_image_timings(
     for key, run in examples.items():
         if not _has_image_timings(run):
             continue
-        if run.prompts.held:  # The number of trained soft prompts per client
+        if run.prompts.held:  # `held` is the number of soft prompts that each client trains.
             seconds[key] = TRAIN_SECONDS * _gradient_count(run)
         else:  # Without prompts, each image passes through the frozen backbone only once.
             seconds[key] = FORWARD_SECONDS * _training_size(run)
-    if not seconds or len(seconds) < len(examples) or plan.request.until is not None:
+    covers_all_examples = bool(seconds) and len(seconds) == len(examples)
+    if not covers_all_examples or plan.request.until is not None:
         return []
     return [_format_estimate(plan, pending, seconds, "as measured on an AMD EPYC", max_parallel)]
 
@@ -160,12 +177,14 @@ def _has_image_timings(run: RunConfig) -> bool:
     """Return whether a run has the model for which the timings per image were measured."""
     if run.scale != "pretrained" or not run.prompts:
         return False
-    return bool(run.backbone == preset(preset_source(run), run.scale).backbone)
+    default_run = preset(preset_source(run), run.scale)  # the run's method without any overrides
+    return bool(run.backbone == default_run.backbone)
 
 
 def _training_size(run: RunConfig) -> float:
     """Return the number of samples that the clients hold together."""
     data = run.data
+    # A dataset may combine several sources, or domains. `train_size` can limit their samples.
     size = sum(domain.size(train=True, asked=data.train_size) for domain in source_domains(data))
     splits = data.client_splits
     # The public set is taken out first, and then the local test and validation fractions.
@@ -174,18 +193,19 @@ def _training_size(run: RunConfig) -> float:
 
 def _gradient_count(run: RunConfig) -> int:
     """Return the expected number of per-sample gradients that a run computes over all rounds."""
-    local = run.local
+    local = run.local  # the settings of local training, or None if the method does not train
     if local is None:
         return 0
     samples_per_round = local.epochs * _training_size(run)  # if all clients take part
-    if local.steps:
-        samples_per_round = min(
-            samples_per_round, local.steps * local.batch_size * run.data.clients
-        )
+    if local.steps:  # This setting limits each client's mini-batches per round.
+        sample_limit = local.steps * local.batch_size * run.data.clients
+        samples_per_round = min(samples_per_round, sample_limit)
     rounds = training_rounds(run)
-    if run.regime.cycles:  # `rounds` then counts cycles of `tau_a` rounds.
+    if run.regime.cycles:  # As in SSD-FL, `rounds` then counts cycles with `tau_a` training rounds.
         rounds *= getattr(run.regime, "tau_a", 1)
-    passes = 2 if overrides_hook(run.optimizer, "perturb") else 1  # SAM needs two gradients.
+    # An optimizer with a `perturb` hook, such as SAM, computes two gradients per step.
+    passes = 2 if overrides_hook(run.optimizer, "perturb") else 1
+    # Only `cohort_size(run)` of the clients train in each round.
     return round(rounds * samples_per_round * cohort_size(run) / run.data.clients) * passes
 
 
@@ -198,7 +218,7 @@ def _representative_runs(plan: Plan, pending: Sequence[RunConfig]) -> list[RunCo
 
 
 def _examples(plan: Plan, pending: Sequence[RunConfig]) -> dict[str, RunConfig]:
-    """Choose the runs from which to estimate a sweep's duration: one seed per configuration."""
+    """Return one run per configuration, by its `_cost_key`, from which to estimate the duration."""
     runs = _representative_runs(plan, pending)
     return {_cost_key(config): config for config in counted(runs, "estimating time")}
 
@@ -212,24 +232,29 @@ def _format_estimate(
 ) -> str:
     """Return a message with the sweep's estimated duration and number of parallel runs.
 
-    `seconds` maps configurations to the duration of one run. Other configurations are assumed to
-    take the average of those durations.
+    `seconds` maps a configuration's `_cost_key` to the duration of one run. Other configurations
+    are assumed to take the average of those durations. `source` says where the durations are from.
     """
     run_counts = Counter(_cost_key(config) for config in counted(pending, "estimating time"))
-    if plan.space:  # The search's runs are spread evenly over the examples that stand for it.
-        only_searched = _examples(plan, pending).keys() - run_counts.keys()
-        run_counts.update({key: plan.searched / len(only_searched) for key in only_searched})
+    if plan.space:
+        # A search has `plan.searched` runs, whose configurations are not known yet. They are
+        # divided evenly among the examples from the search space, which are those not in `pending`.
+        search_keys = _examples(plan, pending).keys() - run_counts.keys()
+        run_counts.update({key: plan.searched / len(search_keys) for key in search_keys})
     average = sum(seconds.values()) / len(seconds)
     durations: list[float] = []
     for key, count in run_counts.items():
         durations += [seconds.get(key, average)] * round(count)
 
     parallel = _parallel_runs(plan, max_parallel)
-    busy = min(parallel, max(1, len(durations)))
+    simultaneous = min(parallel, max(1, len(durations)))
     longest = max(durations, default=0.0)
-    # At best, the runs spread evenly over the parallel slots.
-    low = max(sum(durations) / busy, longest)
-    if plan.request.dry_run or not plan.request.tune:  # Test runs get the trials' workers.
+    # At best, the work is divided evenly, but a sweep lasts at least as long as its longest run.
+    low = max(sum(durations) / simultaneous, longest)
+    # Outside a dry run, a tuned sweep is estimated for its final runs, which take over the workers
+    # that the tuning has started.
+    reuses_workers = plan.request.tune and not plan.request.dry_run
+    if not reuses_workers:
         low += STARTUP_SECONDS
     slowdown = _SAVED_RUNS_SLOWDOWN if source == FROM_SAVED_RUNS else PARALLEL_SLOWDOWN
     time_range = _format_range(low, low * slowdown)
@@ -240,25 +265,27 @@ def _parallel_runs(plan: Plan, max_parallel: float) -> int:
     """Return how many runs fit on this machine's CPUs at once. A cluster's size is not known."""
     if plan.address != "local":
         return 1
-    # `widest` is the run with the most workers, each of which has one block of clients.
+    # `plan.widest` is the run with the most workers, and its `blocks()` has one item per worker.
     workers = max(1, len(plan.widest.blocks())) if plan.widest.uses_ray else 1
-    cpus_per_run = workers * plan.base.cpus
+    cpus_per_run = workers * plan.base.cpus  # `base` is the configuration without swept values.
     return max(1, int(min(max_parallel, sessions.cpu_count() // cpus_per_run)))
 
 
 def _cost_key(config: RunConfig) -> str:
     """Return a key that groups runs differing only in seed, which take about equally long."""
+    # `settings` is the configuration's JSON without the seed and the hashes of custom code.
     return RerunKey.of(config.json_text()).settings
 
 
 def _saved_durations(plan: Plan) -> dict[str, float]:
     """Return the mean duration in seconds of a sweep's completed runs, by `_cost_key`."""
-    runs = plan.recorded()
+    runs = plan.recorded()  # one row per saved run, with its configuration as JSON
     runs = runs[runs["status"] == "completed"]
     durations: dict[str, list[float]] = {}
     for config, seconds in zip(counted(runs["config"], "reading"), runs["seconds"], strict=True):
         if seconds == seconds:  # not NaN
-            durations.setdefault(RerunKey.of(config).settings, []).append(float(seconds))
+            cost_key = RerunKey.of(config).settings
+            durations.setdefault(cost_key, []).append(float(seconds))
     return {key: sum(measured) / len(measured) for key, measured in durations.items()}
 
 
@@ -267,45 +294,54 @@ def _time_examples(
 ) -> tuple[dict[str, float], str]:
     """Estimate the duration of each run in `examples` by timing a few of its steps.
 
-    Timing stops when the time allowed for a dry run is used up, and the remaining runs are scaled
-    by their number of gradients. Return the seconds by key, and the source of these estimates; if
-    there are none, return the reason instead.
+    Timing stops when the time allowed for a dry run is used up. The durations of the remaining runs
+    are extrapolated from their numbers of gradients.
+
+    Returns:
+        The seconds by key, and a text such as "from timing a few steps". If no run could be timed,
+        the dict is empty and the text gives the reason.
     """
     from fedscale.engine import pools
 
-    pools.import_worker()  # The time limit must not interrupt this import.
+    pools.import_worker()  # This imports PyTorch now, so that no time limit can interrupt that.
     # Methods differ more in their cost than the settings of one method do, so the first example
     # of each method is timed before the others, and has a larger budget.
     first_key_by_method: dict[str, str] = {}
     for key, run in examples.items():
         first_key_by_method.setdefault(run.method, key)
     first_keys = first_key_by_method.values()
+    other_keys = [key for key in examples if key not in first_keys]
+
     timed: dict[str, _Timing] = {}
     reason = ""
     spent = 0.0
-    for key in sorted(examples, key=lambda key: key not in first_keys):
+    for key in [*first_keys, *other_keys]:
+        # The larger budget also applies for as long as no timing has succeeded. It lets a timing
+        # start only while at least half of `FIRST_BUDGET` remains for it.
         has_priority = key in first_keys or not timed
         latest_start = FIRST_BUDGET / 2 if has_priority else BUDGET
         if spent > latest_start:
             break
-        started = None
+        started = None  # It stays None if loading the data fails.
         try:
+            # A dry run must neither download anything nor stop at a breakpoint in custom code.
             with downloads.hub_offline(), no_breakpoints():
                 problem = load(examples[key])
                 started = time.perf_counter()
                 timed[key] = _time_run(examples[key], problem, FIRST_BUDGET - spent)
         except TimeoutError:
             reason = f"a few training steps take longer than {FIRST_BUDGET:g} seconds"
-        except Exception as error:  # the real sweep reports the error in full
+        except Exception as error:  # One line suffices, since the real sweep reports it in full.
             reason = " ".join(str(error).split())
         if started:  # Loading the data does not count.
             spent += time.perf_counter() - started
     if not timed:
         return {}, reason
-    methods = dict.fromkeys(examples[key].method for key in timed)
+
+    timed_methods = dict.fromkeys(examples[key].method for key in timed)
     source = FROM_TIMING
-    if len(methods) < len(first_keys):
-        source += f" of only {', '.join(methods)}"
+    if len(timed_methods) < len(first_key_by_method):
+        source += f" of only {', '.join(timed_methods)}"
     return _extrapolate(examples, timed), source
 
 
@@ -313,19 +349,24 @@ def _time_run(run: RunConfig, problem: Problem, limit: float) -> _Timing:
     """Return the estimated seconds of a run's set-up and of its rounds, within `limit` seconds."""
     from fedscale.sweep import _timing
 
-    # The deadline leaves a third of the limit in reserve, since a step's cost is not known yet.
+    # `estimate` times ever larger parts of the run and tries to finish by the deadline. That
+    # deadline leaves a third of the hard limit in reserve, since a part can be unexpectedly slow.
     with time_limit(limit):
         return _timing.estimate(run, problem, deadline=time.perf_counter() + limit * 2 / 3)
 
 
 def _extrapolate(examples: dict[str, RunConfig], timed: dict[str, _Timing]) -> dict[str, float]:
-    """Return the seconds of the `timed` examples, and those of the others by their gradients."""
-    seconds = {key: setup + rounds for key, (setup, rounds) in timed.items()}
-    costs: dict[str, tuple[float, float]] = {}  # The set-up and one gradient, by method
-    for key, (setup, rounds) in timed.items():
+    """Return the seconds of the `timed` examples, and extrapolate those of the other examples.
+
+    A run takes its set-up time plus a fixed time per gradient. Both come from the first timed run
+    of its method or, if there is none, are averages over the timed methods.
+    """
+    seconds = {key: setup + training for key, (setup, training) in timed.items()}
+    costs: dict[str, tuple[float, float]] = {}  # (set-up seconds, seconds per gradient) by method
+    for key, (setup, training) in timed.items():
         if gradients := _gradient_count(examples[key]):
-            costs.setdefault(examples[key].method, (setup, rounds / gradients))
-    if not costs:
+            costs.setdefault(examples[key].method, (setup, training / gradients))
+    if not costs:  # No timed run computes gradients, so there is nothing to extrapolate from.
         return seconds
     mean_setup = statistics.mean(setup for setup, _ in costs.values())
     mean_per_gradient = statistics.mean(per_gradient for _, per_gradient in costs.values())
@@ -336,7 +377,7 @@ def _extrapolate(examples: dict[str, RunConfig], timed: dict[str, _Timing]) -> d
 
 
 class _Expired(BaseException):
-    """Ends a block at its time limit. Code that handles a client's errors does not catch it."""
+    """Ends a block at its time limit. A handler for `Exception` in the block cannot catch it."""
 
 
 @contextmanager
@@ -368,7 +409,8 @@ def time_limit(seconds: float) -> Iterator[None]:
 def _format_range(low: float, high: float) -> str:
     """Format a range of seconds in a suitable unit, such as "3 to 5 minutes"."""
     unit_seconds, unit = _time_unit(high)
-    # The bounds are rounded up, unless they exceed a whole number by at most a quarter.
+    # The bounds are rounded up, unless they exceed a whole number by at most a quarter. For
+    # example, 3.2 minutes become 3, and 3.3 minutes become 4.
     first = max(1, math.ceil(low / unit_seconds - 0.25))
     last = max(1, math.ceil(high / unit_seconds - 0.25))
     if last == 1:
