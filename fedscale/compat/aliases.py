@@ -1,16 +1,12 @@
 """An import hook that resolves the module paths and names of older releases.
 
-The tables here cover releases before ad9028a. Their targets are looked up in `renames`, so they
-need no editing when a definition moves again.
-
 `AliasFinder` creates an empty alias module for each removed module. It also gives every fedscale
 module a `__getattr__`, `resolve_old_name`, which finds a missing name at its current place. For
 example, `from fedscale.api import run` imports an alias whose `run` comes from `engine.api`.
 
-Module paths omit the prefix "fedscale.", and a table's value may list several, separated by spaces.
-A `Location` is a pair (module, name). `successors()` maps the old location of each renamed
-definition to its new one, and `current_location` follows such renames to the end. A home is a
-module in which a name may now be defined.
+The tables here list what changed before the release with the git revision ad9028a. Later changes
+are listed in `compat.renames`, and are also applied to the targets of these tables. The tables here
+therefore need no editing when a definition moves again. All paths omit the prefix "fedscale.".
 """
 
 from __future__ import annotations
@@ -103,7 +99,10 @@ MODULES = {
     "tuning": "sweep.tune_runner",
     "worker": "engine.errors engine.worker",
 }
-"""Removed module → the modules that are searched, in order, for its names."""
+"""Maps each removed module to the modules that replaced it, separated by spaces.
+
+A name from the removed module is searched for in these modules, in the given order.
+"""
 
 NAMES = {
     "blocks.prompt_counts": "compat._signatures:prompt_counts",
@@ -169,7 +168,7 @@ NAMES = {
     "server.fedpft.mixtures": "heads.mixtures:fit",
     "store.load": "records.loading:load",
 }
-"""Old dotted name → "module:name" of its replacement."""
+"""Maps an old dotted name to its replacement, which is written as "module:name"."""
 
 RESTORED = {
     "data.partition": ("partitions", "dirichlet extreme labels_per_client iid"),
@@ -184,8 +183,12 @@ RESTORED = {
         "Message afl_aggregate afl_join afl_message message_bytes ridge_solve solve",
     ),
 }
-"""Module of release a9610d0 → its wrapper module in `compat.functional`, and the names there."""
+"""The names of an early release (git revision a9610d0) that `compat.functional` still provides.
 
+Each old module maps to a module in `compat.functional` and to the names, separated by spaces.
+"""
+
+# This adds entries such as "merge.ot.SCHEDULES": "compat.functional.transport:SCHEDULES".
 NAMES |= {
     f"{module}.{name}": f"compat.functional.{wrappers}:{name}"
     for module, (wrappers, names) in RESTORED.items()
@@ -215,23 +218,24 @@ class AliasFinder(MetaPathFinder):
         package, _, name = fullname.partition(".")
         if package != PACKAGE or not name:
             return None
-        spec = PathFinder.find_spec(fullname, path, target)
-        # A spec without an origin is a directory such as an old package's leftover __pycache__.
+        spec = PathFinder.find_spec(fullname, path, target)  # Python's usual search for a file
+        # A spec without an origin is only a directory, such as a removed package whose __pycache__
+        # was left behind. It does not count as a current module.
         if spec is not None and spec.origin:
             if type(spec.loader) is SourceFileLoader:
                 spec.loader = _SourceLoader(fullname, spec.origin)
             return spec
         if not _is_old_module(name):
             return None
+        # The alias must be a package if the old module had submodules.
         is_package = any(other.startswith(f"{name}.") for other in MODULES)
         return ModuleSpec(fullname, _AliasLoader(), is_package=is_package)
 
 
 def _with_old_names(module: ModuleType) -> ModuleType:
     """Give a module `resolve_old_name` as its `__getattr__`, unless it already has one."""
-    vars(module).setdefault(
-        "__getattr__", partial(resolve_old_name, module.__name__.partition(".")[2])
-    )
+    path = module.__name__.partition(".")[2]  # the module's name without "fedscale."
+    vars(module).setdefault("__getattr__", partial(resolve_old_name, path))
     return module
 
 
@@ -249,11 +253,12 @@ class _AliasLoader(Loader):
         return _with_old_names(ModuleType(spec.name))
 
     def exec_module(self, module: ModuleType) -> None:
-        pass
+        pass  # An alias has no code of its own.
 
     def get_code(self, fullname: str) -> CodeType:
         """Return code that makes `python -m OLD_PATH` run the current module."""
-        current = _replacements(fullname.partition(".")[2])[0]
+        old_path = fullname.partition(".")[2]
+        current = _replacements(old_path)[0]
         call = f"run_module('{PACKAGE}.{current}', run_name='__main__', alter_sys=True)"
         return compile(f"import runpy\nrunpy.{call}", fullname, "exec")
 
@@ -266,23 +271,28 @@ def resolve_old_name(module: str, name: str) -> Any:
         AttributeError: any other module does not have the name.
     """
     old_path = f"{module}.{name}"
-    if name == "__all__" and _is_alias(module):
+    if name == "__all__" and _is_alias(module):  # `from module import *` asks for this name.
         return _public_names(module)
     not_found = f"module '{PACKAGE}.{module}' has no attribute {name!r}"
-    if name.startswith("__"):
+    if name.startswith("__"):  # Python looks up optional attributes, such as `__path__`.
         raise AttributeError(not_found)
     if _is_old_module(old_path):  # The name is that of a submodule.
         return _import(old_path)
 
-    # The first candidate is used.
-    for home, current_name in _candidates(module, name):
-        if not home.startswith("compat."):
-            warn_once(f"{PACKAGE}.{old_path} is now {PACKAGE}.{home}.{current_name}")
-        return attrgetter(current_name)(_import(home))
+    location = next(_candidates(module, name), None)
+    if location is not None:
+        current_module, current_name = location
+        # The modules in `compat` only serve old code, so no warning recommends them.
+        if not current_module.startswith("compat."):
+            warn_once(f"{PACKAGE}.{old_path} is now {PACKAGE}.{current_module}.{current_name}")
+        # `attrgetter` also follows a dotted name, such as "Class.method".
+        return attrgetter(current_name)(_import(current_module))
 
+    # The name was not found. Unless its module was merely renamed, the error says where to look.
+    # It is an ImportError, because `from ... import` discards the message of an AttributeError.
     was_reorganized = module in MODULES and module not in RENAMED_MODULES
     if was_reorganized and _is_alias(module):
-        new_modules = " and ".join(f"{PACKAGE}.{home}" for home in _replacements(module))
+        new_modules = " and ".join(f"{PACKAGE}.{new}" for new in _replacements(module))
         raise ImportError(
             f"{PACKAGE}.{old_path} no longer exists because its module was reorganized; look "
             f"for a replacement in {new_modules}"
@@ -296,21 +306,33 @@ def _candidates(module: str, name: str) -> Iterator[Location]:
     An explicit entry in the `NAMES` table comes first, followed by matches in `module` and in the
     modules that replaced it.
     """
+    # `parse_location` splits "module:name" into a pair, and `current_location` follows any later
+    # moves of that definition to its present (module, name).
     if target := NAMES.get(f"{module}.{name}"):
         yield current_location(*parse_location(target))
-    for home in (module, *_replacements(module)):
-        if (home, name) in successors():
-            yield current_location(home, name)
-        namespace = vars(_import(home))
-        if name in namespace:
-            yield home, name
-        # A definition of this name may have been renamed in another module. It counts if `home`
-        # imports it under its new name.
-        for old_module, old_name in successors():
-            if old_name == name:
-                location = current_location(old_module, old_name)
-                if _is_imported_into(namespace, location):
-                    yield location
+    for searched_module in (module, *_replacements(module)):
+        yield from _matches_in(searched_module, name)
+
+
+def _matches_in(module: str, name: str) -> Iterator[Location]:
+    """Yield the current (module, name) of each definition that `module.name` may have meant."""
+    # `successors()` maps the old (module, name) of each moved or renamed definition to its new one.
+    # First, the module may have defined the name before the definition was moved or renamed.
+    if (module, name) in successors():
+        yield current_location(module, name)
+
+    # Second, the module may still have the name.
+    namespace = vars(_import(module))
+    if name in namespace:
+        yield module, name
+
+    # Third, the module may have imported the name from another module, where it was later renamed.
+    # In that case, the module now imports the same definition under its new name.
+    for old_module, old_name in successors():
+        if old_name == name:
+            location = current_location(old_module, old_name)
+            if _is_imported_into(namespace, location):
+                yield location
 
 
 def _is_imported_into(namespace: dict[str, Any], location: Location) -> bool:
@@ -323,20 +345,27 @@ def _is_imported_into(namespace: dict[str, Any], location: Location) -> bool:
 
 def _public_names(module: str) -> list[str]:
     """Return the names that `from module import *` provides for a module of an older release."""
-    homes = (module, *_replacements(module))
-    names = {name for home in homes for name in (*vars(_import(home)), *_moved_from(home))}
-    names |= {path.rpartition(".")[2] for path in NAMES if path.rpartition(".")[0] == module}
+    names: set[str] = set()
+    for searched_module in (module, *_replacements(module)):
+        names.update(vars(_import(searched_module)))
+        names.update(_moved_from(searched_module))
+    for old_path in NAMES:
+        old_module, _, old_name = old_path.rpartition(".")
+        if old_module == module:
+            names.add(old_name)
     return sorted(name for name in names if not name.startswith("_"))
 
 
 def _replacements(module: str) -> list[str]:
     """Return the current modules that took over a removed module's names."""
-    return [RENAMED_MODULES.get(home, home) for home in MODULES.get(module, "").split()]
+    listed = MODULES.get(module, "").split()
+    # A listed module may itself have been renamed since.
+    return [RENAMED_MODULES.get(path, path) for path in listed]
 
 
 def _moved_from(module: str) -> list[str]:
     """Return the old names of the definitions that were renamed in a module or have left it."""
-    return [name for home, name in successors() if home == module]
+    return [old_name for old_module, old_name in successors() if old_module == module]
 
 
 def _is_old_module(module: str) -> bool:

@@ -4,17 +4,9 @@ It holds one component of each kind, such as the model and the aggregation rule.
 dotted keys such as `merge.epsilon`, and each is an int, float, str or bool so that it fits a typed
 Parquet column. This module imports neither PyTorch nor Ray, so invalid input is rejected quickly.
 
-A slot is a field that holds a component (a `Part`), and `BASES` and `DEFAULTS` give each slot's
-base class and default. `backbone` is the model, `local` the local update, `merge` the aggregation
-rule, `regime` the communication protocol and `head` the classifier. A component's `selector` is the
-setting that chooses its class, and its `origin` is None unless that class is custom.
-
-`LAYOUT_KEYS` are the labels and hardware settings, which do not affect results. `LATER` maps each
-setting added after the first release to the value that gives the previous behaviour.
-
-`build` applies the user's overrides (`typed`) to base values. An override that does not apply to
-the run is an error, unless the caller passes a list `spare`, which then collects its key. A sweep
-uses that list, because one override may suit only some of its methods.
+A component is a `Part`, and the field that holds it is called its slot. The first half of this
+module defines `RunConfig`, its validation and its run ID. The second half is `build`, which creates
+a configuration from a method's values and the user's overrides.
 """
 
 from __future__ import annotations
@@ -137,6 +129,9 @@ class RunConfig(PortableModel):
     """Also record the quantities bounded by Theorem 1 of D-FROST (merge_objective, merge_delta,
     merge_bound) or by (28), (31) and (32) of SSD-FL (gaps, stationarity). Slows the run.
     """
+    # These fields are the slots, which `_parts` validates in place of pydantic. `backbone` is the
+    # model, `local` the local update, `merge` the aggregation rule, `server` the server optimizer,
+    # `regime` the communication protocol and `head` the classifier.
     task: SkipValidation[Task] = CLASSES
     data: SkipValidation[Data]
     backbone: SkipValidation[Backbone]
@@ -177,6 +172,7 @@ class RunConfig(PortableModel):
     """Use faster, equivalent code for the models that are known to allow it. `false` trains every
     model as a plain `nn.Module` with autograd and `torch.optim`, to check a result."""
 
+    # This decorator lets the arguments of older releases work, through an adapter in `compat`.
     @backward_compatible("calls.run_config")
     def __init__(self, **values: Any) -> None:
         """Validate the settings; each component may be an object or a mapping of its settings.
@@ -196,8 +192,11 @@ class RunConfig(PortableModel):
         for key in ("clients_per_worker", "gpus_per_worker"):
             if isinstance(values.get(key), int | float) and not isinstance(values[key], bool):
                 values[key] = repr(values[key])
+        # `with_defaults` adds the default component of each missing slot that is not optional, and
+        # `fill_slot` turns a mapping of settings into a component.
         parts = {slot: fill_slot(slot, value) for slot, value in with_defaults(values).items()}
-        # Some components depend on another one, such as the prompts on the model.
+        # The task and the data must agree on the type of the labels. The prompts take their default
+        # initialization from the model, and a graph may need the names of the dataset's clients.
         parts["task"], parts["data"] = reconcile_task_and_data(parts["task"], parts["data"])  # type: ignore[arg-type]
         parts["prompts"] = parts["prompts"].suited(parts["backbone"])  # type: ignore[attr-defined]
         parts["graph"] = parts["graph"]._for_data(parts["data"])  # type: ignore[attr-defined]
@@ -206,11 +205,14 @@ class RunConfig(PortableModel):
         unused = {
             slot for part in parts.values() for slot in call_config_hook(part.unused_slots, parts)
         }
+        # `BASES` maps every slot to the base class of its components.
         return values | {slot: None if slot in unused else parts.get(slot) for slot in BASES}
 
     @model_validator(mode="after")
     def _check(self) -> RunConfig:
-        # This hashes the code of the custom components into `_identities`, by slot.
+        """Check that the settings and components are compatible with each other."""
+        # This hashes the source code of the user's own components, and stores it by slot in
+        # `self._identities`. `self.code(slot)` then returns the hash.
         self._identify(self.own_parts)
         if not self.case.isprintable():
             raise ValueError(
@@ -230,19 +232,23 @@ class RunConfig(PortableModel):
             )
         if self.algorithm is not None:
             self.algorithm._check_run(self)
-        check_needs(self.parts)
+        check_needs(self.parts)  # What one component `needs`, such as a server, another must offer.
         if self.privacy is not None:
             call_config_hook(self.privacy._check_run, self)
         for part in self.parts:
             call_config_hook(part.check, self)
+            # Only a custom component has an `origin`. The result columns that it adds must not have
+            # the name of a built-in column or of a field of this class.
             if part.origin and part.columns:
                 check_columns(part, type(self).model_fields.keys() - OPTIONAL_SLOTS)
+        # A plain path trains the model as an ordinary `nn.Module`, which not every model allows.
         if not (self.fast_paths or self.backbone._has_plain_path):
             raise ValueError(
                 f"fast_paths=false: {self.backbone.as_setting} has no plain path in this run, "
                 "because prompt tuning, pretrained language models and custom learners have their "
                 "own training code; remove the setting"
             )
+        # A protocol records diagnostics by overriding the method `observer`.
         regime_has_diagnostics = type(self.regime).observer is not Regime.observer
         if self.diagnostics and not (regime_has_diagnostics or self.merge.has_diagnostics):
             raise ValueError(
@@ -271,8 +277,11 @@ class RunConfig(PortableModel):
     @property
     def ignored_settings(self) -> dict[str, str]:
         """The settings that have no effect in this run, as {dotted key: explanation}."""
-        by_slot = ((part.slot, part.ignored_settings(self)) for part in self.parts)
-        return {f"{slot}.{name}": why for slot, reasons in by_slot for name, why in reasons.items()}
+        return {
+            f"{part.slot}.{name}": reason
+            for part in self.parts
+            for name, reason in part.ignored_settings(self).items()
+        }
 
     def blocks(self) -> list[range]:
         """Return the range of client IDs assigned to each worker (one range when `workers=0`)."""
@@ -314,6 +323,7 @@ class RunConfig(PortableModel):
     @property
     def personalized(self) -> bool:
         """Whether each client has its own model or layers, as in Ditto and FedBN."""
+        # With `merge.head=local`, the classifier head is not aggregated.
         return self.merge.head == "local" or any(map(is_personalized, self.parts))
 
     @property
@@ -323,11 +333,17 @@ class RunConfig(PortableModel):
 
     @property
     def _depends_on_length(self) -> bool:
-        """Whether the server takes a final step, or an algorithm reads the number of rounds."""
-        # A remainder means an extra step after the last round.
-        if self.serves or self.total_steps % self.rounds:
+        """Whether the first rounds of this run may differ from a complete run with fewer rounds."""
+        if self.serves:
             return True
-        return bool(self.algorithm and names_used(type(self.algorithm)) & {"rounds", "total_steps"})
+        # The protocol normally takes the same number of steps for each of the `rounds`. A remainder
+        # means that it adds a step after the last one.
+        if self.total_steps % self.rounds:
+            return True
+        if not self.algorithm:
+            return False
+        # `names_used` returns the attribute and global names that occur in the class's code.
+        return bool(names_used(type(self.algorithm)) & {"rounds", "total_steps"})
 
     @property
     def cpus(self) -> int:
@@ -357,11 +373,10 @@ class RunConfig(PortableModel):
             value = getattr(self, key)
             if value is None:
                 continue
-            if key in BASES:  # `code` is the hash of a custom component's source, or "".
-                settings |= {
-                    f"{key}.{name}": leaf
-                    for name, leaf in component_settings(value, self.code(key)).items()
-                }
+            if key in BASES:
+                # These are the component's name, its settings and, if it is custom, its code hash.
+                by_name = component_settings(value, self.code(key))
+                settings |= {f"{key}.{name}": setting for name, setting in by_name.items()}
             else:
                 settings[key] = value
         return settings
@@ -382,37 +397,47 @@ class RunConfig(PortableModel):
         Weight files, custom data and custom code are identified by content, not by path.
         """
         settings = self.flat()
-        for slot in self._identities:  # A custom class counts by its name, without its file.
+        # A selector is the setting that chooses a component's class, such as `merge.name`. For a
+        # custom class it may contain a file path, which must not affect the run ID.
+        for slot in self._identities:
             part = getattr(self, slot)
             settings[f"{slot}.{part.selector}"] = type(part).__name__
-        # A built-in graph that is always connected does not depend on `graph.connect`.
-        if settings.get("graph.name") in ALWAYS_CONNECTED and "graph" not in self._identities:
+        has_custom_graph = "graph" in self._identities
+        # `graph.connect` says how to treat a disconnected graph. If a built-in topology is always
+        # connected, all values of that setting give the same run, and therefore the same ID.
+        if settings.get("graph.name") in ALWAYS_CONNECTED and not has_custom_graph:
             settings["graph.connect"] = "allow"
-        # Older releases replaced a custom graph's own weights, so this marker gives it a new ID.
-        if "graph" in self._identities and uses_custom_weights(self):
+        # Older releases ignored the mixing weights that a custom graph provides. This extra entry
+        # changes the ID of such a run, so that their stored results are not reused.
+        if has_custom_graph and uses_custom_weights(self):
             settings["graph.mixing"] = "as drawn"
 
-        # Where a content hash exists, it replaces the path or name.
-        weights_path = ["backbone.weights"] if settings.get("backbone.sha256") else []
-        unused_data_key = "data.name" if settings["data.sha256"] else "data.sha256"
-        later_settings_with_old_values = [
-            key
-            for key, value in LATER.items()
-            if settings.get(key) == value and self._may_omit(key)
-        ]
-        # Devices and graphs that are read from a file compute the setting `sha256` from it.
-        read_from_files = [
-            part for part in (self.devices, self.graph) if part and "sha256" in part.derived
-        ]
-        omitted = (
-            *LAYOUT_KEYS,
-            *(f"{part.slot}.file" for part in read_from_files),
-            *weights_path,
-            *later_settings_with_old_values,
-            unused_data_key,
-        )
-        omitted += ("warm_start.path", "warm_start.run")
+        omitted = self._keys_outside_run_id(settings)
         return {key: value for key, value in settings.items() if key not in omitted}
+
+    def _keys_outside_run_id(self, settings: Mapping[str, Leaf]) -> list[str]:
+        """Return the keys that are left out when the run's `settings` are hashed."""
+        omitted: list[str] = list(LAYOUT_KEYS)  # the labels and hardware settings
+
+        # Where a hash of the contents (`sha256`) exists, the file's path or name is omitted.
+        if settings.get("backbone.sha256"):
+            omitted.append("backbone.weights")
+        if settings["data.sha256"]:
+            omitted.append("data.name")
+        else:
+            omitted.append("data.sha256")
+        # `derived` lists a component's computed settings. It has "sha256" if a file is read.
+        for part in (self.devices, self.graph):
+            if part and "sha256" in part.derived:
+                omitted.append(f"{part.slot}.file")
+        omitted += ["warm_start.path", "warm_start.run"]
+
+        # `LATER` maps each setting that was added after the first release to the value that gives
+        # the previous behaviour.
+        for key, previous_value in LATER.items():
+            if settings.get(key) == previous_value and self._may_omit(key):
+                omitted.append(key)
+        return omitted
 
     def _may_omit(self, key: str) -> bool:
         """Return whether the run ID may omit `key`, a setting that older releases did not have.
@@ -422,9 +447,14 @@ class RunConfig(PortableModel):
         """
         slot, _, name = key.partition(".")
         is_top_level = not name
-        if is_top_level or key in ALWAYS_OMITTED or not getattr(self, slot).origin:
+        # The keys in `ALWAYS_OMITTED` are omitted even for custom components.
+        if is_top_level or key in ALWAYS_OMITTED:
             return True
-        return is_neutral_addition(getattr(self, slot), name)
+        component = getattr(self, slot)
+        if not component.origin:  # The component is built in.
+            return True
+        # The result is true if the custom class inherits the setting from a built-in class.
+        return is_neutral_addition(component, name)
 
     @cached_property
     def run_id(self) -> str:
@@ -460,15 +490,17 @@ def check_key(key: str, value: Any = "") -> None:
     is_component_setting = key.partition(".")[0] in BASES and "." in key
     if is_component_setting or key in _known_keys():
         return
-    if key in BASES:
+    if key in BASES:  # For "merge", this suggests "merge.name".
         raise ConfigError(f"{key}={value}: unknown key; did you mean {key}.{BASES[key].selector}?")
     raise ConfigError(f"{key}={value}: unknown key; {suggest_keys(key, _known_keys())}")
 
 
 def _known_keys() -> list[str]:
     """Return the keys of the run settings and of all built-in components."""
+    # `overridden` is maintained automatically, so users cannot set it.
     keys = [key for key in RunConfig.model_fields if key not in (*BASES, "overridden")]
     for slot, base in BASES.items():
+        # `choices` returns the slot's built-in classes by name.
         names = [name for cls in choices(base).values() for name in cls.model_fields]
         keys += [f"{slot}.{name}" for name in dict.fromkeys([base.selector, *names])]
     return keys
@@ -489,40 +521,48 @@ def build(
     Raises:
         ConfigError: names the key, its value and the remedy.
     """
-    # With `spare`, an optional component that only the overrides add is dropped again if the run
-    # cannot support it.
-    droppable = [slot for slot in OPTIONAL_SLOTS if values.get(slot) is None and spare is not None]
+    # A sweep passes `spare`, because one override may suit only some of its methods. For example,
+    # `server.lr` needs a server. An optional component that only the overrides add is then dropped
+    # again if the run cannot support it.
+    droppable: list[str] = []
+    if spare is not None:
+        droppable = [slot for slot in OPTIONAL_SLOTS if values.get(slot) is None]
     original_values = values
     values, typed = _switch_optional_slots(values, typed, spare)
+
+    # Separate the components from the top-level settings, and apply the overrides to both.
     parts = with_defaults(values)
     run_settings = {key: value for key, value in values.items() if key not in BASES}
-    if task := requested_task(typed):  # the task determines how labels are parsed
-        # The two flags say whether the labels are regression targets or segmentation masks.
-        parts["data"] = parts["data"].reading(
-            task._target_type == "continuous", task._target_type == "masks"
-        )
-    by_slot = _apply_in_place(typed, run_settings, parts, spare)
+    task = requested_task(typed)  # None unless the overrides select a task
+    if task:
+        # `reading` returns data settings that parse the labels in the way that the task needs.
+        is_regression = task._target_type == "continuous"
+        is_segmentation = task._target_type == "masks"
+        parts["data"] = parts["data"].reading(is_regression, is_segmentation)
+    overrides_by_slot = _apply_in_place(typed, run_settings, parts, spare)
     for slot in droppable:
-        if slot in by_slot and not _is_supported(slot, parts):
-            del parts[slot]  # its overrides are reported as spare below
-    # Only runs on a benchmark track which settings were changed.
-    if original_values.get("overridden") is not None:
+        if slot in overrides_by_slot and not _is_supported(slot, parts):
+            del parts[slot]  # `_reject_unused_components` adds its overrides to `spare`.
+    is_on_benchmark = original_values.get("overridden") is not None
+    if is_on_benchmark:
         run_settings["overridden"] = _overridden(original_values, run_settings | parts, typed)
 
     # Only the validated run shows which components and settings have no effect.
     run = _validate(run_settings, parts, task)
-    _reject_unused_components(run, parts, by_slot, spare)
-    if ignored := _ignored_overrides(run, typed):
-        if spare is None:
-            key = ignored[0]
-            raise ConfigError(
-                f"{key}={typed[key]}: this setting changes nothing in this run "
-                f"({run.ignored_settings[key]}); remove it"
-            )
-        spare += ignored
-        # Build the run again without them. `spare` already has all keys, so a new list is passed.
-        return build(values, {key: typed[key] for key in typed if key not in ignored}, [])
-    return run
+    _reject_unused_components(run, parts, overrides_by_slot, spare)
+    ignored = _ignored_overrides(run, typed)
+    if not ignored:
+        return run
+    if spare is None:
+        key = ignored[0]
+        raise ConfigError(
+            f"{key}={typed[key]}: this setting changes nothing in this run "
+            f"({run.ignored_settings[key]}); remove it"
+        )
+    spare += ignored
+    # Build the run again without the ignored overrides. The second call gets a throwaway list,
+    # because it would otherwise append the same keys to `spare` a second time.
+    return build(values, {key: typed[key] for key in typed if key not in ignored}, [])
 
 
 def _apply_in_place(
@@ -564,31 +604,55 @@ def _overridden(
     """
     keys = before["overridden"].split()
     old_parts = with_defaults(before)
-    # Compare the top-level settings as text, because overrides may still be unparsed strings.
-    for key in typed:
-        if key not in after or key in ("seed", *LAYOUT_KEYS, *BASES):
-            continue
-        old = before.get(key, RunConfig.model_fields[key].default)
-        if str(old).lower() != str(after[key]).lower():
-            keys.append(key)
+    keys += _changed_run_settings(before, after, typed)
     for slot, base in BASES.items():
-        # Compare each component's class, and then the settings that the user gave it.
         old = old_parts.get(slot)
         new = after.get(slot)
         if type(old) is not type(new):
-            is_method = type(new).__name__ == before["method"]  # A custom method is no change.
+            # A custom method is a component whose class has the method's name. It is the subject
+            # of the benchmark, and not a change to it.
+            is_method = type(new).__name__ == before["method"]
             if not is_method:
                 keys.append(f"{slot}.{base.selector}")
-        if new is None or new is old:
-            continue
-        # The user gave a setting either as an argument of a whole component or by its dotted key.
-        given = new.model_fields_set if slot in typed else ()
-        for name, value in iter_settings(new):
-            default = getattr(type(new).model_fields.get(name), "default", None)
-            is_given = name in given or f"{slot}.{name}" in typed
-            if is_given and getattr(old, name, default) != value:
-                keys.append(f"{slot}.{name}")
+        if new is not None and new is not old:
+            keys += _changed_component_settings(slot, old, new, typed)
     return " ".join(dict.fromkeys(keys))
+
+
+def _changed_run_settings(
+    before: Mapping[str, Any], after: Mapping[str, Any], overrides: Mapping[str, Any]
+) -> list[str]:
+    """Return the top-level settings, such as `rounds`, to which the overrides give a new value.
+
+    The seed, the labels and the hardware settings (`LAYOUT_KEYS`) do not change a benchmark.
+    """
+    changed = []
+    for key in overrides:
+        is_top_level_setting = key in after and key not in BASES
+        if not is_top_level_setting or key in ("seed", *LAYOUT_KEYS):
+            continue
+        old_value = before.get(key, RunConfig.model_fields[key].default)
+        # The values are compared as text, because an override may still be a string like "true".
+        if str(old_value).lower() != str(after[key]).lower():
+            changed.append(key)
+    return changed
+
+
+def _changed_component_settings(
+    slot: str, old: Part | None, new: Part, overrides: Mapping[str, Any]
+) -> list[str]:
+    """Return the dotted keys of the settings that the user gave `new` and that differ in `old`."""
+    # The user gives a setting either by its dotted key, or as an argument of a whole component, as
+    # in merge=OT(epsilon=0.1). Pydantic records such arguments in `model_fields_set`.
+    arguments = new.model_fields_set if slot in overrides else ()
+    changed = []
+    for name, value in iter_settings(new):
+        # If the old component lacks the setting, the value is compared with its default instead.
+        default = getattr(type(new).model_fields.get(name), "default", None)
+        is_given = name in arguments or f"{slot}.{name}" in overrides
+        if is_given and getattr(old, name, default) != value:
+            changed.append(f"{slot}.{name}")
+    return changed
 
 
 def _reject_unused_components(
@@ -605,16 +669,18 @@ def _reject_unused_components(
     for slot, settings in by_slot.items():
         if getattr(run, slot) is not None:
             continue
-        if spare is None:
-            cause = next(p for p in parts.values() if slot in p.unused_slots(parts))
-            # The message names the first overridden setting, or else the choice of the component.
-            choice = parts[slot].selector, parts[slot].display_name
-            name, value = next(iter(settings.items()), choice)
-            raise ConfigError(
-                f"{slot}.{name}={value}: a run with {cause.as_setting} has no use for {slot} "
-                "settings; remove this setting or choose another method"
-            )
-        spare += [f"{slot}.{name}" for name in settings] or [slot]
+        # `settings` is empty if the user passed a whole component and none of its dotted keys.
+        if spare is not None:
+            spare += [f"{slot}.{name}" for name in settings] if settings else [slot]
+            continue
+        cause = next(part for part in parts.values() if slot in part.unused_slots(parts))
+        # The message names the first overridden setting, or else the choice of the component.
+        choice = (parts[slot].selector, parts[slot].display_name)  # such as ("name", "ring")
+        name, value = next(iter(settings.items()), choice)
+        raise ConfigError(
+            f"{slot}.{name}={value}: a run with {cause.as_setting} has no use for {slot} "
+            "settings; remove this setting or choose another method"
+        )
 
 
 def _ignored_overrides(run: RunConfig, overrides: Mapping[str, Any]) -> list[str]:
@@ -647,38 +713,53 @@ def _switch_optional_slots(
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Enable or disable optional components, such as the server optimizer, from the overrides.
 
-    The name "none" disables a component, and overriding one of its settings enables it.
+    The name "none" disables a component, and overriding one of its settings enables it. Return
+    copies of `values` and `overrides`; the latter lacks the keys of the slots that stay empty.
     """
     values = {**values}
     overrides = {**overrides}
     for slot in OPTIONAL_SLOTS:
         selector = f"{slot}.{BASES[slot].selector}"
         keys = [key for key in overrides if key.partition(".")[0] == slot]
+        # The user chooses a component as in `server.name=adam`, or as in `server="adam"`.
         choice = overrides.get(selector, overrides.get(slot, ""))
         if is_switched_off(slot, choice):
             values[slot] = None
-        elif values.get(slot) is not None or not keys:
-            continue  # The slot is already filled, or no override concerns it.
-        elif spare is None or _selects_or_sets_default(slot, keys):
-            values[slot] = DEFAULTS[slot]
-            continue
-        # The slot stays empty, so the overrides of its settings have no effect.
-        ignored = [key for key in keys if key not in (slot, selector)]
-        if spare is not None:
-            spare += ignored
-        elif ignored:
-            raise ConfigError(
-                f"{ignored[0]}={overrides[ignored[0]]}: this setting has no effect with "
-                f"{selector}=none, which disables that component; remove one of the two settings"
-            )
-        overrides = {key: value for key, value in overrides.items() if key not in keys}
+            _discard_overrides(slot, keys, overrides, spare)
+        elif keys and values.get(slot) is None:
+            if spare is None or _selects_or_sets_default(slot, keys):
+                values[slot] = DEFAULTS[slot]  # `build` then applies the overrides to it.
+            else:
+                _discard_overrides(slot, keys, overrides, spare)
     return values, overrides
+
+
+def _discard_overrides(
+    slot: str, keys: list[str], overrides: dict[str, Any], spare: list[str] | None
+) -> None:
+    """Delete the `keys` of a slot that stays empty from `overrides`.
+
+    Any settings of the missing component would have no effect. They are appended to `spare` or, if
+    that is None, raise a ConfigError.
+    """
+    selector = f"{slot}.{BASES[slot].selector}"
+    ignored = [key for key in keys if key not in (slot, selector)]
+    if spare is not None:
+        spare += ignored
+    elif ignored:
+        raise ConfigError(
+            f"{ignored[0]}={overrides[ignored[0]]}: this setting has no effect with "
+            f"{selector}=none, which disables that component; remove one of the two settings"
+        )
+    for key in keys:
+        del overrides[key]
 
 
 def _selects_or_sets_default(slot: str, keys: list[str]) -> bool:
     """Return whether a key chooses the slot's component or is a setting of its default one.
 
-    A sweep's setting for another component, such as server.tau, must not fill an empty slot.
+    In a sweep, only such a key fills an empty slot. For example, `server.tau` belongs to adaptive
+    server optimizers. It must not add the default one, SGD, to a method that has none.
     """
     default_settings = (f"{slot}.{name}" for name in type(DEFAULTS[slot]).model_fields)
     known = {slot, f"{slot}.{BASES[slot].selector}", *default_settings}
@@ -691,7 +772,8 @@ def _is_supported(slot: str, parts: Mapping[str, Part]) -> bool:
     `slot` names the kind of component. The run's existing components (`parts`) must provide every
     capability listed in the `needs` attribute of that kind's base class.
     """
-    return set(BASES[slot].needs) <= {offer for part in parts.values() for offer in part.offers}
+    offered = {capability for part in parts.values() for capability in part.offers}
+    return set(BASES[slot].needs) <= offered
 
 
 def _validate(

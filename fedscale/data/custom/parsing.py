@@ -2,8 +2,8 @@
 
 The main difficulty is the decimal mark: 1,5 and 1.234,5 can only have a decimal comma, whereas the
 comma in 1,234 may also separate thousands. `detect_decimal_mark` therefore decides once for a whole
-file, and `parse_column` then converts each column. Patterns with the fields {0} and {1} are
-templates, which `_pattern_for` fills with the two marks.
+file, and `parse_column` then converts each column. Labels, client IDs and dates have parsers of
+their own.
 """
 
 from __future__ import annotations
@@ -23,20 +23,40 @@ MISSING = (
     "#na", "#ref!", "#div/0!", "#value!", "#name?", "#num!", "#null!",
 )  # fmt: skip
 """Lower-case markers of a missing number. In a categorical column, only "" is missing."""
-_UNAMBIGUOUS = r"^[-+]?(\d*{0}(\d{{1,2}}|\d{{4,}})|0?{0}\d{{3}}|\d{{1,3}}([{1} '’]\d{{3}})+{0}\d+)$"
-"""Matches numbers in which {0} can only be the decimal mark; {1} is the other mark."""
+
+# The next three patterns are templates for `str.format`, so their literal braces are doubled.
+# `_pattern_for` replaces {0} by the decimal mark and {1} by the other mark. In the examples, {0} is
+# the comma.
+_UNAMBIGUOUS = (
+    r"^[-+]?("
+    r"\d*{0}(\d{{1,2}}|\d{{4,}})"  # 1,5 or 1,2345: a group of thousands would have three digits.
+    r"|0?{0}\d{{3}}"  # 0,123 or ,123: there are no thousands to separate.
+    r"|\d{{1,3}}([{1} '’]\d{{3}})+{0}\d+"  # 1.234,567: another character separates the thousands.
+    r")$"
+)
+"""Matches numbers in which {0} can only be the decimal mark."""
 _AMBIGUOUS = r"^[-+]?[1-9]\d{{0,2}}{0}\d{{3}}$"
-"""Matches numbers in which {0} may be a decimal mark or a thousands separator."""
-_NUMBER = r"^[-+]?(\d+([.,]\d+)?|\d{1,3}([,'’ ]\d{3})+(\.\d+)?|\d{1,3}([.'’ ]\d{3})+(,\d+)?)$"
-"""Matches a number with any decimal mark and thousands separator."""
+"""Matches numbers such as 1,234, in which {0} may be a decimal mark or a thousands separator."""
 _GROUPED = r"^[-+]?\d{{1,3}}([{1} '’]\d{{3}})+({0}\d*)?$"
-"""Matches numbers with thousands separators, given the decimal mark {0}."""
+"""Matches numbers with thousands separators, such as 1.234.567 or 1 234,5."""
+
+_NUMBER = (
+    r"^[-+]?("
+    r"\d+([.,]\d+)?"  # 1234, 1234.5 or 1234,5
+    r"|\d{1,3}([,'’ ]\d{3})+(\.\d+)?"  # 1,234.5
+    r"|\d{1,3}([.'’ ]\d{3})+(,\d+)?"  # 1.234,5
+    r")$"
+)
+"""Matches a number with any decimal mark and thousands separator."""
 _SPACES = "[\u00a0\u2007\u2009\u202f]"
 """Matches the no-break and thin spaces that separate thousands."""
 _UNIT = r"^([-+]?)\s*[€$£¥]\s*|\s*[%€$£¥]$"
-"""Matches a currency or percent sign, and captures a sign before it."""
+"""Matches a leading currency symbol, or a trailing currency symbol or percent sign.
+
+The group captures a plus or minus sign, so that replacing the match by it turns "-$5" into "-5".
+"""
 _MAX_CODES = 100
-"""Number of distinct decimal labels up to which they may be class codes."""
+"""With more distinct labels than this, labels such as 1.10 are not suspected to be class codes."""
 
 
 @dataclass
@@ -46,7 +66,8 @@ class FileFormat:
     Attributes:
         separator: the delimiter; empty if the table did not come from a delimited file.
         numbered: the number of columns if the file has no header, or else 0.
-        revision: the number of the latest reader bug fix that affects this data, or 0 if none does.
+        revision: 0 if all releases of fedscale read this file in the same way. Otherwise, it is the
+            number of the latest correction of the reader that changes the result for this file.
         decimal: the decimal mark.
         dates: the `strptime` format of each date column.
     """
@@ -60,7 +81,8 @@ class FileFormat:
     @staticmethod
     def of(table: pa.Table) -> FileFormat:
         """Return the CSV format stored in an Arrow table's schema metadata, or the default one."""
-        return FileFormat(**json.loads((table.schema.metadata or {}).get(b"fedscale.csv", "{}")))
+        metadata = table.schema.metadata or {}
+        return FileFormat(**json.loads(metadata.get(b"fedscale.csv", "{}")))
 
     def attach(self, table: pa.Table) -> pa.Table:
         """Return the Arrow table with this CSV format stored in its schema metadata."""
@@ -80,9 +102,10 @@ def detect_decimal_mark(
     Raises:
         BadDataError: the file uses both marks, or a value such as 1.234 is ambiguous.
     """
-    if _decimal_comma_in_formatted(columns):
+    if _decimal_comma_in_formatted(columns):  # Only values such as "1,5 €" show the mark.
         return ",", ""
-    # Each maps a mark to an example such as "column price: 1,5".
+    # `certain` has the marks that some number proves to be decimal marks, and `ambiguous` those
+    # that might separate thousands. Both map the mark to an example such as "column price: 1,5".
     certain, ambiguous = _find_marks(columns, semicolons)
     if len(certain) == 2:
         raise BadDataError(
@@ -107,6 +130,7 @@ def _guess_mark(ambiguous: Mapping[str, str], semicolons: bool) -> tuple[str, st
         )
     if "," in ambiguous:
         value = ambiguous[","].rpartition(" ")[2]
+        # Semicolons are the usual delimiter in regions that write decimal commas.
         if semicolons:
             return ",", f"{ambiguous[',']} is read as {value.replace(',', '.')}"
         return ".", f"{ambiguous[',']} is read as {value.replace(',', '')}"
@@ -128,47 +152,63 @@ def _find_marks(
     Return two dictionaries by mark: numbers such as 1,5, in which it must be the decimal mark, and
     numbers such as 1,234, in which it may separate thousands.
     """
-    import pyarrow.compute as pc
-
     certain: dict[str, str] = {}
     ambiguous: dict[str, str] = {}
-    for mark in (",", "."):
-        may_use_commas = semicolons or certain or ambiguous
-        if mark == "." and not may_use_commas:
-            break  # The point is the default, so it needs no evidence.
-        for name, column in columns.items():
-            if mark in certain and mark in ambiguous:
-                break  # One example of each kind is enough.
-            if not pc.any(pc.match_substring(column, mark)).as_py():
-                continue
-            for examples, pattern in ((certain, _UNAMBIGUOUS), (ambiguous, _AMBIGUOUS)):
-                if mark in examples:
-                    continue
-                if value := _first_match(column, _pattern_for(pattern, mark)):
-                    examples[mark] = f"column {name}: {value}"
+    _add_examples(columns, ",", certain, ambiguous)
+    # The point is the default, so points need to be examined only if the comma competes with it.
+    may_use_commas = semicolons or certain or ambiguous
+    if may_use_commas:
+        _add_examples(columns, ".", certain, ambiguous)
     return certain, ambiguous
 
 
-def _decimal_comma_in_formatted(columns: Mapping[str, pa.ChunkedArray]) -> bool:
-    """Return whether only numbers with units or typographic spaces show a decimal comma.
+def _add_examples(
+    columns: Mapping[str, pa.ChunkedArray],
+    mark: str,
+    certain: dict[str, str],
+    ambiguous: dict[str, str],
+) -> None:
+    """Store the first certain and the first ambiguous use of `mark` in the two dictionaries."""
+    import pyarrow.compute as pc
 
-    `_find_marks` does not recognize such numbers, for example "1,5 €".
+    for name, column in columns.items():
+        if mark in certain and mark in ambiguous:
+            return
+        # This search is faster than the patterns, and rules out most columns.
+        if not pc.any(pc.match_substring(column, mark)).as_py():
+            continue
+        for examples, pattern in ((certain, _UNAMBIGUOUS), (ambiguous, _AMBIGUOUS)):
+            if mark in examples:
+                continue
+            if value := _first_match(column, _pattern_for(pattern, mark)):
+                examples[mark] = f"column {name}: {value}"
+
+
+def _decimal_comma_in_formatted(columns: Mapping[str, pa.ChunkedArray]) -> bool:
+    """Return whether the file has decimal commas, but only in formatted numbers such as "1,5 €".
+
+    A formatted number has a unit, a typographic space or a typographic minus sign. `_find_marks`
+    recognizes only plain numbers, so it would miss the decimal comma in such a file.
     """
     import pyarrow.compute as pc
 
-    def shows(mark: str, column: pa.ChunkedArray) -> bool:
-        """Return whether `column` has a number in which `mark` can only be the decimal mark."""
+    def proves(mark: str, column: pa.ChunkedArray) -> bool:
+        """Return whether `column` has a plain number in which `mark` must be the decimal mark."""
         return bool(_first_match(column, _pattern_for(_UNAMBIGUOUS, mark)))
 
     with_commas = [
         column for column in columns.values() if pc.any(pc.match_substring(column, ",")).as_py()
     ]
-    if any(shows(",", column) for column in with_commas):
-        return False  # A plain number shows the comma too.
-    if any(shows(",", _plain_digits(column)) for column in with_commas):
-        has_decimal_point = any(shows(".", _plain_digits(column)) for column in columns.values())
-        return not has_decimal_point
-    return False
+    has_plain_comma = any(proves(",", column) for column in with_commas)
+    if has_plain_comma:
+        return False
+    # `_plain_digits` removes the formatting.
+    has_formatted_comma = any(proves(",", _plain_digits(column)) for column in with_commas)
+    if not has_formatted_comma:
+        return False
+    # The comma does not count if another number, formatted or not, has a decimal point.
+    has_decimal_point = any(proves(".", _plain_digits(column)) for column in columns.values())
+    return not has_decimal_point
 
 
 def _plain_digits(column: pa.ChunkedArray) -> pa.ChunkedArray:
@@ -183,14 +223,16 @@ def _plain_digits(column: pa.ChunkedArray) -> pa.ChunkedArray:
 def _pattern_for(pattern: str, mark: str) -> str:
     """Fill a pattern's two fields with a decimal mark and with the other mark."""
     other = "." if mark == "," else ","
-    return pattern.format(r"\." if mark == "." else ",", other)
+    # Only `mark` needs escaping, because the patterns use `other` inside square brackets.
+    escaped_mark = r"\." if mark == "." else ","
+    return pattern.format(escaped_mark, other)
 
 
 def _first_match(column: pa.ChunkedArray, pattern: str) -> str:
     """Return the first value that matches `pattern`, or "" if none does."""
     import pyarrow.compute as pc
 
-    row = pc.index(pc.match_substring_regex(column, pattern), True).as_py()
+    row = pc.index(pc.match_substring_regex(column, pattern), True).as_py()  # -1 without a match
     return "" if row < 0 else str(column[row].as_py())
 
 
@@ -207,6 +249,7 @@ def parse_column(name: str, column: pa.ChunkedArray, mark: str = ".") -> pa.Chun
     """
     import pyarrow as pa
 
+    # Plain numbers need no cleaning. `_cast` returns None unless it can convert every value.
     if mark == "." and (numbers := _cast(column, pa.float64())) is not None:
         return numbers
     text = _mask_missing(column)
@@ -238,10 +281,12 @@ def mask_empty(column: pa.ChunkedArray) -> pa.ChunkedArray:
 
 
 def _mask_missing(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Replace the markers in `MISSING`, in any letter case, by nulls."""
     import pyarrow as pa
     import pyarrow.compute as pc
 
-    return pc.if_else(pc.is_in(pc.utf8_lower(column), pa.array(MISSING, column.type)), None, column)
+    is_missing = pc.is_in(pc.utf8_lower(column), pa.array(MISSING, column.type))
+    return pc.if_else(is_missing, None, column)
 
 
 def has_decimal_labels(column: pa.ChunkedArray) -> bool:
@@ -250,7 +295,9 @@ def has_decimal_labels(column: pa.ChunkedArray) -> bool:
 
     column = pc.replace_substring_regex(column, _SPACES, " ")
     is_number = pc.match_substring_regex(column, _NUMBER)
-    has_mark = pc.match_substring_regex(column, r"[.,](\d*[1-9]\d*|\d{3})$")  # but not 1.0
+    # The last mark must be followed by a non-zero fraction, as in 1.5, or by three digits, as in
+    # 1,000. Labels such as 1.0 and 1.00 do not match, because they are plain integers.
+    has_mark = pc.match_substring_regex(column, r"[.,](\d*[1-9]\d*|\d{3})$")
     number_share = pc.mean(is_number).as_py() or 0
     return number_share > 0.5 and bool(pc.any(pc.and_(is_number, has_mark)).as_py())
 
@@ -260,7 +307,8 @@ def colliding_labels(column: pa.ChunkedArray) -> list[str]:
     distinct = column.unique()
     if len(distinct) > _MAX_CODES:
         return []
-    first_spelling: dict[str, str] = {}  # by the label without its trailing zeros
+    # This maps a label without its trailing zeros, such as "1.1", to the first way it was written.
+    first_spelling: dict[str, str] = {}
     for label in distinct.to_pylist():
         if "." not in label:
             continue
@@ -276,19 +324,24 @@ def colliding_labels(column: pa.ChunkedArray) -> list[str]:
 def parse_clients(column: pa.ChunkedArray) -> tuple[pa.ChunkedArray, int]:
     """Parse a string column of client IDs without merging distinct IDs such as 1 and 01.
 
-    Integer IDs become numbers, so that they sort numerically; all others stay strings. Return the
-    IDs and a flag, which is 1 if earlier fedscale releases misread them and otherwise 0.
+    Integer IDs become numbers, so that they sort numerically; all others stay strings.
+
+    Returns:
+        The IDs, and a value for `FileFormat.revision`. Earlier releases parsed IDs like labels. The
+        revision is 1 if that changed the spelling of a decimal ID or merged two IDs, and else 0.
     """
     import pyarrow as pa
 
-    parsed = parse_labels(column)
-    # The flag is 1 if parsing respells a decimal ID (1.10 as 1.1) or merges distinct IDs.
-    if pa.types.is_floating(parsed.type):
-        is_respelled = list(map(str, parsed.unique().to_pylist())) != column.unique().to_pylist()
+    as_labels = parse_labels(column)
+    if pa.types.is_floating(as_labels.type):
+        # Decimal IDs stay strings. As a number, an ID such as "1.10" would be spelled "1.1".
+        spelled_as_numbers = [str(number) for number in as_labels.unique().to_pylist()]
+        is_respelled = spelled_as_numbers != column.unique().to_pylist()
         return column, int(is_respelled)
-    if len(parsed.unique()) == len(column.unique()):
-        return parsed, 0
-    return column, 1
+    merges_ids = len(as_labels.unique()) != len(column.unique())  # as with "3" and "3.0"
+    if merges_ids:
+        return column, 1
+    return as_labels, 0
 
 
 def parse_labels(column: pa.ChunkedArray) -> pa.ChunkedArray:
@@ -296,10 +349,11 @@ def parse_labels(column: pa.ChunkedArray) -> pa.ChunkedArray:
     import pyarrow as pa
     import pyarrow.compute as pc
 
-    # Integers without leading zeros, perhaps written as 3.0
+    # The labels are integers if all have at most 16 digits and no leading zero. A fraction of
+    # zeros, as in 3.0, is allowed and removed.
     if pc.all(pc.match_substring_regex(column, r"^(0|-?[1-9]\d{0,15})([.,]0+)?$")).as_py():
         return pc.replace_substring_regex(column, r"[.,]0+$", "").cast(pa.int64())
-    # Decimal numbers, of which at least one is not whole
+    # The labels are floats if all are decimal numbers and at least one of them is not whole.
     if pc.all(pc.match_substring_regex(column, r"^-?\d*([.,]\d+)?$")).as_py():
         numbers = _cast(pc.replace_substring(column, ",", "."), pa.float64())
         if numbers is not None and pc.any(pc.not_equal(pc.floor(numbers), numbers)).as_py():
@@ -325,13 +379,15 @@ def _normalize_numbers(text: pa.ChunkedArray, mark: str) -> pa.ChunkedArray:
     import pyarrow.compute as pc
 
     text = pc.utf8_slice_codeunits(text, 0, 10_000)  # A longer cell is not a number.
+    # NFKC turns no-break spaces and full-width digits into ASCII, but not the typographic minus.
     text = pc.replace_substring(pc.utf8_normalize(text, "NFKC"), "−", "-")
     text = pc.replace_substring_regex(text, _UNIT, r"\1")
     # Thousands separators are removed only from numbers that are grouped correctly.
-    ungrouped = pc.replace_substring_regex(text, "[ '’.]" if mark == "," else "[ '’,]", "")
+    thousands_separators = "[ '’.]" if mark == "," else "[ '’,]"
+    ungrouped = pc.replace_substring_regex(text, thousands_separators, "")
     is_grouped = pc.match_substring_regex(text, _pattern_for(_GROUPED, mark))
     text = pc.if_else(is_grouped, ungrouped, text)
-    if mark == ",":
+    if mark == ",":  # The comma becomes a point in numbers such as 1,5 or 1,5e-3, but not in text.
         is_number = pc.match_substring_regex(text, r"^[-+]?\d*,?\d*([eE][-+]?\d+)?$")
         text = pc.if_else(is_number, pc.replace_substring(text, ",", "."), text)
     return text
@@ -341,10 +397,10 @@ def _reject_mixed(name: str, text: pa.ChunkedArray, mark: str) -> None:
     """Raise `BadDataError` if a mostly numeric column has a non-numeric cell, such as a typo."""
     import pyarrow.compute as pc
 
-    is_number = pc.match_substring_regex(
-        _normalize_numbers(text, mark), r"^[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?$"
-    )
-    if pc.sum(is_number).as_py() > 0.5 * (len(text) - text.null_count):
+    plain_number = r"^[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?$"  # such as 1, 1.5, .5 or 1e-3
+    is_number = pc.match_substring_regex(_normalize_numbers(text, mark), plain_number)
+    num_present = len(text) - text.null_count
+    if pc.sum(is_number).as_py() > 0.5 * num_present:
         row = pc.index(is_number, False).as_py()
         raise BadDataError(
             f"column {name}: {str(text[row].as_py())[:40]!r} in row {row + 1} is not a number, "
@@ -356,9 +412,10 @@ _DATES = {
     r"^\d{4}-\d{1,2}-\d{1,2}": "%Y-%m-%d",
     r"^\d{4}/\d{1,2}/\d{1,2}": "%Y/%m/%d",
     r"^\d{1,2}\.\d{1,2}\.\d{4}": "%d.%m.%Y",
-    r"^\d{1,2}/\d{1,2}/\d{4}": "",
 }
-"""The `strptime` format for each date pattern; "" if either the day or the month may be first."""
+"""The `strptime` format for each date pattern in which the order of day and month is known."""
+_SLASHED_DATE = r"^\d{1,2}/\d{1,2}/\d{4}"
+"""Matches dates such as 3/4/2020, in which either the day or the month may be first."""
 
 
 def date_format(column: pa.ChunkedArray, default: str = "") -> str:
@@ -370,18 +427,18 @@ def date_format(column: pa.ChunkedArray, default: str = "") -> str:
 
     text = _mask_missing(to_strings(column))
     for pattern, form in _DATES.items():
-        if not pc.all(pc.match_substring_regex(text, pattern)).as_py():
-            continue
-        if form:
+        if pc.all(pc.match_substring_regex(text, pattern)).as_py():
             return form
-        # Only a day can exceed 12.
-        fields = pc.extract_regex(text, r"^(?P<first>\d+)/(?P<second>\d+)")
-        first_is_day = pc.max(pc.struct_field(fields, "first").cast("int64")).as_py() > 12
-        second_is_day = pc.max(pc.struct_field(fields, "second").cast("int64")).as_py() > 12
-        if first_is_day == second_is_day:  # Neither field exceeds 12, or both do.
-            return default
-        return "%d/%m/%Y" if first_is_day else "%m/%d/%Y"
-    return ""
+    if not pc.all(pc.match_substring_regex(text, _SLASHED_DATE)).as_py():
+        return ""
+
+    # Only a day can exceed 12.
+    fields = pc.extract_regex(text, r"^(?P<first>\d+)/(?P<second>\d+)")
+    first_is_day = pc.max(pc.struct_field(fields, "first").cast("int64")).as_py() > 12
+    second_is_day = pc.max(pc.struct_field(fields, "second").cast("int64")).as_py() > 12
+    if first_is_day == second_is_day:  # Neither field exceeds 12, or both do.
+        return default
+    return "%d/%m/%Y" if first_is_day else "%m/%d/%Y"
 
 
 def parse_dates(text: pa.ChunkedArray, default: str = "") -> pa.ChunkedArray | None:
