@@ -1,12 +1,12 @@
 """Read NumPy files: a .npz file, or a folder of .npz or .npy files by client or split.
 
-The "roles" of a file are the split and the client that its path names. An `Assignment` lists them,
-with one `Entry` per file. They come from the user's `data.layout`, or else are guessed as for
-tables. For example, north/train.npz and north/train/{x,y}.npy both hold the training set of the
-client north.
+`read_folder` first collects the files into groups. A group holds one set of named arrays, and is
+either one .npz file or several .npy files. For example, north/train.npz and north/train/{x,y}.npy
+each form a group with the training set of the client north. The reader then loads each group, and
+joins the groups of all clients.
 
-The reader first collects the files into groups, each of which holds one set of named arrays: a .npz
-file, or several .npy files. It then loads each group, and joins the groups of all clients.
+The split and the client that a path names are called its roles. They come from the user's
+`data.layout`, a pattern such as {client}/{split}.npz, or else are guessed from the path.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import os
 import zipfile
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import Literal
 
 import numpy as np
 
@@ -27,7 +28,11 @@ from fedscale.data.custom.listing import File, choose_splits, paths_of, strip_en
 from fedscale.data.custom.table import NO_CLIENTS, BadDataError, Info, RawSplit, join_first
 
 _Groups = dict[str, dict[str, File]]
-"""Group name → array name → file. The group of a .npz file has that file as its only item."""
+"""The files of each group, by group name and then by array name.
+
+An example is {"north/train.npz": {"x": x_file, "y": y_file}}. The group of a .npz file has that
+file as its only item, whose key is not used.
+"""
 
 _PICKLED = (
     "the .npz file holds one pickled dictionary, as PFLlib writes it, and is not loaded because "
@@ -78,11 +83,11 @@ def _load(members: Mapping[str, File]) -> dict[str, np.ndarray]:
 
 
 def _read_group(
-    members: Mapping[str, File], label: str, client: str
+    members: Mapping[str, File], label_setting: str, client_setting: str
 ) -> tuple[RawSplit, RawSplit | None]:
     """Return a group's samples, and those of its test arrays, such as x_test, if it has any."""
     try:
-        return arrays.read_named_arrays(_load(members), label, client=client)
+        return arrays.read_named_arrays(_load(members), label_setting, client=client_setting)
     except BadDataError as error:
         raise BadDataError(
             f"{join_first([file.name for file in members.values()])}: {error}"
@@ -92,111 +97,160 @@ def _read_group(
 def _group_by_layout(files: Sequence[File], layout: Layout) -> tuple[Assignment, _Groups]:
     """Group the .npy files to which `layout` gives the same split and client.
 
-    Return one entry per group, and the groups. Each group is named after its first file.
+    Each .npz file is a group by itself. Return the roles of the groups, and the groups. A group is
+    represented by its first file, and has that file's name.
     """
-    # Given a layout, `assign_roles` never calls the function that guesses.
-    roles = assign_roles(files, "tables", layout, lambda: Assignment([]))
+    # The result has one `Entry` per file, with the file's `split` and `client`. Array files follow
+    # the same rules as table files. The function `guess` is required, but unused with a layout.
+    roles = assign_roles(files, "tables", layout, guess=lambda: Assignment([]))
     groups: _Groups = {}
     first_entries: dict[object, Entry] = {}
     for entry in roles.entries:
+        # Files with the same key belong to the same group.
         group_key = (entry.split, entry.client) if _is_npy(entry.file) else entry.file
-        first_entry = first_entries.setdefault(group_key, entry)
-        group = groups.setdefault(first_entry.file.name, {})
-        # `rest` is the text that the pattern's last * matches.
-        array_name = os.path.basename(entry.rest or entry.file.name).removesuffix(".npy")
-        first_file = group.setdefault(array_name, entry.file)
-        if first_file is not entry.file:
-            raise BadDataError(
-                f"{entry.file.name} repeats the array, client and split of {first_file.name}; "
-                "add {client} or {split} to data.layout"
-            )
+        if group_key not in first_entries:
+            first_entries[group_key] = entry
+        group_name = first_entries[group_key].file.name
+        _add_to_group(groups.setdefault(group_name, {}), entry)
     return replace(roles, entries=list(first_entries.values())), groups
+
+
+def _add_to_group(group: dict[str, File], entry: Entry) -> None:
+    """Add an entry's file under the name of its array, unless another file already has the name."""
+    # `entry.rest` is the text that the layout's last * matches, or "". With the layout
+    # {client}_*.npy, the file north_x.npy therefore holds the array x.
+    array_name = os.path.basename(entry.rest or entry.file.name).removesuffix(".npy")
+    if array_name in group and group[array_name] is not entry.file:
+        raise BadDataError(
+            f"{entry.file.name} repeats the array, client and split of {group[array_name].name}; "
+            "add {client} or {split} to data.layout"
+        )
+    group[array_name] = entry.file
 
 
 def _group_by_folder(files: Sequence[File]) -> tuple[Assignment, _Groups]:
     """Group the .npy files of each folder, and guess the roles of the groups from their names.
 
-    Return one entry per group, and the groups. The group of north/train/*.npy is named
-    north/train.npz.
+    Return the roles of the groups, and the groups. A group of .npy files is named like the .npz
+    file that could replace it: north/train/*.npy becomes north/train.npz. The .npy files that are
+    in no subfolder become data.npz.
     """
     groups: _Groups = {}
-    inside = strip_enclosing_folders(files)  # the files, named without their common outer folders
-    for file in inside:
-        folder_as_npz = f"{os.path.dirname(file.name) or 'data'}.npz"
-        group = groups.setdefault(folder_as_npz if _is_npy(file) else file.name, {})
-        group[os.path.basename(file.name)[:-4]] = file  # without .npy or .npz
+    # These are the same files, named without the outer folders that enclose all of them.
+    inner_files = strip_enclosing_folders(files)
+    for file in inner_files:
+        folder = os.path.dirname(file.name) or "data"
+        group_name = f"{folder}.npz" if _is_npy(file) else file.name
+        array_name = os.path.basename(file.name)[:-4]  # This removes .npy or .npz.
+        groups.setdefault(group_name, {})[array_name] = file
 
-    def guess() -> Assignment:
-        # Each group is presented as one file, whose size and change time do not matter.
-        guessed = guess_tables([File(name, name, 0, 0) for name in groups])
-        # The guessed patterns match group names. Convert them to match the real paths.
-        outer_folders = enclosing_pattern(files, inside)
-        entries = []
-        for entry in guessed.entries:
-            pattern = entry.pattern
-            if _is_npy(files[0]):
-                in_folder = "/" in inside[0].name
-                pattern = f"{pattern.removesuffix('.npz')}/*.npy" if in_folder else "*.npy"
-            entries.append(entry._replace(pattern=outer_folders + pattern))
-        return replace(guessed, entries=entries)
+    # `assign_roles` makes the guess and checks it. If the guess is doubtful, it suggests other
+    # layouts, which depend on the kind of file. With the kind "tables", a file's name may be a
+    # client. This cannot be so for a .npy file, which is named after its array.
+    kind: Literal["unlabelled", "tables"] = "unlabelled" if _is_npy(files[0]) else "tables"
+    roles = assign_roles(files, kind, None, guess=lambda: _guess_roles(groups, files, inner_files))
+    return roles, groups
 
-    # `assign_roles` reviews the guess, and suggests other patterns for the given kind of file. The
-    # name of a "tables" file may be a client, but that of a .npy file names an array.
-    return assign_roles(files, "unlabelled" if _is_npy(files[0]) else "tables", None, guess), groups
+
+def _guess_roles(groups: _Groups, files: Sequence[File], inner_files: Sequence[File]) -> Assignment:
+    """Guess each group's split and client, as if the group were one table file with its name."""
+    # The guess does not depend on a file's size and change time, so both are given as 0.
+    guessed = guess_tables([File(name, name, 0, 0) for name in groups])
+
+    # Each entry has a `pattern`, which messages offer to the user as a value of `data.layout`. It
+    # must therefore match the real paths instead of the group names. For example,
+    # {client}/{split}.npz becomes archive/{client}/{split}/*.npy if the data consists of .npy files
+    # and the folder "archive" encloses all of them.
+    outer_folders = enclosing_pattern(files, inner_files)  # "archive/" in the example
+    entries = []
+    for entry in guessed.entries:
+        if not _is_npy(files[0]):
+            inner_pattern = entry.pattern
+        elif "/" in inner_files[0].name:
+            inner_pattern = f"{entry.pattern.removesuffix('.npz')}/*.npy"
+        else:
+            inner_pattern = "*.npy"
+        entries.append(entry._replace(pattern=outer_folders + inner_pattern))
+    return replace(guessed, entries=entries)
 
 
 def read_folder(
     files: Sequence[File], label: str, client: str, layout: Layout | None = None
 ) -> Tables:
-    """Read .npz files whose paths name their clients and splits, like those of tables.
+    """Return the training set in a folder of NumPy files, and the test set or None.
 
-    The .npy files of one folder count as a .npz file with that folder's name. `label` and `client`
-    are the values of `data.label` and `data.client`, which name arrays. Return the training set and
-    the test set, which may be None.
+    Args:
+        files: either .npz files or .npy files, but not both.
+        label: the value of `data.label`, which names the array with the labels.
+        client: the value of `data.client`, which names the array with each sample's client.
+        layout: the value of `data.layout`, or None to guess the roles of the files.
     """
     roles, groups = _group_by_layout(files, layout) if layout else _group_by_folder(files)
-    # Each shard has the `file`, `split` and `client` of one group. Training shards come first.
+    # There is one shard per group, with its `split`, its `client` ("" if the path names none) and
+    # the group's name as `file.name`. The training shards come first.
     shards = table_folders.to_shards(roles)
+    # Only two splits are used. The note tells the user about any others, such as "val".
     train_name, test_name, unused_note = choose_splits({shard.split for shard in shards})
-    shards = [shard for shard in shards if shard.split in (train_name, test_name)]
+    used_shards = [shard for shard in shards if shard.split in (train_name, test_name)]
 
     train_by_client = dict[str, RawSplit]()
     test_by_client = dict[str, RawSplit]()
-    for shard in shards:
+
+    def add(by_client: dict[str, RawSplit], name: str, samples: RawSplit, group_name: str) -> None:
+        """Store the samples of the client `name`, which must not have any in `by_client` yet."""
+        if name in by_client:
+            # `offer` lists the values of `data.layout` that fit the files.
+            raise BadDataError(
+                f"{group_name} repeats the client and split of another file; keep one "
+                f".npz file per client and split{offer(files, 'tables')}"
+            )
+        by_client[name] = samples
+
+    for shard in used_shards:
+        group_name = shard.file.name
         is_training = shard.split == train_name
-        client_array = client if is_training else ""  # `data.client` applies only to training.
-        samples, test_samples = _read_group(groups[shard.file.name], label, client_array)
-        destination = train_by_client if is_training else test_by_client
-        for by_client, split in ((destination, samples), (test_by_client, test_samples)):
-            # `setdefault` returns another split if the client already has one.
-            if split and by_client.setdefault(shard.client, split) is not split:
-                raise BadDataError(
-                    f"{shard.file.name} repeats the client and split of another file; keep one "
-                    f".npz file per client and split{offer(files, 'tables')}"
-                )
+        client_setting = client if is_training else ""  # `data.client` applies only to training.
+        samples, test_samples = _read_group(groups[group_name], label, client_setting)
+        add(train_by_client if is_training else test_by_client, shard.client, samples, group_name)
+        if test_samples:
+            add(test_by_client, shard.client, test_samples, group_name)
 
     train, test = _join_groups(train_by_client, test_by_client, client)
     paths = paths_of(file for group in groups.values() for file in group.values())
-    return roles.describe(replace(train.with_notes(unused_note), files=paths)), test
+    train = replace(train.with_notes(unused_note), files=paths)
+    # `describe` attaches the layout, and any warning about it, to the training set.
+    return roles.describe(train), test
 
 
 def _join_groups(
-    train_by_client: dict[str, RawSplit], test_by_client: dict[str, RawSplit], client: str
+    train_by_client: dict[str, RawSplit], test_by_client: dict[str, RawSplit], client_setting: str
 ) -> Tables:
-    """Join the clients' data into one training and one test set. `client` is `data.client`."""
-    # The key "" holds a file without a client. Such a test set is shared if all training files have
-    # a client.
-    shared_test = None if "" in train_by_client else test_by_client.pop("", None)
-    test_count = len(test_by_client) + bool(shared_test)
-    if len(train_by_client) == 1 and test_count < 2:  # There is nothing to join.
-        train = next(iter(train_by_client.values()))
-        return train, next(iter(test_by_client.values()), shared_test)
-    if client and client != NO_CLIENTS:
-        raise BadDataError(f"data.client={client}: each .npz file is a client; remove the setting")
+    """Join the clients' data into one training set and one test set.
 
+    In both dictionaries, the key "" holds the data whose path names no client.
+    """
+    # Beside north/train.npz and south/train.npz, a test.npz is a test set that all clients share.
+    # Beside a train.npz, it is simply the test set of that file.
+    shared_test = None
+    if "" not in train_by_client:
+        shared_test = test_by_client.pop("", None)
+
+    test_sets = list(test_by_client.values())
+    if shared_test:
+        test_sets.append(shared_test)
+    if len(train_by_client) == 1 and len(test_sets) <= 1:  # There is nothing to join.
+        (train,) = train_by_client.values()
+        return train, test_sets[0] if test_sets else None
+
+    # The paths define the clients, so the only value that `data.client` can have is `NO_CLIENTS`,
+    # which asks to pool the samples and to forget their clients.
+    if client_setting and client_setting != NO_CLIENTS:
+        raise BadDataError(
+            f"data.client={client_setting}: each .npz file is a client; remove the setting"
+        )
     train, test = join_clients(train_by_client, test_by_client, shared_test)
-    if client == NO_CLIENTS:
+    if client_setting == NO_CLIENTS:
         return replace(train, clients=None), test
-    names = join_first([*train_by_client], 4)
+    names = join_first([*train_by_client], 4)  # The note lists the first four names.
     note = Info(f"the file names define {len(train_by_client):,} clients: {names}")
     return train.with_notes(note), test

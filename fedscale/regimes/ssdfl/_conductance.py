@@ -2,6 +2,9 @@
 
 The result is exact for small graphs and an upper bound for large ones. A graph is given as its
 symmetric mixing matrix A, including self-loops (SSD-FL paper, section V-A).
+
+A cut divides the nodes into two sides. Its weight is the total weight of the edges between the
+sides. A node's volume is the sum of its row of A, and a side's volume is the sum over its nodes.
 """
 
 from __future__ import annotations
@@ -44,14 +47,20 @@ def connected(A: Matrix) -> bool:
     """Return whether the graph with weight matrix A is connected, ignoring negligible weights."""
     links = abs(A) > NOISE * A.max()
     if issparse(links):
-        return int(connected_components(links, directed=False)[0]) == 1
-    # Search breadth-first from node 0, until all nodes are reached or none is added.
+        components, _ = connected_components(links, directed=False)
+        return int(components) == 1
+
+    # Search breadth-first from node 0. The mask `reached` marks the nodes that have been found.
     reached = np.arange(len(links)) == 0
-    before = 0
-    while before < (count := int(reached.sum())) < len(links):
-        reached = reached | links[reached].any(axis=0)
-        before = count
-    return count == len(links)
+    count = 1
+    while count < len(links):
+        neighbours = links[reached].any(axis=0)
+        reached = reached | neighbours
+        new_count = int(reached.sum())
+        if new_count == count:
+            return False
+        count = new_count
+    return True
 
 
 def exact(A: Matrix) -> float:
@@ -60,12 +69,15 @@ def exact(A: Matrix) -> float:
     if len(A) == 1:
         return 0.0
     volume = A.sum(axis=1)
-    # Each row of `chosen` marks one side of a cut. The cut's weight is that side's volume minus the
-    # weight that stays inside it.
-    chosen = _subsets(len(A))
-    inside = chosen @ volume
-    cut = (inside - ((chosen @ A) * chosen).sum(axis=1)).clip(min=0)
-    return float((cut / np.minimum(inside, volume.sum() - inside)).min())
+    # `sides` has the shape (cuts, nodes). Each row s is a 0/1 vector that marks one side of a cut.
+    sides = _subsets(len(A))
+    side_volume = sides @ volume
+    # The entries of A between the side's own nodes add up to sᵀ A s. The rest of its volume crosses
+    # the cut. Clipping removes negative values that are due to rounding.
+    internal_weight = ((sides @ A) * sides).sum(axis=1)
+    cut_weight = (side_volume - internal_weight).clip(min=0)
+    smaller_volume = np.minimum(side_volume, volume.sum() - side_volume)
+    return float((cut_weight / smaller_volume).min())
 
 
 def sweep_conductance(A: Matrix, order: np.ndarray) -> float:
@@ -77,24 +89,36 @@ def sweep_conductance(A: Matrix, order: np.ndarray) -> float:
 
 
 def cuts(A: Matrix, order: np.ndarray) -> np.ndarray:
-    """Return the conductance of each split of a graph into its first k nodes and the rest.
+    """Return the conductance of each cut between a graph's first k nodes and the rest.
 
-    `A` is the weight matrix, `order` sorts its n nodes, and k runs from 1 to n − 1. A split's
-    conductance is the edge weight between its sides divided by the smaller side's total weight.
+    `A` is the weight matrix, `order` sorts its n nodes, and k runs from 1 to n − 1. A cut's
+    conductance is its weight divided by the smaller volume of its two sides.
     """
     n = len(order)
     volume = np.asarray(A.sum(axis=1)).ravel()
-    loops = A.diagonal()
-    rank = np.empty(n, dtype=int)
-    rank[order] = np.arange(n)
+    self_loops = A.diagonal()
+    rank = _ranks(order)
     rows, columns, weights = _entries(A)
+    # For each node, sum the weights of its edges to the nodes that precede it in `order`.
     to_earlier = rank[columns] < rank[rows]
     weight_to_earlier = np.bincount(rows[to_earlier], weights[to_earlier], minlength=n)
-    # Moving a node across the cut adds its edges to later nodes and removes those to earlier ones.
-    cut_changes = (volume - loops - 2 * weight_to_earlier)[order]
-    cut = np.cumsum(cut_changes)[:-1].clip(min=0)
-    inside = np.cumsum(volume[order])[:-1]
-    return cut / np.minimum(inside, volume.sum() - inside)
+
+    # The nodes join the first side one at a time. When a node joins, its edges to later nodes start
+    # to cross the cut, and those to earlier nodes stop. The cut's weight thus changes by
+    #     later − earlier = (volume − self-loop − earlier) − earlier.
+    cut_changes = (volume - self_loops - 2 * weight_to_earlier)[order]
+    # The last cumulative sum is dropped, because it has all n nodes on the first side.
+    cut_weight = np.cumsum(cut_changes)[:-1].clip(min=0)
+    side_volume = np.cumsum(volume[order])[:-1]
+    return cut_weight / np.minimum(side_volume, volume.sum() - side_volume)
+
+
+def _ranks(order: np.ndarray) -> np.ndarray:
+    """Return the position of each node in `order`."""
+    n = len(order)
+    rank = np.empty(n, dtype=int)
+    rank[order] = np.arange(n)
+    return rank
 
 
 def connected_prefixes(A: Matrix, order: np.ndarray) -> np.ndarray:
@@ -103,49 +127,53 @@ def connected_prefixes(A: Matrix, order: np.ndarray) -> np.ndarray:
     Entry k − 1 refers to the cut between the first k nodes of `order` and the remaining nodes.
     """
     n = len(order)
-    rank = np.empty(n, dtype=int)
-    rank[order] = np.arange(n)
+    rank = _ranks(order)
     rows, columns, weights = _entries(A)
-    links = weights > NOISE * weights.max(initial=0)
-    a = rank[rows[links]]
-    b = rank[columns[links]]
-    # `forward[i]` says whether the first i + 1 nodes are connected, and `backward[i]` the same of
-    # the last i + 1. The cut after k nodes pairs the first k with the last n − k.
-    forward = _prefix_connectivity(n, a, b)
-    backward = _prefix_connectivity(n, n - 1 - a, n - 1 - b)
-    return forward[:-1] & backward[:-1][::-1]
+    is_edge = weights > NOISE * weights.max(initial=0)
+    # From here on, the nodes are numbered by their positions in `order`.
+    sources = rank[rows[is_edge]]
+    targets = rank[columns[is_edge]]
+    # These masks say whether the first 1, 2, …, n − 1 nodes are connected, and whether the last
+    # 1, 2, …, n − 1 nodes are. Renumbering node i as n − 1 − i turns the last nodes into the first.
+    first_connected = _prefix_connectivity(n, sources, targets)[:-1]
+    last_connected = _prefix_connectivity(n, n - 1 - sources, n - 1 - targets)[:-1]
+    # Reversing the second mask pairs the first k nodes with the last n − k.
+    return first_connected & last_connected[::-1]
 
 
-def _prefix_connectivity(n: int, a: np.ndarray, b: np.ndarray) -> np.ndarray:
+def _prefix_connectivity(n: int, sources: np.ndarray, targets: np.ndarray) -> np.ndarray:
     """Return for each i whether the subgraph on the nodes 0 … i is connected, using union–find.
 
-    The graph has `n` nodes and the edges (a[k], b[k]).
+    The graph has `n` nodes and the edges (sources[k], targets[k]), each listed in both directions.
     """
-    # Group the edges by their later node: `others[begin:end]` lists one node's earlier neighbours.
-    earlier = b < a
-    a = a[earlier]
-    b = b[earlier]
-    by_node = np.argsort(a, kind="stable")
-    ends = np.cumsum(np.bincount(a, minlength=n)).tolist()
-    others = b[by_node].tolist()
+    # Keep each edge only in the direction from its later node to its earlier node.
+    to_earlier = targets < sources
+    later = sources[to_earlier]
+    earlier = targets[to_earlier]
+    # `neighbours` lists the earlier neighbours of node 0, then those of node 1, and so on. Those of
+    # node i end at `ends[i]`. For example, a triangle has neighbours [0, 0, 1] and ends [0, 1, 3].
+    by_later_node = np.argsort(later, kind="stable")
+    ends = np.cumsum(np.bincount(later, minlength=n)).tolist()
+    neighbours = earlier[by_later_node].tolist()
+
     # Add the nodes in order. Each new node becomes the root of all components that it touches.
     parent = list(range(n))
-    connected = []
+    is_connected = []
     components = 0
     begin = 0
     for node, end in enumerate(ends):
         components += 1
-        for other in others[begin:end]:
-            root = other
+        for neighbour in neighbours[begin:end]:
+            root = neighbour
             while parent[root] != root:
-                parent[root] = parent[parent[root]]  # path halving
+                parent[root] = parent[parent[root]]  # Path halving shortens later searches.
                 root = parent[root]
             if root != node:
                 parent[root] = node
                 components -= 1
         begin = end
-        connected.append(components == 1)
-    return np.array(connected)
+        is_connected.append(components == 1)
+    return np.array(is_connected)
 
 
 def _entries(A: Matrix) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
@@ -163,5 +191,8 @@ def _subsets(n: int) -> np.ndarray:
 
     The last node is never marked, so that each cut appears once.
     """
-    # Each row holds the binary digits of one number from 1 to 2^(n − 1) − 1.
-    return (np.arange(1, 2 ** (n - 1))[:, None] >> np.arange(n) & 1).astype(np.float64)
+    # Each row holds the binary digits of one number from 1 to 2^(n − 1) − 1, lowest digit first.
+    # For n = 3, the rows are [1, 0, 0], [0, 1, 0] and [1, 1, 0].
+    numbers = np.arange(1, 2 ** (n - 1))[:, None]
+    digits = (numbers >> np.arange(n)) & 1
+    return digits.astype(np.float64)
