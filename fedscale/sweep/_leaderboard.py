@@ -1,12 +1,12 @@
 """`fedscale benchmarks NAME --store`: tune and test a benchmark's baselines, and store them.
 
-The result is a `Baselines` file with one row per method. After the baselines themselves, `_Checks`
-adds controls (extra rows, such as centralized training), repeats two methods with twice the rounds,
-and repeats some searches with another seed.
+The baselines are the methods with which a benchmark compares new ones. `store` first tunes and
+tests them. `_Checks` then adds controls (extra rows, such as centralized training), repeats two
+methods with twice the rounds, and repeats some searches with another seed.
 
-Each stage is a `Plan`, the list of a sweep's runs. `running.run` trains them and returns an exit
-status, which is 0 on success. A benchmark normally starts its methods from their stored
-hyperparameters; `_without_stored` returns a copy that starts from the given values instead.
+Each of these stages is a sweep. `_plan` lists its runs, `running.run` trains them, and `_collect`
+reads their results into a `Baselines` object, a table with one row per method. That object is
+finally written to the benchmark's file.
 """
 
 from __future__ import annotations
@@ -55,21 +55,27 @@ def store(
     Raises:
         ConfigError: The input is invalid; no run has started.
     """
-    # `plan.sweep.methods` has the methods' names, and `plan.base` is the first one's configuration.
-    plan = _plan(benchmark._without_stored(), methods, request, stage="baselines")
-    _check_storable(benchmark, plan)
-    methods_by_name = dict(zip(plan.sweep.methods, methods, strict=True))
-    checks = _Checks(benchmark, methods_by_name, request, simplest=plan.base)
+    # A benchmark normally starts its methods from their stored tuned hyperparameters.
+    # `_without_stored` returns a copy that ignores them.
+    full_plan = _plan(benchmark._without_stored(), methods, request, stage="baselines")
+    _check_storable(benchmark, full_plan)
+    # A plan has the methods' names in `sweep.methods`, and the first one's configuration in `base`.
+    methods_by_name = dict(zip(full_plan.sweep.methods, methods, strict=True))
+    checks = _Checks(benchmark, methods_by_name, request, simplest=full_plan.base)
+
+    plan = full_plan
     earlier_results = None
     if only:
         trained = _select_methods(methods_by_name, only)
-        earlier_results = _kept_baselines.load(benchmark, plan, trained)
+        # `load` raises ConfigError if the stored results of the other methods are out of date.
+        earlier_results = _kept_baselines.load(benchmark, full_plan, trained)
         plan = _plan(
             benchmark._without_stored(), list(trained.values()), request, stage="baselines"
         )
         if others := ", ".join(name for name in methods_by_name if name not in trained):
             print(f"keeping the stored results of {others}")
 
+    # The exit status is 0 on success. In a dry run, `run` only prints the plan and its cost.
     if status := running.run(plan):
         return status
     if request.dry_run:
@@ -92,7 +98,7 @@ def store(
 
 
 class _IncompleteError(Exception):
-    """A sweep has been interrupted or has failed, and has said so."""
+    """Carries the exit status of a failed or interrupted sweep, which has printed its reason."""
 
     def __init__(self, status: int) -> None:
         super().__init__(status)
@@ -103,8 +109,8 @@ class _IncompleteError(Exception):
 class _Checks:
     """The sweeps that show whether a ranking can be trusted.
 
-    Each `add_` method takes the results so far (`stored`), trains only what they lack, and returns
-    them with its additions. They already include some checks if `--only` has kept earlier results.
+    Each `add_` method takes the results so far, and returns them with the results of its check. It
+    trains only what is missing, because `--only` may have kept the checks of an earlier command.
 
     Attributes:
         sources: Each baseline as the user gave it, such as "fedavg" or a class, by its name.
@@ -118,31 +124,35 @@ class _Checks:
     simplest: RunConfig
 
     def describe(self, baselines: Plan) -> str:
-        """Say how much these sweeps add to the estimate for the `baselines`."""
+        """Say how much these sweeps add to a dry run's cost estimate for the plan `baselines`."""
         names = [control.name for control in _controls.controls(self.simplest, baselines.metric)]
         trials = self.request.tune
         seeds = len(self.request.seeds)
-        # The costs count runs of the benchmark's length.
-        estimated = len(baselines.sweep.methods) * (trials + seeds)
-        controls = len(names) * (trials + seeds)
-        doubled_methods = min(2, len(self.sources))  # The simplest and the best
-        doubled_budget = doubled_methods * 2 * seeds
-        second_searches = min(_second_search.ROWS, len(self.sources)) * trials
-        added = controls + doubled_budget + second_searches
+        # The unit of cost is one run with the benchmark's number of rounds. A baseline or a control
+        # needs one run per tuning trial, and then one test run per seed.
+        row_cost = trials + seeds
+        estimated = len(baselines.sweep.methods) * row_cost
+        controls_cost = len(names) * row_cost
+        # The simplest and the best method repeat their test runs, each at twice the cost.
+        doubled_methods = min(2, len(self.sources))
+        doubled_cost = doubled_methods * 2 * seeds
+        # Up to `ROWS` methods repeat their trials, without test runs.
+        second_search_cost = min(_second_search.ROWS, len(self.sources)) * trials
+        added = controls_cost + doubled_cost + second_search_cost
         return (
             f"the estimate covers the baselines; the controls ({', '.join(names)}), the doubled "
             f"budget and the second searches add up to {100 * added / estimated:.0f} % more rounds"
         )
 
     def add_controls(self, stored: Baselines) -> Baselines:
-        """Tune and test the controls, and note those that the benchmark does not allow."""
+        """Add a row for each control to the results `stored`, or a note on why it has none."""
         if stored.controls:
             return stored
         notes = []
-        # A control is a `method` with `changes` to the experiment, and with its own starting values
-        # (`start`) and search `ranges`.
-        steps = _controls.equal_steps(stored, self.simplest)
-        for control in _controls.controls(self.simplest, stored.metric, steps):
+        # With this many steps per round, centralized training sees as many samples as all clients
+        # of the simplest baseline together.
+        centralized_steps = _controls.equal_steps(stored, self.simplest)
+        for control in _controls.controls(self.simplest, stored.metric, centralized_steps):
             # FedAvg with label counts is the only control that is also a method of its own.
             if control.method == "fedavg_prior" and control.method in self.sources:
                 continue  # It already has a row as a baseline.
@@ -150,6 +160,7 @@ class _Checks:
             try:
                 plan = self._plan_control(control)
             except ConfigError as error:
+                # The message has the form "cause; remedy".
                 cause, _, _remedy = str(error).partition(";")
                 notes.append(f"The control {control.name!r} cannot run here ({cause}).")
                 continue
@@ -159,31 +170,40 @@ class _Checks:
             elif status:
                 raise _IncompleteError(status)
             else:
-                results = _collect(plan, self.benchmark, stored.command)
-                stored = stored.joined(control.row(results))
+                # The results have one row, which is named after the control's method. `row` gives
+                # it the control's own name, and `joined` appends it to the table.
+                control_results = _collect(plan, self.benchmark, stored.command)
+                stored = stored.joined(control.row(control_results))
         return replace(stored, notes=notes)
 
     def _plan_control(self, control: _controls.Control) -> Plan:
         """Return a control's sweep; raise ConfigError if it does not suit the benchmark."""
         from fedscale.sweep.tune_runner import load_problems
 
+        # A control trains a `method` with its own starting hyperparameters (`start`), further
+        # search `ranges`, and `changes` to the experiment, such as an IID partition.
         benchmark = self.benchmark._without_stored({control.method: control.start})
         benchmark = benchmark._with_ranges(control.method, control.ranges)
+        # A method that is not among the baselines is a built-in one, so its name is enough.
         source = self.sources.get(control.method, control.method)
         request = replace(self.request, overrides=control.changes)
         plan = _plan(benchmark, [source], request, stage=control.key)
         # Loading the data checks that the partition and the model accept the control's settings.
-        load_problems([TuningPlan.of(plan).base], StopHandler(Console()))
+        # The check uses the configuration of the tuning trials, which hold out validation data.
+        trial_config = TuningPlan.of(plan).base
+        load_problems([trial_config], StopHandler(Console()))
         return plan
 
     def add_doubled_budget(self, stored: Baselines) -> Baselines:
-        """Train the simplest and the best method for twice as many rounds."""
-        best = _baselines.best_method(stored.rows(stored.methods).scores, stored.mode)
+        """Add the scores of the simplest and the best method after twice as many rounds."""
+        scores_without_controls = stored.rows(stored.methods).scores
+        best = _baselines.best_method(scores_without_controls, stored.mode)
         checked = dict.fromkeys([self.simplest.method, best])  # These may be the same method.
-        doubled = dict(stored.doubled)
+        doubled = dict(stored.doubled)  # It maps a method's name to its score for each seed.
         if names := [name for name in checked if name not in doubled]:
             rounds = 2 * self.simplest.rounds
             print(f"doubling the budget: {' and '.join(names)} with {rounds} rounds")
+            # The methods keep the hyperparameters that tuning has just found.
             tuned = self.benchmark._without_stored({name: stored.tuned(name) for name in names})
             request = replace(self.request, tune=0, overrides={"rounds": rounds})
             methods = [self.sources[name] for name in names]
@@ -194,7 +214,11 @@ class _Checks:
         return replace(stored, doubled={name: doubled[name] for name in checked})
 
     def add_second_searches(self, stored: Baselines) -> Baselines:
-        """Tune three methods again, and record their gains on validation data."""
+        """Tune up to three methods again, and add their gains to the results `stored`.
+
+        A gain is the amount by which the second search's best validation score beats the first's.
+        """
+        # These are the simplest method, and the best and the worst of the others.
         checked = _second_search.checked_methods(stored)
         gains = dict(stored.second_gains)
         if names := [name for name in checked if name not in gains]:
@@ -210,8 +234,8 @@ class _Checks:
 
 def _check_storable(benchmark: Benchmark, plan: Plan) -> None:
     """Raise ConfigError if the methods' protocols differ, or if the file cannot be written."""
-    for run in plan.every:
-        # The conditions are the settings that define the experiment.
+    for run in plan.every:  # These are the configurations of the planned runs.
+        # `conditions` returns the settings that define the experiment, which all rows must share.
         if conditions(run) != conditions(plan.base):
             raise ConfigError(
                 f"method={run.method}: its protocol differs from that of {plan.base.method}, so "
@@ -243,25 +267,30 @@ def _plan(benchmark: Benchmark, methods: Sequence[Any], request: Request, stage:
     if request.tune:
         name += "-tuned"
     sweep = Sweep(methods, name=name, tune=request.tune, benchmark=benchmark)
-    # Results record a benchmark's name as their `scale`.
+    # The results of a benchmark's sweep have the benchmark's name in their `scale` column.
     request = replace(request, scale=benchmark.name, benchmark=benchmark)
     plan = Plan.make(sweep, replace(request, objective=benchmark.objective))
-    # This is the column of the task's usual score, such as `accuracy_mean`.
-    score = plan.base.task.main_measure.mean
-    if not benchmark.objective and plan.metric != score:
-        # A personalized method has made the local score the default, but all rows of a
-        # leaderboard must have the same objective, whichever methods are trained.
-        return Plan.make(sweep, replace(plan.request, objective=score))
-    return plan
+    if benchmark.objective:
+        return plan
+
+    # Without an objective, the plan chooses the `metric` by which it ranks runs. This is the task's
+    # usual score, such as `accuracy_mean`, unless the sweep has a personalized method. The stages
+    # train different methods but must all use one metric, so the usual score is enforced.
+    usual_score = plan.base.task.main_measure.mean
+    if plan.metric == usual_score:
+        return plan
+    return Plan.make(sweep, replace(plan.request, objective=usual_score))
 
 
 def _collect(plan: Plan, benchmark: Benchmark, command: str) -> Baselines:
     """Read the results of a finished sweep."""
     where = {"run_id": list(plan.run_ids)}
+    # These DataFrames have one row per run, per round of a run, and per evaluation of a client.
     runs = reading.load(plan.folder, "runs", where)
     rounds = reading.load(plan.folder, "rounds", where)
     clients = reading.load(plan.folder, "clients", where)
     run_rows = {(row["method"], row["seed"]): row for row in runs.to_dict("records")}
+    # This Series has the final score of each completed run, by run ID.
     final_scores = _finals.final_values(rounds, [plan.metric])[plan.metric]
 
     scores: dict[str, list[float | None]] = {}
@@ -271,7 +300,8 @@ def _collect(plan: Plan, benchmark: Benchmark, command: str) -> Baselines:
             run = run_rows[method, seed]
             run_id = run["run_id"]
             run_rounds = rounds[rounds["run_id"] == run_id]
-            # With early stopping, a run reports its best round instead of its last.
+            # A run reports its last round or, with early stopping, its best one. `until_best` keeps
+            # one row for each round from 1 up to that round, so their count is the round's number.
             reported_round = len(_finals.until_best(run_rounds))
             is_reported = (clients["run_id"] == run_id) & (clients["round"] == reported_round)
             encoded_runs.append(_baselines.encode_run(run, run_rounds, clients[is_reported]))
@@ -288,7 +318,8 @@ def _collect(plan: Plan, benchmark: Benchmark, command: str) -> Baselines:
         ranges={key: str(axis) for key, axis in benchmark._shared_ranges.items()},
         seeds=list(plan.request.seeds),
         scores=scores,
-        doubled={},
+        doubled={},  # `_Checks.add_doubled_budget` fills this in.
+        # A selection describes the search of one method, and the hyperparameters that it chose.
         selections={selection.name: asdict(selection) for selection in tuning.read(plan.folder)},
         runs=encoded_runs,
     )

@@ -3,9 +3,9 @@
 `run` handles `--dry-run` and `--download` itself. Otherwise, `_run_stages` tunes and trains, and
 `_report_outcome` prints the results or, if the sweep was cut short, how to resume it.
 
-A `Plan` lists the sweep's runs, and its `request` holds the options; `request.typed` is true on the
-command line. `plan.every` gives the configurations that stand for all runs, and `plan.reasons`
-collects the explanations of failures by run ID.
+A `Plan` lists the sweep's runs, and its `request` holds the user's options. With `--tune`, there is
+also a `TuningPlan`, which holds the hyperparameter searches on validation data. The best values of
+a search are its winner, and the runs of the `Plan` then test the winners.
 """
 
 from __future__ import annotations
@@ -54,18 +54,19 @@ def run(plan: Plan) -> int:
     """
     from fedscale.sweep import _fetching
 
-    # The stored baselines of the benchmark, or None if the report does not show them.
-    stored = _stored.comparable(plan)
-    plan.notes += (*_stored.notes(plan, stored), *_winner_notes(plan))
+    # These are the benchmark's stored baselines, or None if the report does not show any.
+    baselines = _stored.comparable(plan)
+    plan.notes += (*_stored.notes(plan, baselines), *_winner_notes(plan))
+
+    # Slurm may requeue a job, and each execution of the job is an `Attempt`. If an earlier attempt
+    # has already discarded the old results for `--fresh`, `adjust` turns that option off.
     run_ids = plan.run_ids or [plan.base.run_id]  # A search has not chosen its runs yet.
-    # An attempt is one execution of a Slurm job. If the job was requeued after it had applied
-    # `--fresh`, `adjust` turns that option off.
     plan.attempt = Attempt.of(plan.folder, plan.request, run_ids)
     plan.request = plan.attempt.adjust(plan.request)
     tuning = TuningPlan.of(plan) if plan.request.tune else None
 
     # Notebooks store all output, so use plain text without HTML or terminal control codes.
-    terminal = False if in_notebook() else None
+    terminal = False if in_notebook() else None  # With None, Rich detects the terminal itself.
     console = Console(
         soft_wrap=True, markup=False, emoji=False, force_jupyter=False, force_terminal=terminal
     )
@@ -75,16 +76,18 @@ def run(plan: Plan) -> int:
             console.print(note)
         return 0
     if plan.request.download:
+        # `every` has the configurations of a plan's unfinished runs, and examples from its search
+        # space if it has one.
         runs = list(plan.every)
         if tuning:
             runs += tuning.every
         _fetching.download(runs, console)
         return 0
-    return _run_stages(plan, tuning, stored, console)
+    return _run_stages(plan, tuning, baselines, console)
 
 
 def _run_stages(
-    plan: Plan, tuning: TuningPlan | None, stored: Baselines | None, console: Console
+    plan: Plan, tuning: TuningPlan | None, baselines: Baselines | None, console: Console
 ) -> int:
     """Tune if that was requested, train the planned runs and report; return the exit status."""
     from fedscale.report import _objective
@@ -96,27 +99,32 @@ def _run_stages(
 
         legends.update_legend(plan.folder, plan.request.labels, plan.request.colors)
     stop = StopHandler(console)
-    # `tuning` holds the validation runs, and `plan` the test runs. When the searches have ended,
-    # their winners replace the untuned runs in `plan`.
+    # The final message reports the progress of the plan that was running when the sweep ended.
     current_plan = tuning or plan
 
     def test_winners(runner: TuneRunner) -> Stages:
-        """Yield the groups of test runs for Ray Tune; this is called only if tuning has winners."""
+        """Yield the test runs, in groups that Ray Tune trains one after another.
+
+        `tuning_stage.tune` calls this after it has replaced the untuned runs in `plan` by those of
+        the winners. It does not call this if tuning was interrupted or found no winner.
+        """
         nonlocal current_plan
         current_plan = plan
         with _unfinished_runs(plan, console):
             yield from runner._stages()
 
     try:
-        # In this block, termination signals raise KeyboardInterrupt and the results folder is
-        # locked. Tuning enters its Ray session into `session`, which keeps it for the test runs.
-        with stop.immediate(), plan.only_writer(), ExitStack() as session:
-            # Later reports read the ranking metric, the baselines and the tuned values from the
-            # folder.
+        with (
+            stop.immediate(),  # Termination signals raise KeyboardInterrupt.
+            plan.only_writer(),  # The results folder is locked against other sweeps.
+            ExitStack() as session,  # It keeps Ray connected from tuning until the test runs end.
+        ):
+            # Later reports read these from the results folder: the metric that ranks the runs, the
+            # baselines, and the values that the methods have inherited from earlier tuning.
             _objective.save(plan.folder, plan.ranking)
-            _stored.save(plan.folder, stored)
+            _stored.save(plan.folder, baselines)
             _inherited.write(plan.folder, list(_inherited_values(plan)))
-            plan.attempt.begin()
+            plan.attempt.begin()  # A requeued job will see that this attempt has started.
             _print_notes(plan, console)
             if tuning:
                 tuning_stage.tune(tuning, plan, console, stop, session, test_winners)
@@ -140,25 +148,30 @@ def _report_outcome(
 ) -> int:
     """Print how a sweep ended while it was running `current_plan`; return the exit status."""
     first_plan = tuning or plan
-    resume_command = _resume_command(plan, has_started=bool(first_plan.started))
-    # `plan.untested` has a message for each grid point whose search found no working values.
+    has_started = bool(first_plan.started)  # `started` has the IDs of the runs that were launched.
+    resume_command = _resume_command(plan, has_started)
+    # A search fails if none of its trials succeeds. It then has no winner to test, and leaves a
+    # message in `plan.untested`.
     for line in plan.untested:
         console.print(line)
+    has_failed_search = bool(plan.untested)
+    ended_in_tuning = current_plan is not plan
+
     if stop.requested:
         _report_stop(plan, current_plan, console, resume_command)
         return STOPPED
-    ended_in_tuning = current_plan is not plan
-    if ended_in_tuning:
-        if not plan.untested:  # The searches are incomplete, not failed, so resuming may help.
-            _report_stop(plan, current_plan, console, resume_command)
+    if ended_in_tuning and has_failed_search:
+        return FAILED
+    if ended_in_tuning:  # The searches are only incomplete, so resuming may help.
+        _report_stop(plan, current_plan, console, resume_command)
         return FAILED
     status = _report_results(plan, console, resume_command)
-    return FAILED if plan.untested else status
+    return FAILED if has_failed_search else status
 
 
 def _resume_command(plan: Plan, has_started: bool) -> str:
     """Return what the user must type or call to resume the sweep."""
-    if plan.request.typed:
+    if plan.request.typed:  # The sweep was started from the command line.
         # Once runs have started, `--fresh` has discarded the old results and must not be repeated.
         return build_resume_command(fresh=plan.request.fresh and not has_started)
     return "run()" if in_notebook() else "run the script again"
@@ -168,7 +181,7 @@ def _report_stop(plan: Plan, current_plan: Plan, console: Console, resume_comman
     """Print how far a sweep got. `current_plan` is `plan`, or the plan of its validation runs."""
     completed = reading.completed_run_ids(current_plan.request.results, current_plan.sweep.name)
     num_completed = len(completed & current_plan.run_ids)
-    for reason in plan.reasons.values():
+    for reason in plan.reasons.values():  # `reasons` maps the IDs of failed runs to their errors.
         console.print(reason)
     kind = "runs" if current_plan is plan else "validation runs"
     console.print(f"stopped; {num_completed} of {current_plan.count} {kind} are complete")
@@ -176,7 +189,7 @@ def _report_stop(plan: Plan, current_plan: Plan, console: Console, resume_comman
 
 
 def _winner_notes(plan: Plan) -> tuple[str, ...]:
-    """Return a line with the tuned values of each winner from which `--from` starts."""
+    """Return lines that list the tuned values which `--from` takes from an earlier sweep."""
     winners = plan.request.winners
     if winners is None:
         return ()
@@ -184,27 +197,34 @@ def _winner_notes(plan: Plan) -> tuple[str, ...]:
 
 
 def _inherited_values(plan: Plan) -> Iterator[_inherited.Inherited]:
-    """Yield the results of earlier tuning from which the sweep's methods and references start."""
+    """Yield the results of earlier tuning from which the sweep's methods start.
+
+    They come from the sweep that `--from` names, or else from the benchmark's stored baselines.
+    Each item has a row's name, its source in words, and the `Selection` that describes the search.
+    """
     sweep = plan.sweep
-    winners = plan.request.winners  # Those of the sweep that `--from` names, or None
+    winners = plan.request.winners  # This is None without `--from`.
     benchmark = plan.request.benchmark
-    stored = None
+    baselines = None
     if benchmark and benchmark._starts_tuned:  # Methods start from its baselines' tuned values.
-        stored = benchmark._stored()
-    # A reference is a baseline with a label; the sweep's other methods have the label "".
+        baselines = benchmark._stored()
+
+    # Besides its methods, a sweep may have references, which are extra rows for comparison.
+    # `references` maps the label of each to (method, overrides). Ordinary methods have no label.
     labelled_methods = [(method, "") for method in sweep.methods]
     labelled_methods += [(method, label) for label, (method, _) in sweep.references.items()]
     for method, label in labelled_methods:
-        name = label or method
+        row_name = label or method
         if winners:
             source = f"the sweep {winners.name}"
             # `_algorithms` maps the name of a custom method to its definition.
             definition = sweep._algorithms.get(method, method)
+            # A method has several winners if it was tuned under several conditions.
             for winner in winners.candidates(definition, label):
-                yield _inherited.Inherited(name, source, winner.selection)
-        elif stored and method in stored.selections:
-            selection = Selection(**stored.selections[method])
-            yield _inherited.Inherited(name, "the benchmark", selection)
+                yield _inherited.Inherited(row_name, source, winner.selection)
+        elif baselines and method in baselines.selections:
+            selection = Selection(**baselines.selections[method])
+            yield _inherited.Inherited(row_name, "the benchmark", selection)
 
 
 def _subset_notes(plan: Plan) -> list[str]:
@@ -221,13 +241,16 @@ def _unfinished_runs(plan: Plan, console: Console) -> Iterator[None]:
     Afterwards, their small result files are combined into larger ones. The caller must hold the
     lock on the results folder.
     """
-    plan.ledger.pack(console)  # Combine any small files that a killed sweep has left.
-    plan.skip_completed(console)
+    # The ledger manages the saved results. `pack` combines the small files, which a killed sweep
+    # may have left.
+    plan.ledger.pack(console)
+    plan.skip_completed(console)  # `plan.grid` now has only the unfinished runs, with their labels.
     if plan.request.train:  # Otherwise, the sweep only reports completed runs.
-        # With GPUs, the estimate is printed once it is known how many runs share one.
-        has_gpus = gpu_share(plan.base.gpus_per_worker) and sessions.local_gpus()
-        estimate = [] if has_gpus else duration.expected(plan)
-        for line in (*downloads.pending(run for run, _ in plan.grid), *estimate):
+        # With GPUs, the duration is estimated later, when it is known how many runs share a GPU.
+        uses_gpus = gpu_share(plan.base.gpus_per_worker) and sessions.local_gpus()
+        duration_lines = [] if uses_gpus else duration.expected(plan)
+        download_lines = downloads.pending(config for config, _ in plan.grid)
+        for line in (*download_lines, *duration_lines):
             console.print(line)
     try:
         yield
@@ -244,12 +267,14 @@ def _report_results(plan: Plan, console: Console, resume_command: str) -> int:
         if plan.request.typed:
             from fedscale.report.dispatch import report_of
 
+            # `report` prints the sweep's table, saves its files and returns their paths.
             report = report_of(sweep.name, sweep.report)
             written += report(plan.request.results, sweep.name)
     except files.StoreError as error:  # for example, a full disk
         console.print(f"the table and figure could not be created: {error}")
-        runs = plan.recorded()
+        runs = plan.recorded()  # This reads the same table, but returns an empty one on failure.
     status = _report_problems(plan, runs, console, resume_command)
+    # These warnings name the settings that made no difference to the results.
     no_effect = _no_effect.warnings(plan.folder, plan.run_ids)
     # `plan.findings` has the summary lines of a finished search.
     for line in dict.fromkeys([*plan.findings, *no_effect, *_transport_notes(plan)]):
@@ -267,12 +292,13 @@ def _transport_notes(plan: Plan) -> list[str]:
     """Return a note on runs in which optimal transport only averaged the prompts or collapsed."""
     from fedscale.report import _transport
 
+    # Unlike `plan.every`, `plan.full_grid` includes the runs that were already complete.
     configs = [*plan.every, *(config for config, _ in plan.full_grid)]
     if not any(isinstance(config.merge, OT) for config in configs):
         return []
     try:
         rounds = reading.load(plan.folder, "rounds", {"status": "completed"})
-    except files.StoreError:  # The summary has reported unreadable results.
+    except files.StoreError:  # The sweep's summary reports unreadable results.
         return []
     return _transport.notes(rounds[rounds["run_id"].isin(plan.run_ids)])
 
@@ -291,7 +317,8 @@ def _next_command(plan: Plan) -> str:
         flags += f" --results {shlex.quote(results)}"
     if scale != "offline" and not plan.request.benchmark:
         flags += f" --scale {scale}"
-    # The advice may offer several commands, as in "fedscale sweep a, or fedscale sweep b".
+    # The advice may offer several commands, as in "fedscale sweep a, or fedscale sweep b". The
+    # flags are inserted after the sweep's name in each of them.
     command_start = r"fedscale sweep \w+(?= |, or |$)"
     return re.sub(command_start, lambda match: match[0] + flags, plan.sweep.advice)
 
@@ -309,7 +336,9 @@ def _report_problems(plan: Plan, runs: pd.DataFrame, console: Console, resume_co
     for run_id in sorted(missing):
         reason = plan.reasons.pop(run_id, "") or "not started"
         console.print(f"{run_id}: {reason}")
-    for subject, reason in plan.reasons.items():  # The remaining ones, such as ABORTED
+    # Each reason above was removed from `plan.reasons` when it was printed. The rest may concern
+    # more than one run: the key `ABORTED` holds an error that ended the whole sweep.
+    for subject, reason in plan.reasons.items():
         console.print(f"{subject}: {reason}")
 
     is_incomplete = bool(missing) or ABORTED in plan.reasons
@@ -319,7 +348,7 @@ def _report_problems(plan: Plan, runs: pd.DataFrame, console: Console, resume_co
     if is_incomplete or (is_unfinished | is_resumable).any():
         console.print(f"resume with: {resume_command}")
 
-    # Warnings about the dataset were already printed before training.
+    # `omit_reported` removes the warnings about the dataset, which were printed before training.
     warnings = [omit_reported(text) for text in planned["warnings"].dropna()]
     counts = Counter(warning for warning in warnings if warning)
     for warning, count in sorted(counts.items()):
@@ -338,9 +367,11 @@ def _report_unsuccessful_runs(plan: Plan, unsuccessful: pd.DataFrame, console: C
     logged = _logs.logged_runs(plan.folder) & plan.run_ids
     for _, row in unsuccessful.iterrows():
         run_id = row["run_id"]
+        # A reason may be saved with the run's results, noted by this process, or both.
         noted_reason = plan.reasons.pop(run_id, "")
         reason = row["reason"] or noted_reason
-        # If the run stopped at a breakpoint, only the noted reason says how to rerun it alone.
+        # `NO_TERMINAL` is the error of a run that called `breakpoint()` or `input()`. Its noted
+        # reason is preferred, because it includes the command that repeats the run alone.
         if NO_TERMINAL in noted_reason:
             reason = noted_reason
         status = row["status"].replace("running", "unfinished")
