@@ -1,19 +1,18 @@
 """Evaluate the clients' models and their average without gathering all clients in one process.
 
-Each worker calls `Evaluator.clients`, which returns per-client reports and a `Summary`. One worker
-then calls `Evaluator.population` to combine the summaries. `rows.evaluation_columns` turns both
-results into table columns. In a report, "score" is the task's main metric, "score_own" is that
-metric on data like the client's own, and "notes" has all further metrics by name.
+Each worker calls `Evaluator.clients`, which returns reports with per-client metrics, and a
+`Summary`. One worker then calls `Evaluator.population`, which combines the summaries and scores the
+averaged model. `rows.evaluation_columns` turns both results into table columns.
 
-The clients' models are usually evaluated together, as a `Block` of arrays with a row per client. A
-run's `Algorithm` (a method in ordinary PyTorch) may instead choose an `nn.Module` for each client,
-which `module_of` returns. Unseen clients never train. Natural clients are those that the dataset
-itself defines. Models are ragged if they differ in size, such as in their number of prompts.
+The clients' models are evaluated in one of two ways:
 
-The `ModelReader` gets the models from a `store`, which keeps one `shared` model and the rows of the
-clients that differ from it. Its `eval_parameters` returns the parameters that replace the stored
-ones in evaluation, such as Ditto's personal model or a closed-form classifier; most methods have
-none. `model_entries` selects a block's parameters and buffers, without the method's other state.
+- Usually, they are stacked in a `Block`, a dict of arrays with one row per client, and are
+  evaluated together by `_stacked_report`.
+- A run's `Algorithm`, which is a method written in ordinary PyTorch, may instead choose an
+  `nn.Module` for each client. `_module_report` evaluates these one at a time.
+
+Both ways lead to `Evaluator.report`. It scores the models on the shared test set or, with
+`data.local_test`, on samples that each client has held out from its own training data.
 """
 
 from __future__ import annotations
@@ -85,7 +84,7 @@ class Summary:
     Attributes:
         moments: the mean and variance of the models of all of the worker's clients.
         shared_score: the score of the shared model if all of those clients use it, otherwise None.
-        prompts: the prompts of the evaluated clients.
+        prompts: the soft prompts of the evaluated clients, with one item per group of clients.
         deployed: the evaluated clients' closed-form classifiers, if a metric compares them.
         outcome: how an algorithm's trained and evaluated models differ from the initial one.
     """
@@ -97,15 +96,17 @@ class Summary:
     outcome: Outcome = field(default_factory=Outcome)
 
 
+def _first_client() -> np.ndarray:
+    """Return the array [0], the client ID with which the averaged model is passed to hooks."""
+    return np.arange(1)
+
+
 class Evaluator:
     """Evaluates a worker's clients on the test samples of one round.
 
-    `clients` and `population` evaluate stacked parameters. They build on `report` and
-    `shared_metrics`, which accept any `Models`.
-
     Attributes:
         held_out: scores each client on its own samples under `data.local_test`; otherwise None.
-        personal: whether the models are personal, so that `data.local_test` skips the global test.
+        personal: whether the method is personalized, so that each client has a model of its own.
         algorithm: calls the hooks of the run's `Algorithm`; None if the run has none.
         module_of: maps a client ID to the module that the algorithm chooses for it, and to the
             `Activity` of that hook call. It is None if stacked parameters are evaluated instead.
@@ -126,7 +127,13 @@ class Evaluator:
     ) -> None:
         """Select the round's test samples: `data.eval_size` of them, or all in the final round.
 
-        `stops` makes this round the final one.
+        Args:
+            reader: reads the clients' models from the worker's store.
+            inputs, labels: the whole test set.
+            round: the round that has just ended.
+            algorithm: calls the hooks of the run's `Algorithm`, if it has one.
+            uses_all_samples: whether to use the whole test set even before the final round.
+            stops: whether the run stops early, which makes this round the final one.
         """
         self.reader = reader
         self.context = reader.context
@@ -142,21 +149,24 @@ class Evaluator:
         if self.run.data.client_splits.local_test:
             self.held_out = HeldOutEvaluator(self.context, labels)
         self.module_of = None
+        # An algorithm evaluates separately if its hooks, such as `eval_model`, give each client a
+        # model other than the global one.
         if algorithm and algorithm.algorithm._evaluates_separately:
             self.module_of = algorithm.evaluation(round, self._state_of)
 
         self.tests = self._test_samples(inputs, labels, use_all=self.is_last or uses_all_samples)
         self.weights = None
-        counts = self.run.task.targets_per_sample(self.tests.labels)
-        if counts is not None:
-            self.weights = (counts.double() / counts.double().mean()).numpy()
+        token_counts = self.run.task.targets_per_sample(self.tests.labels)
+        if token_counts is not None:
+            self.weights = (token_counts.double() / token_counts.double().mean()).numpy()
 
     def _test_samples(
         self, inputs: Tensor | OnDemand, labels: Tensor, use_all: bool
     ) -> EvaluationSet:
         """Return the whole test set, or this round's random sample of it."""
         classes = self.dataset.test.labels
-        # The owner of each test sample is used only if the partition keeps the natural clients.
+        # A dataset may define its own (natural) clients, and then gives each test sample's client,
+        # or −1 if it is unknown. This is of use only if the run's clients are those same clients.
         clients = self.dataset.test.clients
         if clients is None or not self.run.data._keeps_natural_clients or clients.max() < 0:
             clients = None
@@ -164,8 +174,8 @@ class Evaluator:
         if use_all or not 0 < size < len(labels):
             return EvaluationSet(inputs, labels, classes, clients)
 
-        stream = self.run.stream("evaluation", self.round)
-        rows = np.sort(stream.choice(len(labels), size, replace=False))
+        rng = self.run.stream("evaluation", self.round)  # It is the same on all workers.
+        rows = np.sort(rng.choice(len(labels), size, replace=False))
         index = torch.from_numpy(rows)
         return EvaluationSet(
             inputs=select_inputs(inputs, index),
@@ -182,12 +192,15 @@ class Evaluator:
         the metrics over all clients.
         """
         reader = self.reader
+        # The store keeps one `shared` model, and separate rows for the clients that differ from it.
         store = reader.store
         reports = []
         summary = Summary()
         if self.algorithm:
-            # The outcome records which tensors have changed, for warnings about untrained ones.
+            # `seen` records which tensors training has changed on this worker. `_module_report`
+            # fills in `evaluated`, and `population` uses both to warn about untrained tensors.
             summary.outcome = replace(self.algorithm.outcomes.seen, evaluated={})
+        # Models are ragged if they differ in size, such as in their number of soft prompts.
         is_ragged = blocks.is_ragged(store.shared)
         all_equal = reader.all_equal and len(ids) > 0
 
@@ -196,24 +209,35 @@ class Evaluator:
         for chunk in chunks:
             read_ids = chunk[:1] if all_equal else chunk
             block = store.read(read_ids, reader.names)
+            # Some methods evaluate other parameters than the stored ones, such as Ditto's personal
+            # model or a closed-form classifier. For most methods, this dict is empty.
             eval_overrides = reader.eval_parameters(read_ids, block)
-            if self.module_of:
-                reports += [self._module_report(client, summary) for client in chunk.tolist()]
-            else:
-                report = self._stacked_report(chunk, model_entries(block | eval_overrides))
-                report["notes"] |= self._hook_columns(chunk, block | eval_overrides, all_equal)
-                reports.append(report)
-            # The consensus metrics compare the prompts, and need the true lengths of padded ones.
+            reports += self._group_reports(chunk, block | eval_overrides, summary, all_equal)
+
+            # `population` compares the clients' soft prompts. For ragged models, it needs all of
+            # `model_entries`: the parameters, the buffers and the true lengths of padded arrays.
             names = model_entries(block) if is_ragged else block.keys() & {"prompts"}
             summary.prompts.append(as_rows({name: block[name] for name in names}, chunk))
             if overrides_hook(self.run.head, "measure"):  # It compares the clients' classifiers.
                 summary.deployed.append(as_rows(eval_overrides, chunk))
 
         if all_equal:
-            summary.shared_score = float(reports[0]["score"][0])
+            summary.shared_score = float(reports[0]["score"][0])  # Every client has this score.
         elif not is_ragged and count_honest(self.run, store.clients):
+            # The moments leave out Byzantine clients, so they need at least one honest client.
             summary.moments = reader.moments()
         return reports, summary
+
+    def _group_reports(
+        self, ids: np.ndarray, block: Block, summary: Summary, all_equal: bool
+    ) -> list[dict[str, Any]]:
+        """Return one report for a group of stacked models, or one for each client's module."""
+        if self.module_of:
+            return [self._module_report(client, summary) for client in ids.tolist()]
+        # `model_entries` selects the parameters and buffers, without the method's other state.
+        report = self._stacked_report(ids, model_entries(block))
+        report["notes"] |= self._hook_columns(ids, block, all_equal)
+        return [report]
 
     def population(self, ids: np.ndarray, summaries: Sequence[Summary]) -> dict[str, Any]:
         """Combine the workers' partial evaluation results into metrics over all clients.
@@ -222,29 +246,42 @@ class Evaluator:
         clients' models. `ids` lists the evaluated clients.
         """
         store = self.reader.store
-        one_client = np.arange(1)  # The averaged model is passed to hooks as that of client 0.
         all_equal = all(summary.shared_score is not None for summary in summaries)
         prompts = _gather(ids, (summary.prompts for summary in summaries))
+        # "head_error" remains None unless the run has a closed-form classifier that measures it.
         result: dict[str, Any] = metrics.consensus_metrics(prompts) | {"head_error": None}
-        # The shared model is the mean, unless the clients' models turn out to differ below.
-        mean = {name: store.shared[name] for name in self.reader.names}
+        shared = {name: store.shared[name] for name in self.reader.names}
 
-        if blocks.is_ragged(store.shared):  # Models of different sizes have no average.
+        if blocks.is_ragged(store.shared):
+            # Models of different sizes have no average. If all clients use the shared model and
+            # were scored only on their held-out samples, the shared model is scored in its place.
             model = None
             if all_equal and self.held_out:
-                model = self._stacked(mean | self.reader.eval_parameters(one_client, mean))
+                model = self._stacked(shared | self.reader.eval_parameters(_first_client(), shared))
             return result | self.shared_metrics(model)
 
-        result["disagreement"] = 0.0
-        if not all_equal:
-            moments = self._combined_moments(summaries, shared=mean)
+        if all_equal:
+            mean = shared
+            result["disagreement"] = 0.0
+        else:
+            moments = self._combined_moments(summaries, shared)
             mean = moments.mean()
             result["disagreement"] = moments.disagreement
-        eval_overrides = self.reader.eval_parameters(one_client, mean)
+        return result | self._mean_model_metrics(mean, ids, summaries, all_equal)
+
+    def _mean_model_metrics(
+        self, mean: Block, ids: np.ndarray, summaries: Sequence[Summary], all_equal: bool
+    ) -> dict[str, Any]:
+        """Return the scores of the averaged model `mean`, and the other results that need it."""
+        eval_overrides = self.reader.eval_parameters(_first_client(), mean)
+        # A closed-form head measures how far the clients' classifiers are from that of the averaged
+        # model. `views` converts the arrays to tensors.
         deployed = _gather(ids, (summary.deployed for summary in summaries))
+        result: dict[str, Any] = {}
         result |= self.run.head.measure(blocks.views(deployed), blocks.views(eval_overrides))
 
         # After the last round, an algorithm gets warnings about tensors that it left untrained.
+        # `outcome.evaluated` says how far each evaluated tensor is from its initial value.
         outcome = Outcome.combine(summary.outcome for summary in summaries)
         if self.algorithm and self.is_last:
             checker = self.algorithm.outcomes
@@ -253,14 +290,16 @@ class Evaluator:
                 outcome.evaluated = checker.changes(state)
             result["warnings"] = checker.warnings(outcome)
 
-        # Finally, the averaged model is scored on the test set and on the unseen clients.
+        # Finally, the averaged model is scored on the test set and on the unseen clients, which are
+        # clients that never train.
         if self.module_of:
             model = self._stacked(mean | eval_overrides) if self._is_trained(mean) else None
             return result | self._module_metrics(model, outcome.evaluated)
-        if all_equal and not self.held_out:  # The clients' score is that of the averaged model.
+        if all_equal and not self.held_out:
+            # `clients` has already scored this same model on the test set, so its score is reused.
             return result | self.shared_metrics(None) | {"averaged": summaries[0].shared_score}
         if self.held_out and self.personal:  # Unseen clients have no personal model.
-            eval_overrides = self._reader_without_personal().eval_parameters(one_client, mean)
+            eval_overrides = self._reader_without_personal().eval_parameters(_first_client(), mean)
         return result | self.shared_metrics(self._stacked(mean | eval_overrides))
 
     def _reader_without_personal(self) -> ModelReader:
@@ -287,7 +326,8 @@ class Evaluator:
     def _is_trained(self, server_model: Block) -> bool:
         """Return whether an algorithm's server model has been trained enough to get a score.
 
-        In a personalized method, an untrained layer is a private one, so the model is incomplete.
+        In a personalized method, a parameter that the server has never changed is one that clients
+        keep private. The server's model is then incomplete, so all parameters must have changed.
         """
         has_changed = [
             not np.allclose(server_model[name], initial, rtol=1e-6, atol=0)
@@ -308,12 +348,15 @@ class Evaluator:
         data = self.run.data
         result: dict[str, Any] = {
             "measure": task.main_measure.name,
-            "images": len(self.all_labels),
+            "images": len(self.all_labels),  # The number of test samples, of any kind
             "averaged": None,
         }
+        # If clients hold out samples, two kinds of run are scored only on those: runs of a
+        # personalized method, and tuning runs, which set `data.validation`.
         skips_global_test = self.held_out and (self.personal or data.validation)
         if model is not None and not skips_global_test:
             raw_scores, _ = model.score(self.tests.inputs, self.tests.labels)
+            # `final_scores` completes metrics that depend on all test labels, such as R².
             scores = task.final_scores(raw_scores.numpy(), self.all_labels.numpy())
             result["averaged"] = float(self._mean_score(scores)[0])
         if self.held_out and data.client_splits.unseen_clients:
@@ -327,8 +370,9 @@ class Evaluator:
     def _module_metrics(self, model: Models | None, trained_changes: Changes) -> dict[str, Any]:
         """Return `shared_metrics` for an algorithm that chooses each client's module.
 
-        Unseen clients have no score if they get the initial value of a tensor that the other
-        clients have trained. `trained_changes` says which tensors those clients have changed.
+        `trained_changes` says how far each tensor of the training clients' modules is from its
+        initial value. If an unseen client's module still has the initial value of a tensor that
+        they have trained, that module is incomplete, and the unseen clients get no score.
         """
         untrained: list[str] = []
 
@@ -346,31 +390,39 @@ class Evaluator:
     def _changed_tensors(self, model: ModuleModel, activity: Activity) -> Changes:
         """Return how the tensors of a client's module differ from their initial values."""
         assert self.algorithm is not None
+        # The initial values include those of any models that the hook has created (`new_models`).
         return self.algorithm.outcomes.changes(model.module.state_dict(), activity.new_models)
 
     def _state_of(self, client: int) -> Block:
         return self.reader.store.read(np.array([client]))
 
     def _module_of_client(self, client: int) -> tuple[ModuleModel, Activity]:
-        """Return the module that an algorithm chooses for a client, and what else it did."""
+        """Return the module that an algorithm chooses for a client, and the hook's `Activity`.
+
+        The activity records what the hook did besides, such as logging values or fine-tuning.
+        """
         assert self.module_of and self.algorithm
         module, activity = self.module_of(client)
         model = ModuleModel(
             self.algorithm.models.factory,
             module,
             self._batch_size,
-            restores_generators=not self.algorithm.hooks.is_in_session,  # A session restores them.
+            # The global random generators must be restored after the module has run. In a session
+            # of hook calls, the session does so once at its end.
+            restores_generators=not self.algorithm.hooks.is_in_session,
         )
         return model, activity
 
     @cached_property
     def _batch_size(self) -> int:
-        like = blocks.views(self.context.initial_model)
-        return max(1, int(self.context.learner.scored_at_once(like, self.tests.inputs[:1])))
+        """The number of test samples per forward pass of a module."""
+        # The learner, which runs stacked models, derives it from an example model and input.
+        example = blocks.views(self.context.initial_model)
+        return max(1, int(self.context.learner.scored_at_once(example, self.tests.inputs[:1])))
 
     @cached_property
     def _metrics_hook(self) -> AlgorithmMetrics | None:
-        """Calls the algorithm's `metrics`, if it has that hook."""
+        """The object that calls the algorithm's `metrics` hook, or None without such a hook."""
         if not (self.algorithm and has_hook(type(self.algorithm.algorithm), "metrics")):
             return None
         tests = self.tests
@@ -379,7 +431,8 @@ class Evaluator:
         def samples_of(client: int) -> tuple[Tensor | OnDemand, Tensor] | None:
             if held_out is None:
                 return tests.inputs, tests.labels
-            return held_out._samples(client) if held_out.parts.held_out.sizes[client] else None
+            held_out_count = held_out.parts.held_out.sizes[client]
+            return held_out._samples(client) if held_out_count else None
 
         return AlgorithmMetrics(
             runner=self.algorithm,
@@ -395,14 +448,18 @@ class Evaluator:
         """Return the columns of an algorithm's `metrics` for the models in `block`."""
         if self._metrics_hook is None:
             return {}
-        models = self._metrics_hook.runner.models
+        models = self._metrics_hook.runner.models  # It converts arrays to the algorithm's modules.
         stacked = broadcast(model_entries(block), len(ids))
 
-        def model_of(place: int) -> torch.nn.Module:
-            rows = {name: values[place:] for name, values in stacked.items()}
-            return models.copy(models.state_dict(rows))  # `state_dict` reads the first row.
+        def model_of(position: int) -> torch.nn.Module:
+            """Return a module with the weights of the client `ids[position]`."""
+            # `state_dict` reads only the first row of each array, so the earlier rows are cut off.
+            rows = {name: values[position:] for name, values in stacked.items()}
+            return models.copy(models.state_dict(rows))
 
-        return self._metrics_hook.columns(ids, model_of, is_shared=all_equal and not self.held_out)
+        # If all clients have the same model and samples, one call of the hook may serve them all.
+        is_shared = all_equal and not self.held_out
+        return self._metrics_hook.columns(ids, model_of, is_shared=is_shared)
 
     def _module_report(self, client: int, summary: Summary) -> dict[str, Any]:
         """Return the test metrics of the module that an algorithm chooses for one client."""
@@ -410,16 +467,21 @@ class Evaluator:
         ids = np.array([client])
         models = self.algorithm.models
         model, activity = self._module_of_client(client)
+        # Record each tensor's largest change in any client's module. The final warnings and
+        # `_module_metrics` need these changes.
         if self.is_last or self.run.data.client_splits.unseen_clients:
             keep_largest(summary.outcome.evaluated, self._changed_tensors(model, activity))
 
         def payload() -> Payload:
+            # `complete` converts the module to a block with one row. The text names it in errors.
             block = models.complete(model.module, "the module from eval_model")
             return blocks.views(block, self.context.device)
 
         report = self.report(ids, model, which=np.zeros(1, int), payload=payload)
         report["prompts"] = blocks.prompt_counts(model_entries(self._state_of(client)))
-        report["effort"] = activity.effort
+        report["effort"] = activity.effort  # The cost of any fine-tuning in the hook
+        # The hook may have logged a name several times. The table of rounds gets the mean of those
+        # values from "notes", and the table of clients gets the last one from "latest".
         report["notes"] = report["notes"] | as_notes(activity.logged())
         report["latest"] = as_notes(activity.latest())
         if self._metrics_hook:
@@ -429,11 +491,14 @@ class Evaluator:
     def _latest_logs(self, ids: np.ndarray) -> dict[str, np.ndarray]:
         """Return what each of an algorithm's clients logged when it last trained, or NaN."""
         columns: dict[str, np.ndarray] = {}
+        # The entry `LOGS` has an encoded row for each client that has logged values. `rows` returns
+        # the IDs of those clients together with their rows.
         if self.algorithm and (stored := self.reader.store.rows(ids, [LOGS])):
             clients, encoded_logs = stored[LOGS]
             for client, row in zip(clients, encoded_logs, strict=True):
                 for name, value in self.algorithm.hooks.decode(row).items():
-                    columns.setdefault(name, np.full(len(ids), np.nan))[ids == client] = value
+                    column = columns.setdefault(name, np.full(len(ids), np.nan))
+                    column[ids == client] = value
         return columns
 
     def _stacked(self, block: Block) -> StackedModels:
@@ -447,8 +512,9 @@ class Evaluator:
 
     def _stacked_report(self, ids: np.ndarray, models: Block) -> dict[str, Any]:
         """Return the test metrics of a group of clients, evaluating identical models only once."""
-        # An array with a single row is shared by all clients. Of the others, `distinct` indexes one
-        # row per distinct model, and `which` gives each client's position in `distinct`.
+        # An array with a single row is shared by all clients, so only the others can differ. If
+        # three clients have the models A, B and A, `distinct` is [0, 1], the rows to evaluate, and
+        # `which` is [0, 1, 0], each client's index among those rows.
         private = {name: rows for name, rows in models.items() if len(rows) > 1}
         if private:
             distinct, which = find_distinct_models(private)
@@ -465,58 +531,81 @@ class Evaluator:
     def report(
         self, ids: np.ndarray, models: Models, which: np.ndarray, payload: Callable[[], Payload]
     ) -> dict[str, Any]:
-        """Return the test metrics of clients `ids`; `which` has each one's index in `models`.
+        """Return the test metrics of clients `ids`.
 
-        `payload` returns the models' stacked parameters, for tasks that generate text.
+        In the result, "score" is the task's main metric, and "score_own" is that metric on data
+        like the client's own. Both have one value per client. "notes" has all further metrics by
+        name, and "columns" has values that appear only in the table of clients.
+
+        Args:
+            ids: the evaluated clients.
+            models: their distinct models.
+            which: each client's index in `models`.
+            payload: returns the models' stacked parameters, for tasks that generate text.
         """
         report = self._scores(ids, models, which) | {"answers": None}
         columns = client_columns(self.run.data, self.context.partition, ids)
+        # A task that generates text also scores each model's answers. The report keeps the answers
+        # of the first client as examples.
         if score_answers := getattr(self.run.task, "score_answers", None):
             measures, examples = score_answers(self.context.learner, payload())
             report["notes"] |= {name: values[which] for name, values in measures.items()}
             report["answers"] = examples[which[0]]
+        # If the run has a data-poisoning attack, this adds the attack's success rate to "notes".
         add_success_rate(report, self.context, ids, models, which, self.tests.rows)
         return report | {"columns": columns | self._latest_logs(ids)}
 
     def _scores(self, ids: np.ndarray, models: Models, which: np.ndarray) -> dict[str, Any]:
         """Return the clients' scores and losses, on their held-out samples or on the test set."""
         if self.held_out:
+            # `held_out.report` asks for the single model of the client at each position in `ids`.
             model_slices = [slice(index, index + 1) for index in which.tolist()]
-            return self.held_out.report(ids, lambda place: models.at(model_slices[place]))
+            return self.held_out.report(ids, lambda position: models.at(model_slices[position]))
 
+        # `sample_scores` has the shape (models, samples). `score`, `losses` and the notes have one
+        # value per model, and indexing them with `which` gives one value per client.
         task = self.run.task
         raw_scores, loss, notes = self._score_with_metric(models)
         sample_scores = task.final_scores(raw_scores.numpy(), self.all_labels.numpy())
         score = self._mean_score(sample_scores)
         losses = loss.double().numpy()
-        notes |= task.extra_measures(score, losses, self.dataset)
-        notes |= task.pooled_measures(raw_scores.numpy())
+        notes |= task.extra_measures(score, losses, self.dataset)  # For example, RMSE
+        notes |= task.pooled_measures(raw_scores.numpy())  # For example, mean IoU
 
         if self.weights is None:
             local_score = self._local_scores(ids, sample_scores, which)
         else:
-            # A weighted mean is the mean of the weighted scores divided by the mean of the weights.
+            # A weighted mean is mean(w · s) / mean(w), for weights w and sample scores s. To get
+            # the denominator, the weights are passed as the scores of one model for all clients.
             local_score = self._local_scores(ids, sample_scores * self.weights, which)
             local_score /= self._local_scores(ids, self.weights[None], np.zeros_like(which))
-            # The confidence interval needs per-sample values whose plain mean is `score`, so the
-            # weights scale each sample's deviation from it (the delta method for a ratio).
+            # The confidence interval needs per-sample values whose unweighted mean is `score`. The
+            # values score + w · (s − score) have that mean, because mean(w) = 1 and
+            # mean(w · s) = score. This is the delta method for a ratio.
             sample_scores = score[:, None] + (sample_scores - score[:, None]) * self.weights
         clients_per_model = np.bincount(which)
         report = {
             "score": score[which],
             "score_own": local_score,
+            # The confidence interval is computed from each sample's score, summed over the clients.
             "score_sum_per_sample": clients_per_model @ sample_scores,
             "loss": losses[which],
             "notes": {name: values[which] for name, values in notes.items()},
         }
+        # If clients have their own test samples, their numbers weight the mean of "score_own".
         if self.tests.clients is not None and (natural := self._natural_ids(ids)) is not None:
             report["weight_own"] = count_local_samples(self.tests.clients, natural, self.weights)
         return report
 
     def _natural_ids(self, ids: np.ndarray) -> np.ndarray | None:
-        """Return the dataset's own ID of each client, or −1 for a client without samples."""
+        """Return the dataset's own ID of each client, or −1 for a client without samples.
+
+        Return None if the dataset defines no clients.
+        """
         if (origins := self.dataset.train.clients) is None:
             return None
+        # The partition lists each client's training samples. These all come from the same natural
+        # client, so the first one identifies it.
         client_samples = self.context.partition[ids]
         return np.array(
             [origins[rows[0]] if len(rows) else -1 for rows in client_samples], np.int64
@@ -526,14 +615,19 @@ class Evaluator:
         """Return each client's score on test data that resembles its own training data.
 
         The client's own test samples are used if the dataset defines them. Otherwise, per-class
-        scores are weighted by the client's training label distribution.
+        scores are weighted by the client's training label distribution. `scores` has the shape
+        (models, samples), and `which` has each client's row in it.
         """
         data = self.run.data
-        if data.client_splits.test_client and not data.validation:  # It replaces every test set.
+        # With `data.test_client`, all test samples come from clients that never train. Every client
+        # then gets its mean score on all of them, unless validation data replaces the test set.
+        if data.client_splits.test_client and not data.validation:
             return np.asarray(scores.mean(axis=1, dtype=np.float64)[which])
         if self.tests.clients is None or (natural := self._natural_ids(ids)) is None:
-            label_counts = self.context.client_stats["labels"][ids]
-            one_hot = np.eye(label_counts.shape[1], dtype=np.float32)[self.tests.classes]
+            label_counts = self.context.client_stats["labels"][ids]  # (clients, classes)
+            num_classes = label_counts.shape[1]
+            one_hot = np.eye(num_classes, dtype=np.float32)[self.tests.classes]
+            # (models, samples) @ (samples, classes) sums each model's scores within each class.
             sums_by_class = scores @ one_hot
             return score_on_local_labels(sums_by_class[which], one_hot.sum(0), label_counts)
         return score_on_local_samples(scores, which, self.tests.clients, natural)
@@ -547,6 +641,8 @@ class Evaluator:
             scores, loss = models.score(tests.inputs, tests.labels)
             return scores, loss, {}
 
+        # A custom metric needs the logits of all samples. To limit their memory, the models are
+        # evaluated in groups. A group has at least enough models to fill one forward pass.
         output_size = task.outputs(self.dataset)
         logits_per_model = len(tests.labels) * output_size
         group_size = max(CLIENTS_PER_PASS, MAX_METRIC_LOGITS // logits_per_model)
@@ -555,15 +651,17 @@ class Evaluator:
         measured = []
         for start in range(0, len(models), group_size):
             stop = min(start + group_size, len(models))
+            # `score` writes the logits into this tensor.
             logits = torch.empty(stop - start, len(tests.labels), output_size)
             scores, loss = models.at(slice(start, stop)).score(tests.inputs, tests.labels, logits)
             group_scores.append(scores)
             group_losses.append(loss)
-            with attribute_errors(metric, "measure"):
+            with attribute_errors(metric, "measure"):  # Errors will name the user's metric.
                 # A custom metric receives regression targets and outputs in their original unit.
                 unit = task.unit(self.dataset)
                 labels = task.in_unit(tests.labels.numpy(), unit)
                 outputs = task.in_unit(logits.numpy(), unit)
+                # `numbers` returns one model's metric values, by column name.
                 measured += [metric.numbers(labels, output) for output in outputs]
         columns = {name: np.array([values[name] for values in measured]) for name in metric.columns}
         return torch.cat(group_scores), torch.cat(group_losses), columns

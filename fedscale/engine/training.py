@@ -1,16 +1,14 @@
 """Train a group of clients locally and prepare the updates that they send.
 
-Clients train either with the batched local update `run.local`, or with an `Algorithm`, which is a
-method in ordinary PyTorch. Their updates then pass through the run's transforms (privacy,
-compression and attacks), and their traffic is counted. A `Block` is a dict of arrays with a row per
-client, or a single row that all share. `Entries` may also hold tensors.
+Clients train in one of two ways. The run's `local` component trains a whole group at once, on
+tensors with one row per client. Alternatively, an `Algorithm`, which is a method written in
+ordinary PyTorch, trains them with its own code. In both cases, their updates then pass through the
+run's transforms (privacy, compression and attacks), and their traffic is counted.
 
-`step` is the plan of the round: `cohort` is the mask of the sampled clients, `describe` asks for
-the feature statistics of a closed-form head, and `remember` keeps the optimizer state (the
-moments).
-
-`LocalTrainer.train` divides the clients into groups. For each group, `LocalTrainer.run` obtains a
-`LocalResult`, from `_train` or from the algorithm, and `_send` transforms it and counts its cost.
+`LocalTrainer.train` divides the clients into groups. It reads each group's parameters and state as
+a `Block`, a dict of arrays that have either one row per client or a single row that all share.
+`LocalTrainer.run` then obtains the group's `LocalResult`, from `_train` or from the algorithm, and
+`_send` transforms it and counts its cost.
 """
 
 from __future__ import annotations
@@ -61,22 +59,24 @@ class LocalResult:
     """The result of local training for a group of C clients.
 
     Attributes:
-        changed: the tensors that training changed or added, (C, …), which may be on the GPU.
+        changed: the arrays or tensors (C, …) that training changed or added, by name.
         loss: (C,), the mean training loss; NaN for a client that took no step.
         notes: the custom metrics that components logged, by result column.
         sent: the names of the tensors that go to the aggregation.
         fits: the number of local training loops, such as 2 for Ditto's two models.
         has_loss: whether an algorithm has measured a loss. If not, NaN does not mean divergence.
         withheld: the tensors in `sent` that are unchanged, and that a real client would not send.
-        start: the tensors from which the clients started; they replace those in their state.
+        start: the tensors from which training started; transforms prefer them to the stored ones.
         extra_bytes: the size of what a client sends besides its tensors.
         download: (C,), the size of each client's message if it is not the global model.
         not_downloaded: the tensors of the global model that a client does not need.
         steps: the number of optimizer steps of all clients together.
         effort: what batched training has cost; an algorithm reports its effort itself.
-        links: the receivers of a single client, if they do not all get the same message.
-        counted: the bytes that a single client has sent and received outside of messages.
-        on_transformed: receives a single client's update after the run's transforms.
+        links: the client's receivers, if they do not all get the same message.
+        counted: the bytes that the client has sent and received outside of messages.
+        on_transformed: a function to call with the client's update after the run's transforms.
+
+    Only an algorithm sets the last three attributes, and only in the result of a single client.
     """
 
     changed: Entries
@@ -97,7 +97,10 @@ class LocalResult:
     on_transformed: Callable[[Outgoing], None] | None = None
 
     def take_message(self, block: Block) -> Entries:
-        """Remove the sent tensors from `changed` and return them; unchanged ones are in `block`."""
+        """Return the tensors named in `sent`, and remove them from `changed`.
+
+        A tensor that training has not changed is taken from `block`, the state before training.
+        """
         return {
             name: self.changed.pop(name) if name in self.changed else block[name]
             for name in self.sent
@@ -105,7 +108,11 @@ class LocalResult:
 
 
 Update = Callable[[Step, StageReport, np.ndarray, Block], list[tuple[slice, LocalResult]]]
-"""Trains a chunk of clients, or its first ones, and returns the results of consecutive parts."""
+"""An algorithm's training function, which takes (step, report, client IDs, their state).
+
+It returns pairs of a slice of the IDs and the result for those clients. The slices are consecutive
+and start at 0. They end before the last client if the results would need too much memory.
+"""
 
 
 class LocalTrainer:
@@ -118,9 +125,13 @@ class LocalTrainer:
         update: Update | None = None,
         private_bytes: int = 0,
     ) -> None:
-        """Use an algorithm's `update` instead of `run.local`, if there is one.
+        """Prepare a round.
 
-        `private_bytes` is the size of the state that such an algorithm keeps for one client.
+        Args:
+            context: the run's configuration (`context.run`), model and data.
+            step: the plan of the round, which says which clients train and how they aggregate.
+            update: the training function of the run's algorithm; None if `local` trains instead.
+            private_bytes: the size of the state that the algorithm keeps for one client.
         """
         self.context = context
         self.step = step
@@ -144,7 +155,7 @@ class LocalTrainer:
             store: receives the group's IDs, that state and the result.
         """
         context = self.context
-        if self.step.describe:
+        if self.step.describe:  # Clients also compute feature statistics for a closed-form head.
             row_bytes += statistics_bytes(context.learner)
         if self.update:
             self._train_algorithm(self.update, clients, row_bytes, read, store)
@@ -164,42 +175,48 @@ class LocalTrainer:
 
     def _train_algorithm(
         self,
-        update: Update,
+        train_clients: Update,
         clients: np.ndarray,
         row_bytes: int,
         read: Callable[[np.ndarray], Block],
         store: Callable[[np.ndarray, Block, LocalResult], None],
     ) -> None:
-        """Train the clients of an algorithm. The size of a chunk does not affect the result."""
+        """Train the clients of an algorithm in groups, whose size does not affect the result."""
         if transforms(self.context.run):
-            size = 1  # Each client's update is transformed relative to its own start.
+            group_size = 1  # Each client's update is transformed relative to its own start.
         else:
-            fitting = scheduling.CHUNK_BYTES["cpu"] // max(1, row_bytes, self.private_bytes)
-            size = max(1, min(fitting, MAX_ALGORITHM_CLIENTS))
+            memory_budget = scheduling.CHUNK_BYTES["cpu"]
+            clients_that_fit = memory_budget // max(1, row_bytes, self.private_bytes)
+            group_size = max(1, min(clients_that_fit, MAX_ALGORITHM_CLIENTS))
+
         while len(clients):
             started = time.perf_counter()
-            chunk = clients[:size]
-            chunk_state = read(chunk)
-            results = update(self.step, self.report, chunk, chunk_state)
+            ids = clients[:group_size]
+            group_state = read(ids)
+            results = train_clients(self.step, self.report, ids, group_state)
             if self.step.train:
                 self.report.train_seconds += time.perf_counter() - started
 
-            # `update` stops early if the results are large, and later chunks are then smaller too.
-            last_part = results[-1][0]  # Each result is a pair (slice of the chunk, `LocalResult`).
-            size = last_part.stop
-            clients = clients[size:]
-            for part, result in results:
+            # The algorithm may have trained only the first clients of the group. The others remain
+            # in `clients`, and later groups are no larger than the number that it has managed.
+            last_slice = results[-1][0]  # Each item is a pair (slice of `ids`, `LocalResult`).
+            trained_count = last_slice.stop
+            clients = clients[trained_count:]
+            group_size = trained_count
+
+            for positions, result in results:
                 block = {
-                    name: rows if len(rows) == 1 else rows[part]
-                    for name, rows in chunk_state.items()
+                    name: rows if len(rows) == 1 else rows[positions]  # A single row is shared.
+                    for name, rows in group_state.items()
                 }
-                store(chunk[part], block, self.run(chunk[part], block, result))
-            del chunk_state, results, block, result  # Free this chunk before reading the next.
+                store(ids[positions], block, self.run(ids[positions], block, result))
+            del group_state, results, block, result  # Free this group before reading the next.
 
     def _run_if_it_fits(self, ids: np.ndarray, block: Block) -> LocalResult | None:
-        """Train a group, or return None if the GPU has too little memory and the group can split.
+        """Train a group, or return None if the GPU runs out of memory and the group can be split.
 
-        The learner, which computes the model's passes, has then already tried its smallest ones.
+        Splitting the group is the last resort: before the error arrives here, the model has already
+        been tried with its smallest forward passes.
         """
         try:
             return self.run(ids, block)
@@ -213,7 +230,8 @@ class LocalTrainer:
     def run(self, ids: np.ndarray, block: Block, update: LocalResult | None = None) -> LocalResult:
         """Train the active clients among `ids`, starting from the parameters and state in `block`.
 
-        If an algorithm has already computed their `update`, it is only checked and sent.
+        If an algorithm has already trained them, `update` is its result, which is only checked and
+        sent.
 
         Raises:
             DivergedError: a client's loss or parameters are not finite.
@@ -223,27 +241,35 @@ class LocalTrainer:
         context = self.context
         step = self.step
         try:
+            # Obtain the result of local training.
             if update:
                 result = update
-                lacks_loss = np.full(len(ids), not update.has_loss)
-                check_finite(context.run, step, ids, result.loss, lacks_loss, result.changed)
+                skip_loss = np.full(len(ids), not update.has_loss)
+                check_finite(context.run, step, ids, result.loss, skip_loss, result.changed)
             elif step.train:
                 result = self._train(step, ids, block)
                 self.report.effort.add(result.effort)
-            else:
+            else:  # The clients only communicate in this round.
                 result = LocalResult(changed={}, loss=np.full(len(ids), np.nan, np.float32))
+
+            # If the round asks for it, add the feature statistics of the trained models, from which
+            # a closed-form head is computed.
             if step.describe:
                 payload = blocks.tensors(block | result.changed, context.device, len(ids))
+                # `view` bundles the tensors and the data into the `Clients` object that hooks take.
                 clients = context.view(ids, payload, step, uses_data=True)
+                # With `adds="beside"`, the hook may return new state, but no new parameters.
                 statistics = call_hook(
                     context.run.head, "feature_statistics", clients, adds="beside"
                 )
                 result.changed |= _detached(statistics)
+
+            # Select the names of the tensors that clients send in this round, and send them.
             result.sent = context.sent_entries(step, block | result.changed)
             if step.update_scales is not None:
                 _scale_update(block, result, step.update_scales.at(ids))
             self._send(ids, block, result)
-        except WORKER_ERRORS:
+        except WORKER_ERRORS:  # These errors already have a complete message for the user.
             raise
         except Exception as error:
             culprit = ids if is_out_of_memory(error) else self._find_culprit(ids, block)
@@ -256,14 +282,16 @@ class LocalTrainer:
         """Pass the updates in `result` through the run's transforms, and record their cost."""
         run = self.context.run
         report = self.report
-        # `UPLOADS` is the prefix of what an algorithm sends besides the model.
+        # The names of an algorithm's additional uploads start with `UPLOADS`. They are left out
+        # here, because `result.extra_bytes` has their size.
         model_names = [name for name in result.sent if not name.startswith(UPLOADS)]
         transmitted = [name for name in model_names if name not in result.withheld]
         outgoing = self._transform(ids, block, result, transmitted) if transforms(run) else None
 
+        # Count the bytes in both directions. `broadcast` gives every tensor one row per client.
         after = broadcast(block | result.changed, len(ids))
         download = result.download
-        if download is None:
+        if download is None:  # Each client receives the global model.
             downloaded = [name for name in model_names if name not in result.not_downloaded]
             download = download_bytes(run, self.step, after, downloaded)
         traffic = Traffic.of(
@@ -284,11 +312,12 @@ class LocalTrainer:
             report.bytes_downloaded += counted_received
 
         report.gradient_steps += result.steps
-        report.losses.append(result.loss[~is_faulty(run, ids)])  # Faulty clients are Byzantine.
+        is_honest = ~is_faulty(run, ids)  # The losses of Byzantine clients are not reported.
+        report.losses.append(result.loss[is_honest])
         report.notes.append(result.notes)
         if result.links is not None:
-            # A link is (sender, receiver, bytes). One of 0 bytes to itself marks a client that has
-            # chosen its receivers.
+            # `report.links` lists (sender, receiver, bytes). An empty link from the client to
+            # itself records that the client, and not the mixing matrix, has chosen its receivers.
             report.links.append((ids[0], ids[0], 0))
         if run.devices is not None:  # The run simulates the clients' hardware.
             self._record_workload(ids, result, traffic)
@@ -300,26 +329,32 @@ class LocalTrainer:
             for receiver, size in zip(result.links.receivers, traffic.by_link, strict=True):
                 report.links.append((ids[0], receiver, size))
 
-        upload = traffic.message
-        download = traffic.model
+        upload = traffic.message  # The bytes that each client sends to one receiver
+        download = traffic.model  # The bytes that a server sends to each client
         if result.counted:
             counted_sent, counted_received = result.counted
             if self.context.run.regime.server:
                 upload = upload + counted_sent
                 download = download + counted_received
-            else:  # Unlike a message, these bytes do not go to every neighbour.
-                # A delay is (client ID, bytes sent, bytes received, operations).
+            else:
+                # Without a server, `upload` goes to every neighbour, but these bytes are sent only
+                # once. They become a delay: (client ID, bytes sent, bytes received, operations).
                 report.delays.append((ids[0], counted_sent, counted_received, 0))
-        loops = np.full(len(ids), result.fits)
-        work = np.stack([ids, loops, upload, download])  # one column per client
-        is_sampled = self.step.cohort.at(ids)
+        training_loops = np.full(len(ids), result.fits)
+        work = np.stack([ids, training_loops, upload, download])  # The shape is (4, clients).
+        is_sampled = self.step.cohort.at(ids)  # `cohort` is a sparse mask over all clients.
         report.work.append(work[:, is_sampled])
 
     def _transform(
         self, ids: np.ndarray, block: Block, result: LocalResult, sent: list[str]
     ) -> Outgoing:
-        """Apply the senders' and then the receivers' side of each transform to `result`."""
+        """Pass the tensors named in `sent` through the run's transforms, and update `result`.
+
+        The returned `Outgoing` is the object on which the transforms have worked. It records the
+        tensors that they changed, and the size of any encoding.
+        """
         context = self.context
+        # A client's update is the difference between its tensors `after` and `before` training.
         before = blocks.views(block | result.start, context.update_device, len(ids))
         after = blocks.views({**before, **result.changed}, context.update_device, len(ids))
         outgoing = Outgoing(
@@ -327,12 +362,14 @@ class LocalTrainer:
             before=before,
             after=after,
             sent=sent,
-            sent_in=partial(context.sent_entries, entries=after),
+            sent_in=partial(context.sent_entries, entries=after),  # It gives `sent` for any round.
             hooks=hooks,
             cache=context.cache,
             warnings=context.warnings,
-            altered=np.zeros(len(ids), bool),
+            altered=np.zeros(len(ids), bool),  # Transforms mark the clients that they alter.
         )
+        # The senders apply the transforms in order, and the receivers apply their side of each
+        # transform in reverse order.
         for transform in transforms(context.run):
             transform._on_send(outgoing)
         for transform in reversed(transforms(context.run)):
@@ -351,11 +388,12 @@ class LocalTrainer:
 
         Return an array with the first failing client's ID, or all of `ids` if none is identified.
         """
+        # Only training by `local` can be repeated, and only if the error has left the GPU usable.
         if self.update or not self.step.train or not devices.is_usable(self.context.device):
             return ids
-        # Each `client` is an array with the ID of one sampled client.
-        for client in ids[self.step.cohort.at(ids), None]:
-            # The mask `alone` is true for only this client.
+        sampled = ids[self.step.cohort.at(ids)]
+        for client in sampled[:, None]:  # Each `client` is an array with one ID.
+            # This mask over all clients is true only for `client`, so the others do not train.
             alone = SparseVector(self.step.cohort.size, client, np.ones(1, bool))
             try:
                 self._train(self.step.replace(active=alone), ids, block)
@@ -366,39 +404,44 @@ class LocalTrainer:
         return ids
 
     def _train(self, step: Step, ids: np.ndarray, block: Block) -> LocalResult:
-        """Call the local update of a group of clients."""
+        """Train a group of clients at once with the `train` hook of the run's `local` component."""
         context = self.context
         run = context.run
         is_custom = bool(run.local.origin or run.optimizer.origin)  # `origin` is None if built in.
         # Custom code may write in place, so it gets copies instead of views.
         convert = blocks.tensors if is_custom else blocks.views
         payload = convert(block, context.device, len(ids))
+        # The transforms need the tensors from before training. If these stay unmodified and are on
+        # the transforms' device (`update_device`), keeping them saves a second transfer.
         start: Entries = {}
         if not is_custom and context.update_device == context.device:
-            start = dict(payload)  # The transforms can use the tensors that are on the device.
+            start = dict(payload)
 
-        # `view` bundles the group's tensors and data into the `Clients` object that hooks receive.
         clients = context.view(ids, payload, step, uses_data=True)
-        clients.trains = True
+        clients.trains = True  # This allows the hook to call `clients.fit`, the training loop.
         returned = call_hook(run.local, "train", clients)
+        # `clients.buffers` has the buffers that training has updated, such as BatchNorm statistics.
         changed = clients.buffers | returned
         if not clients.active.all():  # Clients that are not sampled keep their tensors.
             active = torch.from_numpy(clients.active).to(context.device, non_blocking=True)
             for name in changed.keys() & payload.keys():
+                # The shape (clients, 1, …, 1) broadcasts over the rest of the tensor.
                 mask = active.view(-1, *[1] * (changed[name].ndim - 1))
                 changed[name] = torch.where(mask, changed[name], payload[name])
         entries = _detached(changed)
         if is_custom:
             entries |= _modified_in_place(clients, block, changed)
 
-        if clients.fits:  # The results of the hook's calls of `clients.fit`, a training loop
+        # `clients.fits` has the result of each call of `fit`. The last one gives the reported loss.
+        if clients.fits:
             loss = clients.fits[-1].loss.numpy()
-            idle = clients.fits[-1].steps.numpy() == 0
+            took_no_step = clients.fits[-1].steps.numpy() == 0
         else:
             loss = np.full(len(ids), np.nan, np.float32)
-            idle = np.ones(len(ids), bool)
-        check_finite(run, step, ids, loss, idle, entries)
-        if step.remember or run.optimizer.carry:  # A later step continues with these moments.
+            took_no_step = np.ones(len(ids), bool)
+        check_finite(run, step, ids, loss, took_no_step, entries)
+        # The optimizer's state (`moments`) is stored if the round or the optimizer asks to keep it.
+        if step.remember or run.optimizer.carry:
             entries |= _detached(clients.moments)
         return LocalResult(
             changed=entries,
@@ -414,13 +457,17 @@ class LocalTrainer:
 def _effort_of(clients: Clients) -> Effort:
     """Count the samples and the trainable weights in the calls of `Clients.fit`."""
     run = clients.run
-    if not clients.fits:  # A custom update may have computed gradients in another way.
+    if not clients.fits:
+        # A custom `local` component may have computed gradients without `fit`, which go uncounted.
         is_unknown = run.local.origin is not None and clients.active.any()
-        return Effort(np.nan if is_unknown else 0)
-    passes = 2 if overrides_hook(run.optimizer, "perturb") else 1  # SAM takes two per step.
+        return Effort(samples=np.nan if is_unknown else 0)
+    # An optimizer that perturbs the weights, as SAM does, takes two backward passes per step.
+    passes = 2 if overrides_hook(run.optimizer, "perturb") else 1
     samples = passes * sum(fit._samples for fit in clients.fits)
+    # `fit.params` has the trained tensors with one row per client, so row 0 gives a model's size.
     num_weights = max(sum(rows[0].numel() for rows in fit.params.values()) for fit in clients.fits)
-    # Conditions are the training settings that all methods should apply, such as weight decay.
+    # Conditions are the training settings that all methods should follow, such as weight decay.
+    # `fit` applies all of them.
     return Effort(samples, num_weights, applied=set(ALL_CONDITIONS))
 
 
@@ -434,24 +481,30 @@ def _modified_in_place(clients: Clients, block: Block, returned: Payload) -> Blo
     Raises:
         DenseLayoutError: the change may also be meant for clients that were not sampled.
     """
-    # Names that start with `KEPT` are state that stays on the client.
+    # Find the tensors that differ from `block`, the state before training. Private state, whose
+    # names start with `KEPT`, is compared even if the hook has returned it, because of the check
+    # below. The optimizer's state, whose names start with `MOMENTS`, is stored separately.
     candidates = {
         name: value
         for name, value in clients.payload.items()
         if (name.startswith(KEPT) or name not in returned) and not name.startswith(MOMENTS)
     }
     edits = blocks.modified(candidates, block)
+    private_edits = [name for name in edits if name.startswith(KEPT)]
+
+    # A hook may change the private state of all clients at once, as in `state *= 0.9`. That change
+    # would miss the clients that a server has not sampled, if the hook has received only some of
+    # the worker's clients (`chunked`). The error makes the run repeat the work with all of them,
+    # unless the component declares that it is correct for any subset (`cohort_aware`).
     local = clients.run.local
     step = clients.step
-    has_server = step.mixing.row is not None
+    has_server = step.mixing.row is not None  # With a server, all clients share one row of weights.
     skips_clients = has_server and len(step.cohort.ids) < step.cohort.size
-    private = [name for name in edits if name.startswith(KEPT)]
-    # `chunked` means that the hook has seen only some of the worker's clients, and `cohort_aware`
-    # declares that it works on any such subset.
-    if private and skips_clients and clients.chunked and not type(local).cohort_aware:
+    if private_edits and skips_clients and clients.chunked and not type(local).cohort_aware:
         raise DenseLayoutError(
             f"{local.as_setting} needs all clients in one call because its train() method modifies "
-            f"{private[0]} in place, which may also be meant for clients that were not sampled"
+            f"{private_edits[0]} in place, which may also be meant for clients that were not "
+            "sampled"
         )
     return {name: value for name, value in edits.items() if name not in returned}
 
@@ -477,18 +530,23 @@ def check_finite(
     idle: np.ndarray,
     changed: Entries,
 ) -> None:
-    """Raise a DivergedError for the first client whose rows or measured loss are not finite."""
-    finite = idle | np.isfinite(loss)  # `idle` marks the clients whose loss is not checked.
-    # A finite sum shows that all tensors are finite, and needs only one wait for the GPU. Then only
-    # the NumPy arrays remain to be checked.
+    """Raise a DivergedError for the first client whose loss or tensors are not finite.
+
+    The mask `idle` marks the clients whose loss is not checked. `changed` may hold both PyTorch
+    tensors and NumPy arrays, with one row per client.
+    """
+    finite = idle | np.isfinite(loss)
+    # One NaN or infinity would spread to the sum of all PyTorch tensors, and reading that sum waits
+    # for the GPU only once. If it is finite, only the NumPy arrays remain to be checked.
     total = sum(value.sum() for value in changed.values() if torch.is_tensor(value))
-    if cmath.isfinite(total):
+    if cmath.isfinite(total):  # Unlike `math`, `cmath` also accepts complex numbers.
         changed = {name: value for name, value in changed.items() if not torch.is_tensor(value)}
     for array in blocks.arrays(changed).values():
+        # Only floating-point ("f") and complex ("c") arrays can hold such values.
         if array.dtype.kind in "fc" and not np.isfinite(array).all():
             finite &= np.isfinite(array).reshape(len(array), -1).all(axis=1)
     if "robust aggregation" in run.merge.offers:
-        finite |= is_faulty(run, ids)  # The rule discards their messages.
+        finite |= is_faulty(run, ids)  # A robust rule discards such messages of Byzantine clients.
     if not finite.all():
         first = int(np.argmin(finite))
         raise DivergedError(

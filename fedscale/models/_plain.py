@@ -3,10 +3,9 @@
 This path defines the result, and every faster one must agree with it. A module is reused for the
 next client after its Python state has been restored, or is built again if that is not possible.
 
-The learner is the object that computes gradients and predictions for many clients; it delegates to
-a `PlainPath` if no faster path applies. A `payload` maps names to tensors with one row per client.
-Its property `trained` selects the trainable parameters, and its entry `DRAWS` has each client's
-seed for its next mini-batch. `chunk` limits the samples per forward pass.
+A learner is the object that computes gradients and predictions for many clients. It delegates to a
+`PlainPath` if no faster path applies, and passes it a payload: a dict of named tensors that each
+have one row per client.
 
 For each row of the payload, `PlainPath.open` lends a `ClientModule` with that client's weights,
 `backward` or `outputs` runs it, and `ClientModule.store` writes its buffers back to the row.
@@ -53,48 +52,58 @@ class ClientModule:
     """
 
     def __init__(self, module: nn.Module, keys: Mapping[str, str], shared: set[int]) -> None:
-        """Wrap `module`; `keys` maps payload names to the paths of its tensors.
+        """Wrap a newly built module.
 
-        `shared` has the IDs of the objects that existed before the module, which are not restored.
+        Args:
+            module: the module, which `load` later fills with a client's weights.
+            keys: maps each payload name to the path of its tensor in the module, such as `fc.bias`.
+            shared: the IDs of the objects that existed before the module, and are never restored.
         """
         self.module = module
         self.mode: Any = None
-        # The layer and attribute that hold each payload entry. A model may reassign a buffer.
+
+        # A slot is the layer and the attribute name that hold a payload entry. The tensor itself is
+        # looked up at each use, because a model may assign a new tensor to a buffer.
         self._slots: dict[str, tuple[nn.Module, str]] = {}
-        for name, key in keys.items():
-            path, _, attribute = key.rpartition(".")
-            self._slots[name] = module.get_submodule(path), attribute
-        tensors = Payload({name: getattr(*slot) for name, slot in self._slots.items()})
-        for value in filter(torch.is_tensor, tensors.values()):
-            value.data = value.data.clone()  # It may share the memory of pretrained weights.
+        for name, path in keys.items():
+            layer_path, _, attribute = path.rpartition(".")
+            self._slots[name] = module.get_submodule(layer_path), attribute
+        client_tensors = Payload({name: getattr(*slot) for name, slot in self._slots.items()})
+        # `load` overwrites these tensors, so they must not share memory with pretrained weights.
+        for value in filter(torch.is_tensor, client_tensors.values()):  # A buffer may be None.
+            value.data = value.data.clone()
         flatten_recurrent_weights(module)
-        self.parameters = tensors.trained
-        own = {id(value) for value in tensors.values()}
-        # All clients share the remaining tensors, so `_check_constants` verifies that training
-        # leaves them unchanged. A frozen parameter is saved with its count of in-place updates.
+        self.parameters = client_tensors.trained  # `trained` selects the trainable parameters.
+
+        # The module's other tensors are the same for all clients, so training must not change them.
+        # `_check_constants` verifies this by comparing them with the following two records.
+        client_tensor_ids = {id(value) for value in client_tensors.values()}
+        # Each frozen parameter is recorded with `_version`, PyTorch's count of in-place updates.
         self._frozen = [
-            (name, value, value._version)
-            for name, value in module.named_parameters()
-            if id(value) not in own
+            (path, parameter, parameter._version)
+            for path, parameter in module.named_parameters()
+            if id(parameter) not in client_tensor_ids
         ]
-        # A dense buffer is saved as (path, its layer's buffers by name, name, copy of its value).
+        # Each dense buffer is recorded with its path for messages, the dict and the key under which
+        # its layer keeps it, and a copy of its value.
         self._constants = [
-            (f"{path}.{name}".lstrip("."), layer._buffers, name, value.detach().clone())
-            for path, layer in module.named_modules()
-            for name, value in layer.named_buffers(recurse=False)
-            if id(value) not in own and value.layout == torch.strided
+            (f"{layer_path}.{name}".lstrip("."), layer._buffers, name, buffer.detach().clone())
+            for layer_path, layer in module.named_modules()
+            for name, buffer in layer.named_buffers(recurse=False)
+            if id(buffer) not in client_tensor_ids and buffer.layout == torch.strided
         ]
+
         # This saves the module's Python state, such as counters and lists, for `PlainPath.open`.
         self.snapshot = Snapshot(module, shared)
 
     def load(self, payload: Mapping[str, Tensor], client: int) -> None:
-        """Copy a client's parameters and buffers from its row of `payload` into the module."""
+        """Copy the parameters and buffers in row `client` of `payload` into the module."""
         for name, (layer, attribute) in self._slots.items():
             if name not in payload:
                 continue
             value = payload[name][client].detach()
             target = getattr(layer, attribute)
-            if target is None:
+            if target is None:  # The buffer was registered without a value.
                 setattr(layer, attribute, value)
             else:
                 target.data.copy_(value)
@@ -105,7 +114,7 @@ class ClientModule:
         return {name: value.detach() for name, value in found.items() if value is not None}
 
     def store(self, payload: Mapping[str, Tensor], client: int) -> None:
-        """Copy the module's tensors to a client's row of those entries that `payload` has.
+        """Copy the module's tensors to row `client` of `payload`, skipping names that it lacks.
 
         Raises:
             ValueError: training changed a tensor in a way that cannot be stored.
@@ -117,6 +126,7 @@ class ClientModule:
             layer, attribute = self._slots[name]
             if value.shape == payload[name].shape[1:]:
                 payload[name][client].copy_(value)
+            # A non-persistent buffer, such as a cache, may change its shape, and is then skipped.
             elif attribute not in layer._non_persistent_buffers_set:
                 raise ValueError(
                     f"the model's {attribute} changed its shape to {tuple(value.shape)} in "
@@ -124,10 +134,11 @@ class ClientModule:
                 )
 
     def _check_constants(self) -> None:
-        for name, value, version in self._frozen:
-            if value._version != version or value.grad is not None:
+        """Raise ValueError if training has changed a tensor that all clients share."""
+        for path, parameter, saved_version in self._frozen:
+            if parameter._version != saved_version or parameter.grad is not None:
                 raise ValueError(
-                    f"the frozen parameter {name} was changed or unfrozen in training, but all "
+                    f"the frozen parameter {path} was changed or unfrozen in training, but all "
                     "clients share it; create it with requires_grad=True and use backbone.train=all"
                 )
         for path, buffers, name, saved in self._constants:
@@ -153,15 +164,16 @@ class PlainPath:
         """Serve `learner`; `keys` maps its payload names to the paths of a module's tensors."""
         self.learner = learner  # It provides the `device`, and the `task` for losses and scores.
         self.keys = dict(keys)
-        self.shared: dict[int, Any] = {}  # by ID, the objects that all modules share
-        self._idle: list[ClientModule] = []  # restored modules that `open` can lend again
+        # A subclass may list here, by ID, the objects that all of its modules share.
+        self.shared: dict[int, Any] = {}
+        self._idle: list[ClientModule] = []  # `open` can lend these restored modules again.
 
     def build(self) -> nn.Module:
         """Return a new module on the learner's device."""
         raise NotImplementedError
 
     def set_mode(self, client: ClientModule, training: bool, size: int) -> None:
-        """Put a module into training or eval mode for a batch of `size` samples."""
+        """Put `client.module` into training or eval mode for a batch of `size` samples."""
         client.module.train(training)
 
     def forward(self, module: nn.Module, x: Tensor, training: bool) -> Tensor:
@@ -179,10 +191,11 @@ class PlainPath:
         return total
 
     def part_size(self, chunk: int | None) -> tuple[int, bool]:
-        """Return the size of a mini-batch's parts, and whether each may be a separate pass.
+        """Return the size of a mini-batch's parts, and whether each part gets its own forward pass.
 
-        The fast paths cut a large mini-batch into parts, each with its own dropout seed. This path
-        draws the same masks, even if it runs the batch in one pass. A size of 0 means one part.
+        To save memory, the faster paths cut a mini-batch into parts of at most `chunk` samples, and
+        seed each part's dropout separately. The plain path must know these parts to draw the same
+        masks, even if it runs the whole mini-batch in one pass. A size of 0 means a single part.
         """
         return 0, False
 
@@ -194,22 +207,23 @@ class PlainPath:
     def open(self, payload: Mapping[str, Tensor], client: int) -> Iterator[ClientModule]:
         """Lend a module that is like a new one and has the weights of row `client` of `payload`."""
         if self._idle:
-            module = self._idle.pop()
+            lent = self._idle.pop()
         else:
             # The module may be reused for training, even if it is built during an evaluation.
             with torch.inference_mode(mode=False), torch.enable_grad():
-                module = ClientModule(self.build(), self.keys, {*self.shared})
-        module.load(payload, client)
-        yield module
-        # A module with state that cannot be restored is discarded.
-        if module.snapshot.complete:
-            module.snapshot.restore()
-            module.mode = None
-            self._idle.append(module)
+                lent = ClientModule(self.build(), self.keys, {*self.shared})
+        lent.load(payload, client)
+        yield lent
+        # The snapshot is incomplete if the module has state that cannot be restored, such as a
+        # Python generator. Such a module is discarded.
+        if lent.snapshot.complete:
+            lent.snapshot.restore()
+            lent.mode = None
+            self._idle.append(lent)
 
     @contextmanager
     def keeping_generators(self) -> Iterator[None]:
-        """Return a context that restores the global random generators, which passes seed."""
+        """Restore the global random generators after a block in which `_seed` reseeds them."""
         python_state = random.getstate()
         numpy_state = np.random.get_state()
         try:
@@ -219,10 +233,11 @@ class PlainPath:
             random.setstate(python_state)
             np.random.set_state(numpy_state)
 
-    def _seed(self, key: int) -> None:
-        seed_rng(key, self.learner.device)
-        random.seed(key)
-        np.random.seed(key % 2**32)  # NumPy accepts only 32-bit seeds
+    def _seed(self, seed: int) -> None:
+        """Seed the global generators of PyTorch, Python and NumPy."""
+        seed_rng(seed, self.learner.device)
+        random.seed(seed)
+        np.random.seed(seed % 2**32)  # NumPy accepts only 32-bit seeds.
 
     def outputs(self, client: ClientModule, x: Tensor, training: bool) -> Outputs:
         """Run a module; return its logits and the features that enter its output layer."""
@@ -254,20 +269,31 @@ class PlainPath:
     ) -> Tensor:
         """Compute the gradients of one mini-batch into `.grad`, and return its mean loss.
 
-        `key` seeds the dropout masks and all other random numbers.
+        Args:
+            client: the module that `open` has lent.
+            x, y: the inputs and labels of the mini-batch.
+            key: the seed of the dropout masks and of all other random numbers.
+            loss: replaces the model's loss, if it is given.
+            chunk: the most samples in one part of the mini-batch; see `part_size`.
         """
         for value in client.parameters.values():
             value.grad = None
-        # A custom loss may couple the samples, so it gets the whole batch in one pass.
-        part_size, separate_passes = (0, False) if loss else self.part_size(chunk)
+        if loss:  # A custom loss may couple the samples, so the batch is one part and one pass.
+            part_size, separate_passes = 0, False
+        else:
+            part_size, separate_passes = self.part_size(chunk)
         pass_size = part_size if separate_passes else len(x)
-        means = []  # Each pass's contribution to the mean loss of the whole batch
+
+        means = []  # Each pass adds its contribution to the mean loss of the whole batch.
         for start in range(0, len(x), pass_size):
             inputs = x[start : start + pass_size]
             labels = y[start : start + pass_size]
-            self._seed(key + start)
-            # Inside this context, dropout uses seeded masks. `place` is needed only under vmap.
-            dropout = ClientDropout([key + start], place=None, parts=(len(inputs), part_size))
+            pass_seed = key + start
+            self._seed(pass_seed)
+            # Inside this context, dropout draws its masks from the given seed. If the pass has
+            # several parts of `part_size` samples, each gets the masks that it would get in a pass
+            # of its own. `place` is None because only one client runs, without vmap.
+            dropout = ClientDropout([pass_seed], place=None, parts=(len(inputs), part_size))
             if loss:
                 with dropout:
                     outputs = self.outputs(client, inputs, training=True)
@@ -288,7 +314,7 @@ class PlainPath:
         """Return each client's gradients and mean loss; a parameter that is not used gets zeros.
 
         `inputs` and `labels` concatenate the clients' mini-batches, whose sizes are `counts`. The
-        buffers and seeds in `payload` are updated in place.
+        buffers and seeds in `payload` are updated in place. `chunk` is passed on to `backward`.
         """
         grads = Payload(
             {name: value.new_zeros(value.shape) for name, value in payload.trained.items()}
@@ -298,15 +324,17 @@ class PlainPath:
         losses = []
         with self.keeping_generators():
             for row, stop in enumerate(accumulate(counts)):
-                own = slice(stop - counts[row], stop)
+                start = stop - counts[row]
+                batch = slice(start, stop)
                 with self.open(payload, row) as client:
-                    loss = self.backward(client, inputs[own], labels[own], seeds[row], chunk=chunk)
-                    losses.append(loss)
+                    losses.append(
+                        self.backward(client, inputs[batch], labels[batch], seeds[row], chunk=chunk)
+                    )
                     for name, grad in client.gradients().items():
                         if grad is not None:
                             grads[name][row] = grad
                     client.store(buffers, row)
-        if DRAWS in payload:
+        if DRAWS in payload:  # This entry holds the seeds, and the next mini-batch needs new ones.
             payload[DRAWS] += 1
         return grads, torch.stack(losses)
 
@@ -323,7 +351,8 @@ class PlainPath:
                 self._seed(seeds[row] if training else 0)
                 with self.open(payload, row) as client, ClientDropout([seeds[row]], place=None):
                     # `open` has only copied the values. For gradients to reach the payload, its
-                    # rows must replace the module's parameters during the call.
+                    # rows must replace the module's parameters during the call. The paths start
+                    # with "module." because the wrapper `_Call` has the module in that attribute.
                     weights = {
                         f"module.{self.keys[name]}": value[row]
                         for name, value in trained.items()
@@ -348,19 +377,30 @@ class PlainPath:
     ) -> tuple[Tensor, Tensor]:
         """Evaluate every client on the same samples, in batches of `size`.
 
-        Return each client's score on each sample, and its loss. If `keep` is given, the logits are
-        written to it as (clients, samples, …). If `total` is given, it replaces the model's loss;
-        like `task.scores`, it takes logits and labels with a leading client axis.
+        Return the scores, of shape (clients, samples), and each client's mean loss.
+
+        Args:
+            payload: the clients' parameters and buffers.
+            inputs, labels: the samples.
+            size: the batch size.
+            keep: if it is given, the logits are written to this tensor, as (clients, samples, …).
+            total: if it is given, it replaces the model's loss. It takes logits and labels with a
+                leading client axis, and returns each client's loss summed over the batch.
         """
         device = self.learner.device
         task = self.learner.task
         clients = len(next(iter(payload.values())))
 
-        # Each item is (samples, clients, their scores, their summed loss) for one batch.
         def scored() -> Iterator[tuple[slice, slice, Tensor, Tensor]]:
+            """Yield (sample slice, client slice, scores, summed loss) for each batch.
+
+            `collect_scores` assembles these into the result. It expects a leading client axis,
+            which has one entry here.
+            """
             for row in range(clients):
                 with self.open(payload, row) as client:
                     self._seed(0)
+                    # With 1 client per pass, this just yields slices of at most `size` samples.
                     for batch, _ in passes.plan_evaluation_passes(len(labels), size, 1):
                         x = inputs[batch].to(device)
                         y = labels[batch].to(device)
@@ -379,7 +419,7 @@ class PlainPath:
 
 
 class _Call(nn.Module):
-    """Lets `functional_call` run a module in the way that the plain path does."""
+    """Wraps `PlainPath.outputs` in a module, because `functional_call` can only call `forward`."""
 
     def __init__(self, path: PlainPath, client: ClientModule) -> None:
         super().__init__()
@@ -392,7 +432,7 @@ class _Call(nn.Module):
 
 
 def dropout_keys(payload: Mapping[str, Tensor]) -> list[int]:
-    """Return each client's seed for its next mini-batch."""
+    """Return each client's seed for its next mini-batch, or zeros if `payload` has no seeds."""
     clients = len(next(iter(payload.values())))
     return payload[DRAWS].tolist() if DRAWS in payload else [0] * clients
 

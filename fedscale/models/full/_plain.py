@@ -1,12 +1,11 @@
 """The plain path of the built-in CNN and of every model that `Stacked` trains.
 
-The plain path runs one client at a time on an ordinary module. `PlainPath` implements it, and the
-subclasses here say how to build and call the module for their learner, the object that trains many
-clients' copies of a model. They give `PlainPath` a mapping from the names of a client's tensors to
-their paths in the module.
+A learner is the object that trains many clients' copies of a model, and `Stacked` is the learner
+that accepts any `nn.Module`. If a learner cannot run several clients at once, it uses the plain
+path, which runs one client at a time on an ordinary module.
 
-`Stacked` is the learner of any `nn.Module`. Its `network` holds the module with the shared, frozen
-tensors, and knows the output layer (`head`), the custom `loss` and the precision (`half`).
+`PlainPath` implements that loop. The subclasses here tell it how to build and call the module, and
+where in the module each of a client's tensors belongs.
 """
 
 from __future__ import annotations
@@ -28,12 +27,16 @@ class ConvNetPath(PlainPath):
     """Runs the built-in CNN as a module of `nn.Conv2d` layers."""
 
     def __init__(self, learner: Any) -> None:
+        # `learner.shapes` has the shape of each of a client's tensors, by name. These names, such
+        # as `conv1.weight`, are also the tensors' paths in the module.
         super().__init__(learner, {name: name for name in learner.shapes})
 
     def build(self) -> nn.Module:
         """Return a new module on the learner's device."""
         learner = self.learner
         with preserve_rng_state(learner.device):
+            # `half` enables bfloat16 autocast, and `fast=False` keeps PyTorch's default memory
+            # format instead of channels-last.
             module = ConvNet(learner.shapes, learner.half, fast=False)
         return module.to(learner.device, learner.dtype)
 
@@ -42,21 +45,28 @@ class NetworkPath(PlainPath):
     """Runs the module that the backbone's factory builds, with LoRA adapters if the run has any."""
 
     def __init__(self, learner: Any) -> None:
+        # The network describes which tensors each client has for itself. Its `module` is a template
+        # of the model, and holds the frozen tensors that all clients share.
         self.network: Network = learner.network
+        # This maps the name of each client tensor to its path in the module. For example, the LoRA
+        # factor `lora.fc.weight.b` has the path `fc.lora_B`.
         paths = tensor_paths(self.network)
-        # With LoRA, a weight has the factors `PREFIX.a` and `PREFIX.b`, and may have a residual: a
-        # full-size update left by aggregation. `added` maps each residual's name to its PREFIX.
+        # An adapted weight may also have a residual, a full-size update that aggregation has left.
+        # `network.added` maps the residual's name to the prefix of the factors' names, which is
+        # `lora.fc.weight` in the example. The residual belongs beside B, at `fc.lora_residual`.
         for residual_name, prefix in self.network.added.items():
-            if b_path := paths.get(f"{prefix}.b"):  # The layer that holds B holds the residual too.
+            if b_path := paths.get(f"{prefix}.b"):
                 paths[residual_name] = b_path.removesuffix("lora_B") + "lora_residual"
         super().__init__(learner, paths)
-        # `PlainPath` restores a module's Python state between clients, except for the objects in
-        # `shared`: here, all that the network's own module refers to.
+        # Between clients, `PlainPath` restores a module's Python state, except for the objects in
+        # `shared`. `reachable` returns all objects to which the template refers, even indirectly.
         self.shared = reachable(self.network.module)
 
     def build(self) -> nn.Module:
         """Return a new module in which only the run's trained parameters require gradients."""
         module: nn.Module = self.learner._new_module()
+        # `entries` maps the names of the model's own trained parameters to their paths. The LoRA
+        # factors are added afterwards.
         trained_paths = set(self.network.entries.values())
         for path, parameter in module.named_parameters():
             parameter.requires_grad_(path in trained_paths)
@@ -65,9 +75,9 @@ class NetworkPath(PlainPath):
         return module
 
     def set_mode(self, client: ClientModule, training: bool, size: int) -> None:
-        """Put a client's module into training or eval mode for a batch of `size` samples."""
-        # The mode is (training, whether BatchNorm updates its statistics). It does not update them
-        # for a single sample, or if only a part of the model is trained.
+        """Put `client.module` into training or eval mode for a batch of `size` samples."""
+        # The mode is a pair: `training`, and whether BatchNorm updates its statistics. BatchNorm
+        # updates them only if the whole model is trained and the batch has more than one sample.
         mode = self.network._mode_for(training, size)
         if client.mode != mode:
             self.network._apply_mode(client.module, _batch_norms(client.module), mode)
@@ -79,6 +89,7 @@ class NetworkPath(PlainPath):
         x = self.learner.ready(x)  # Resize and normalize images.
         with (
             torch.autocast(x.device.type, torch.bfloat16, enabled=network.half),
+            # In evaluation, this disables dropout and seeds any other random numbers.
             network.controlled_randomness(x.device, training),
         ):
             return network.predict(module, x)
@@ -88,20 +99,25 @@ class NetworkPath(PlainPath):
         return module.get_submodule(self.network.head) if self.network.head else None
 
     def total(self, module: nn.Module, logits: Tensor, labels: Tensor) -> Tensor:
-        """Return the task's loss, or that of the module, summed over a batch."""
+        """Return the loss summed over a batch: the module's own if it has one, or the task's."""
         if self.network.loss is None:
+            # `losses` takes and returns a leading client axis, which has one entry here.
             return self.network.losses(logits[None], labels[None])[0]
-        return self.network.custom_loss(module, logits, labels) * len(labels)
+        mean_loss = self.network.custom_loss(module, logits, labels)
+        return mean_loss * len(labels)
 
     def part_size(self, chunk: int | None) -> tuple[int, bool]:
-        """Return how many samples share a dropout seed, and whether they may be a separate pass.
+        """Return the size of a mini-batch's parts, and whether each part gets its own forward pass.
 
-        The faster paths cut a batch into parts of at most `chunk` samples and seed each part's
-        dropout separately. Using the same parts here gives the same masks.
+        To save memory, the faster paths cut a mini-batch into parts of at most `chunk` samples, and
+        seed each part's dropout separately. The plain path must know these parts to draw the same
+        masks, even if it runs the whole mini-batch in one pass. A size of 0 means a single part.
         """
         learner = self.learner
-        if learner.uncut_batches:  # Samples interact, as with BatchNorm.
-            return 0, False  # A size of 0 stands for the whole batch.
-        size = chunk or learner._samples_per_pass()
-        # A `pure` backbone is stateless and treats samples separately, so its batches may be split.
-        return size, learner.part.pure
+        if learner.uncut_batches:  # Samples interact, as with BatchNorm, so no path cuts the batch.
+            return 0, False
+        size = chunk or learner._samples_per_pass()  # The default depends on the model and device.
+        # `learner.part` is the run's backbone. If it is declared `pure`, it has no state and treats
+        # samples independently, so separate passes give the same result.
+        separate_passes = learner.part.pure
+        return size, separate_passes
