@@ -441,4 +441,7 @@ def same_values(first: Tensor, second: Tensor) -> bool:
     """Return whether two tensors are equal, with NaN equal to itself."""
     if torch.equal(first, second):
         return True
-    return first.shape == second.shape and torch.equal(first.nan_to_num(), second.nan_to_num())
+    if first.shape != second.shape:
+        return False
+    both_nan = first.isnan() & second.isnan()
+    return bool(((first == second) | both_nan).all())

@@ -615,7 +615,12 @@ class Sweep:
         varying = varying_keys(runs)  # These are the settings that differ between the runs.
         if not key and not y:
             # An axis over whole components, such as `merge`, varies keys such as `merge.name`.
-            swept = [name for axis in self.axes for name in varying if name.startswith(axis)]
+            swept = [
+                name
+                for axis in self.axes
+                for name in varying
+                if name == axis or name.startswith(f"{axis}.")
+            ]
             # `axis_of` chooses the default x-axis, and returns "" if nothing varies.
             key = axis_of(runs, swept or varying)
         key = key or "round"

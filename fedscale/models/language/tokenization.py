@@ -18,6 +18,7 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
+from zipfile import BadZipFile
 
 import numpy as np
 
@@ -425,7 +426,7 @@ def _read_cache(path: Path) -> TokenizedTexts | None:
     try:
         with np.load(path, allow_pickle=False) as archive:
             return TokenizedTexts(archive["ids"], archive["ends"])
-    except (OSError, ValueError, KeyError):
+    except (OSError, ValueError, KeyError, EOFError, BadZipFile):  # A damaged entry is rebuilt.
         return None
 
 
