@@ -44,17 +44,19 @@ def add_success_rate(
     attack = context.run.attack
     if attack is None or not attack._poisons_samples:
         return
-    if context.run.data.client_splits.local_test:
+    if context.run.data.client_splits.local_test:  # Each client has its own held-out samples.
         rates = np.empty(len(ids))
         counts = np.empty(len(ids))
-        for place, (client, index) in enumerate(zip(ids.tolist(), which.tolist(), strict=True)):
-            inputs, labels = _attacked_samples(context, client)
-            model = models.at(slice(index, index + 1))
-            rates[place] = _success_rates(model, inputs, labels)[0]
-            counts[place] = len(labels)
+        for position, client in enumerate(ids.tolist()):
+            inputs, labels = _attacked_held_out_samples(context, client)
+            model_index = int(which[position])
+            own_model = models.at(slice(model_index, model_index + 1))  # a group of one model
+            rates[position] = _success_rates(own_model, inputs, labels)[0]
+            counts[position] = len(labels)
+        # The clients have different numbers of samples, so their mean rate must be weighted.
         report.setdefault("note_weights", {})[ATTACK_SUCCESS_RATE] = counts
-    else:
-        inputs, labels = _attacked_samples(context, client=None, among=test_rows)
+    else:  # All clients share the test set, so each distinct model is evaluated only once.
+        inputs, labels = _attacked_test_samples(context, test_rows)
         rates = _success_rates(models, inputs, labels)[which]
     report["notes"][ATTACK_SUCCESS_RATE] = rates
 
@@ -67,38 +69,63 @@ def _success_rates(models: Models, inputs: Tensor | OnDemand, labels: Tensor) ->
     return scores.double().mean(dim=1).numpy()
 
 
-def _attacked_samples(
-    context: RunContext, client: int | None, among: np.ndarray | None = None
+def _attacked_test_samples(
+    context: RunContext, test_rows: np.ndarray | None
 ) -> tuple[Tensor | OnDemand, Tensor]:
-    """Return the inputs and wanted labels of the evaluation samples that the attack changes.
+    """Return the inputs and the attacker's labels of the test samples that the attack changes.
 
-    They come from the held-out samples of `client`, or from the test set if `client` is None.
-    `among` limits them to these rows of the split. The inputs are preprocessed once per run.
+    If `test_rows` is given, only the samples in these rows of the test set are returned.
     """
-    cache = context.cache.setdefault(ATTACK_SUCCESS_RATE, {})
-    if "split" not in cache:
-        dataset = context.problem.dataset
-        assert context.run.attack is not None
-        # A run evaluates either on the test set, or on samples held out of the training set.
-        clean = dataset.test if client is None else dataset.train
-        # This gives the attacked copy of `clean`, and a mask of the samples that have changed.
-        cache["split"] = context.run.attack._targeted_samples(dataset, clean)
-    if client not in cache:
-        split, is_changed = cache["split"]
-        cache[client] = _changed_samples(context, client, split, is_changed)
-    inputs, labels, rows = cache[client]
-    if among is None:
+    cache = _cache(context)
+    if "test samples" not in cache:
+        split, is_changed = _attacked_split(context, context.problem.dataset.test)
+        all_rows = np.arange(len(split))
+        changed_rows = all_rows[is_changed[all_rows]]
+        cache["test samples"] = changed_rows, _preprocess(context, split, changed_rows)
+    changed_rows, (inputs, labels) = cache["test samples"]
+    if test_rows is None:
         return inputs, labels
-    index = torch.from_numpy(np.flatnonzero(np.isin(rows, among)))
-    return select_inputs(inputs, index), labels[index]
+    selected = torch.from_numpy(np.flatnonzero(np.isin(changed_rows, test_rows)))
+    return select_inputs(inputs, selected), labels[selected]
 
 
-def _changed_samples(
-    context: RunContext, client: int | None, split: Any, is_changed: np.ndarray
-) -> tuple[Tensor | OnDemand, Tensor, np.ndarray]:
-    """Preprocess a client's (or all) changed samples of `split`; return inputs, labels and rows."""
-    parts = cast(ClientPartition, context.partition)
-    rows = np.arange(len(split)) if client is None else parts.held_out[client]
-    rows = rows[is_changed[rows]]
+def _attacked_held_out_samples(
+    context: RunContext, client: int
+) -> tuple[Tensor | OnDemand, Tensor]:
+    """Return the inputs and the attacker's labels of a client's changed held-out samples."""
+    cache = _cache(context)
+    key = f"samples of client {client}"
+    if key not in cache:
+        # A client's held-out samples are rows of the training set on which it does not train.
+        split, is_changed = _attacked_split(context, context.problem.dataset.train)
+        held_out_rows = cast(ClientPartition, context.partition).held_out[client]
+        changed_rows = held_out_rows[is_changed[held_out_rows]]
+        cache[key] = _preprocess(context, split, changed_rows)
+    inputs, labels = cache[key]
+    return inputs, labels
+
+
+def _attacked_split(context: RunContext, clean: Any) -> tuple[Any, np.ndarray]:
+    """Return the attacked copy of the split `clean`, and a mask of the samples that it changes."""
+    cache = _cache(context)
+    # One cache entry suffices, because a run always evaluates on the same split.
+    if "split" not in cache:
+        assert context.run.attack is not None
+        cache["split"] = context.run.attack._targeted_samples(context.problem.dataset, clean)
+    split, is_changed = cache["split"]
+    return split, is_changed
+
+
+def _preprocess(
+    context: RunContext, split: Any, rows: np.ndarray
+) -> tuple[Tensor | OnDemand, Tensor]:
+    """Return the model inputs and the labels of the samples `rows` of a split."""
+    # Inputs that do not fit in memory are an `OnDemand`, which preprocesses them on each access.
     inputs = context.inputs(split, rows) if len(rows) else torch.empty(0)
-    return inputs, torch.as_tensor(split.labels[rows]), rows
+    return inputs, torch.as_tensor(split.labels[rows])
+
+
+def _cache(context: RunContext) -> dict[str, Any]:
+    """Return the dict in which this module keeps attacked samples for the rest of the run."""
+    cache: dict[str, Any] = context.cache.setdefault(ATTACK_SUCCESS_RATE, {})
+    return cache

@@ -1,9 +1,8 @@
 """A worker's model, data and settings for one run, and access to them for groups of clients.
 
-The `Problem` holds the dataset and the pretrained weights, and the `Learner` computes the model's
-outputs and gradients. A part is a component of the run; only custom ones have an `origin`.
-Transforms are the components that act on updates or data: privacy, compression and attacks. Unseen
-clients never train and are only evaluated; their IDs follow those of the M clients that train.
+`RunContext` loads and caches the training samples of the worker's clients, and splits the clients
+into groups that fit in memory (`chunks`). Its method `view` bundles one group's models and data
+into the `Clients` object that the components' hooks receive.
 """
 
 from __future__ import annotations
@@ -48,16 +47,18 @@ class RunContext:
     """The configuration, model and data that a worker uses throughout one run.
 
     Attributes:
+        problem: the dataset and the pretrained weights.
+        learner: computes the model's outputs and gradients.
         clients: the clients whose private state this worker stores.
-        partition: the training samples of all M clients.
+        partition: the indices of the training samples of every client that trains in the run.
         client_stats: statistics of all clients, such as their sample and label counts.
-        side_effects: detects state that custom components keep outside of checkpoints.
         dense: whether all of the worker's clients are processed at once instead of in small groups.
+        side_effects: detects state that custom components keep outside of checkpoints.
         held_out_samples: the inputs and targets of each evaluated client's held-out samples.
         initial_model: the parameters and buffers with which client 0 starts.
-        cache: what the transforms compute once per run.
-        unshifted_samples: the training set before label noise and other shifts.
-        max_clients: limits the groups of clients after the GPU has run out of memory.
+        cache: values that other modules compute once per run, such as the validation inputs.
+        max_clients: the largest size of a group of clients, once the GPU has run out of memory.
+        unshifted_samples: the training set before label noise and other distribution shifts.
     """
 
     run: RunConfig
@@ -80,7 +81,10 @@ class RunContext:
     def __post_init__(self) -> None:
         self.unshifted_samples = self.problem.dataset.train
         self._unshifted_problem = self.problem
+        # Transforms are the components that act on updates or data: privacy, compression and
+        # attacks. An attack may be active in only some rounds; these are the transforms of round 1.
         self._active_transforms = active_transforms(self.run, 1)
+        # Apply the clients' distribution shifts, and any poisoning of round 1, to the training set.
         self.problem = shifted_problem(self.run, self.problem, self.partition)
 
     def _enter_round(self, round: int) -> None:
@@ -96,7 +100,7 @@ class RunContext:
 
     @cached_property
     def _start(self) -> StartingWeights | None:
-        """The saved weights that replace the initial model in a warm start."""
+        """The saved weights that replace the initial model in a warm start; otherwise None."""
         return StartingWeights(self.run, self.problem) if self.run.warm_start else None
 
     @property
@@ -106,16 +110,18 @@ class RunContext:
 
     def chunks(self, ids: np.ndarray, row_bytes: int) -> list[np.ndarray]:
         """Split clients into groups that fit in memory, given `row_bytes` of state per client."""
+        # A learner may state how many clients a group should have at least, memory permitting.
         min_clients = getattr(self.learner, "min_clients", None)
-        # A `memory_scale` below 1 marks a small GPU, and inflating the rows shrinks its groups.
-        # Groups do not grow on a large GPU, because their state also occupies main memory.
-        row_bytes = int(row_bytes / min(1, devices.memory_scale(self.device)))
-        size = scheduling.chunk_size(row_bytes, self.device, min_clients)
+        # `memory_scale` is the GPU's memory relative to a reference GPU, and 1 on a CPU. With a
+        # scale of 0.5, each client counts as twice its size, which halves the groups. Groups do not
+        # grow on a large GPU, because their state also occupies main memory.
+        counted_bytes = int(row_bytes / min(1, devices.memory_scale(self.device)))
+        group_size = scheduling.chunk_size(counted_bytes, self.device, min_clients)
         if self.dense:
-            size = len(self.clients)
+            group_size = len(self.clients)
         elif self.max_clients:
-            size = min(size, self.max_clients)
-        return scheduling.chunks(ids, size)
+            group_size = min(group_size, self.max_clients)
+        return scheduling.chunks(ids, group_size)
 
     def device_for(self, parts: Iterable[Part | None], size: int) -> str:
         """Return the device on which the components `parts` process `size` bytes of updates.
@@ -123,6 +129,7 @@ class RunContext:
         It is the worker's GPU if all of them support it, and if the updates take no more memory
         than a group of clients may. Custom code always receives updates on the CPU.
         """
+        # Only a custom component has an `origin`.
         supported = all(part._supports_gpu and not part.origin for part in parts if part)
         budget = scheduling.CHUNK_BYTES["cuda"] * devices.memory_scale(self.device)
         return self.device if supported and size <= budget else "cpu"
@@ -136,29 +143,33 @@ class RunContext:
     @cached_property
     def _has_custom_hooks(self) -> bool:
         """Whether a custom component receives `Clients` during a round."""
+        # `own_parts` are the run's custom components, and `slot` is a component's kind. A custom
+        # algorithm, model or dataset does not receive `Clients` during a round.
         return any(
             part.slot not in ("algorithm", "backbone", "data") for part in self.run.own_parts
         )
 
     @cached_property
     def _max_samples(self) -> int:
+        """The number of training samples of the largest client in the run."""
         return int(self.partition.sizes.max(initial=0))
 
     @cached_property
     def _targets(self) -> np.ndarray:
+        """The target of each sample in the training set, such as its class."""
         return self.run.task.targets(self.problem.dataset.train, self.problem.dataset)
 
     @cached_property
     def cached_data(self) -> CohortData | None:
-        """The preprocessed training samples of this worker's clients, or None if not cached.
-
-        Large datasets are usually not cached under client sampling, where a round uses few of the
-        samples. On a CPU, neither are those of a run that samples each client about once at most.
-        """
+        """The preprocessed training samples of this worker's clients, or None if not cached."""
         run = self.run
+        # `rows` is the partition of this worker's clients; `rows.indices` lists all their samples.
         rows = self.partition[self.clients.start : self.clients.stop]
-        # A protocol offers "all clients" if it does not sample clients.
+        # Data of any size is cached if the protocol (`regime`) uses all clients in every round, or
+        # if preprocessing is expensive because it extracts features with a frozen backbone.
         cache_any_size = "all clients" in run.regime.offers or precomputes_features(run)
+        # With client sampling, a round uses few of the samples, so only small data is cached. On a
+        # CPU, even that pays off only if an average client is sampled more than once in the run.
         cache_if_small = self.device != "cpu" or cohort_size(run) * run.rounds > run.data.clients
         if cache_any_size or (cache_if_small and len(rows.indices) <= CACHED_SAMPLES):
             return self._load(self.ids, rows, preprocess=True)
@@ -169,7 +180,8 @@ class RunContext:
 
         The inputs are computed now if they fit in memory, and otherwise on each access.
         """
-        share = devices.reserved_share(self.device)
+        share = devices.reserved_share(self.device)  # this worker's fraction of its GPU
+        # `learner.inputs` is the function that preprocesses samples.
         return load_inputs(split, rows, self.learner.inputs, share, self.warnings.add)
 
     @cached_property
@@ -185,10 +197,12 @@ class RunContext:
     def _labels(self, ids: np.ndarray, rows: Partition) -> torch.Tensor:
         """Return the clients' training labels, which an attack may have changed."""
         labels = torch.as_tensor(self._targets[rows.indices])
-        if not len(ids) or ids[-1] >= self.run.data.clients:  # Unseen clients are not attacked.
+        # The IDs from `data.clients` on belong to unseen clients, which never train and are only
+        # evaluated. Their labels are not attacked.
+        if not len(ids) or ids[-1] >= self.run.data.clients:
             return labels
-        for transform in self._active_transforms:
-            owners = np.repeat(ids, rows.sizes)
+        for transform in self._active_transforms:  # Each one may change `labels` in place.
+            owners = np.repeat(ids, rows.sizes)  # the client ID of each sample
             num_classes = self.problem.dataset.num_classes
             transform._change_labels(self.run, labels, owners, num_classes, hooks)
         return labels
@@ -202,7 +216,8 @@ class RunContext:
             inputs = self.inputs(train, samples)
         else:
             inputs = OnDemand(train, samples, self.learner.inputs)
-        # The returned `rows` index `inputs` and `labels` instead of the dataset.
+        # `inputs` and `labels` hold the clients' samples one after another. The new partition keeps
+        # the boundaries between the clients (`offsets`), but numbers the samples from 0.
         return CohortData(
             inputs=inputs,
             labels=self._labels(ids, rows).to(self.device),
@@ -210,18 +225,22 @@ class RunContext:
         )
 
     def _rows_of(self, client: int) -> np.ndarray:
-        """Return the training samples of a client, which may be an unseen one."""
+        """Return the indices of a client's training samples, for an algorithm's `Client`."""
         return self._partition_with(client)[client]
 
     def _partition_with(self, client: int) -> Partition:
-        """Return a partition that has `client`; unseen clients follow those that train."""
+        """Return a partition that includes `client`, even if it is an unseen client."""
         if client < len(self.partition):
             return self.partition
-        # A run with unseen clients has a `ClientPartition`, whose `training` includes them.
+        # A run with unseen clients has a `ClientPartition`. Its attribute `training` is a longer
+        # partition, in which these clients follow those that train.
         return cast(ClientPartition, self.partition).training
 
     def _cached_samples(self, client: int) -> tuple[Any, torch.Tensor, np.ndarray] | None:
-        """Return the cached inputs and labels, and a client's rows in them, if it has any."""
+        """Return the cached inputs and labels and a client's rows in them, or None if not cached.
+
+        An algorithm's `Client` reads its samples from these if it can.
+        """
         cached = self.cached_data
         if cached is None or client not in self.clients:
             return None
@@ -239,20 +258,23 @@ class RunContext:
         last = int(ids[-1])
         span = range(first, last + 1)
         is_consecutive = len(span) == len(ids)
-        # Indexing a partition with an array copies the sample indices, which is too slow for rounds
-        # with an exchange per mini-batch. A slice shares them, so custom hooks must not get one.
+        # A partition can be indexed with an array, which copies the clients' sample indices, or
+        # with a slice, which shares them. Copying is too slow if a round is split into several
+        # exchanges of messages, such as one per mini-batch. Such runs use a slice, unless a custom
+        # hook could modify the shared indices.
         has_several_exchanges = step._position.is_split
         is_sliced = has_several_exchanges and is_consecutive and not self._has_custom_hooks
         index = slice(first, last + 1) if is_sliced else ids
-        rows = self._partition_with(last)[index]
+        rows = self._partition_with(last)[index]  # each client's indices into the training set
 
         # Reading `cached_data` for the first time preprocesses the samples, so it is left alone
         # unless they are needed or the property has been computed already.
-        cached = self.cached_data if uses_data or "cached_data" in vars(self) else None
+        is_computed = "cached_data" in vars(self)
+        cached = self.cached_data if uses_data or is_computed else None
         if cached is not None and first in self.clients and last in self.clients:
             start = self.clients.start  # The cache numbers this worker's clients from 0.
             local_index = slice(first - start, last + 1 - start) if is_sliced else ids - start
-            positions = Partition.of(cached.rows)[local_index]
+            positions = Partition.of(cached.rows)[local_index]  # the clients' rows in the cache
             data = CohortData(cached.inputs, cached.labels, positions)
         else:
             data = self._load(ids, rows, preprocess=uses_data)
@@ -260,7 +282,7 @@ class RunContext:
         is_whole_worker = is_consecutive and span == self.clients
         return Clients(
             run=self.run,
-            part=self.run.head,  # Replaced by each component whose hook is called.
+            part=self.run.head,  # A placeholder for the component whose hook is being called
             step=step,
             ids=span if is_consecutive else ids.tolist(),
             payload=payload,
@@ -272,6 +294,7 @@ class RunContext:
             partition=self.partition,
             max_samples=self._max_samples,
             noticed=self.side_effects,
+            # `chunked` tells the hooks that they see only a subset of the worker's clients.
             chunked=not (self.dense or is_whole_worker),
             _batch_orders=self._batch_orders,
         )

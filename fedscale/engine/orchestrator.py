@@ -6,12 +6,6 @@ evaluated round, it writes the metrics first and then the checkpoint.
 The constructor calls `_partition`, `_set_up_workers` and `_start`. Each call of `advance` then
 trains up to an evaluation (`_advance`) and saves its results (`_commit`). If a worker is lost,
 `_restore` returns to the last saved round.
-
-The run's `regime` is its communication protocol, which plans each round as a `Step`. The executor
-submits the steps to the workers, and a step with `measure` is evaluated. A survey collects
-per-client measurements, such as losses, for the protocol. In the dense layout, a worker processes
-all its clients at once, because a custom component needs that. The `clock` exists only in runs that
-simulate the time on the clients' devices.
 """
 
 from __future__ import annotations
@@ -60,7 +54,7 @@ from fedscale.timing.fleet import SimulationError
 WINDOW = 4
 """The number of submitted rounds after which the orchestrator waits for the oldest."""
 DENSE_WARNING_BYTES = 2**27
-"""The dense layout gets a warning when the state and mixing weights of all clients exceed this."""
+"""A run that processes all clients at once warns if their state and mixing weights exceed this."""
 
 RUN_ERRORS = (
     DivergedError,
@@ -97,19 +91,6 @@ class RoundOrchestrator:
     """Coordinates the workers through one run's training, evaluation and checkpointing.
 
     In sweeps and in runs with Ray workers, the orchestrator itself runs in a Ray actor.
-
-    Attributes:
-        layout: the clients whose state each worker stores.
-        machine: the first worker's description of its device and, under "samples", of the data.
-        past: the progress that checkpoints keep; the constructor lists its entries.
-        since: the time up to which `past` has counted the duration.
-        tables: the result rows that have been recorded since the run started or resumed.
-        committed: the last round whose results have been recorded.
-        location: the results folder, the sweep and the run ID.
-        parts: each client's training samples. In contrast, `run.parts` are the run's components.
-        shares: the clients' sample and label counts.
-        client_stats: those counts, and what the protocol has measured before training.
-        evaluated: the IDs of the clients that are evaluated.
     """
 
     def __init__(
@@ -138,27 +119,32 @@ class RoundOrchestrator:
         self.config = run
         self.pool = pool
         self.sink = sink
-        self.layout = run.blocks()
+        self.layout = run.blocks()  # For each worker, the range of clients whose state it stores
+        # `_set_up_workers` replaces this placeholder with the first worker's description.
         self.machine: dict[str, Any] = dict.fromkeys(("device", "threads", "precision"))
+        # `past` is the run's progress, which every checkpoint stores and a resumed run restores.
         self.past: dict[str, Any] = {
             "start": provenance.now(),
             "seconds": 0.0,
             "notes": [],  # warnings that are repeated whenever the run resumes
-            "dense": dense_reason(run),  # why the run needs the dense layout, or ""
+            # A worker usually processes its clients in small groups. Some custom components need
+            # all of them at once, which is the dense layout. This is the reason for it, or "".
+            "dense": dense_reason(run),
             # These entries may be added later:
-            # - "best": the best round so far, as the fields of `Best`, with early stopping;
+            # - "best": with early stopping, the best round so far, as the fields of `Best`;
             # - "last_round": the round at which the run stopped early or ran out of simulated time;
-            # - "applied", "violated" and "has_trained": see `_note_conditions`;
+            # - "applied", "violated" and "has_trained": which training settings took effect;
             # - "precision" and "versions": those with which the checkpoint was written.
         }
-        self.since = time.perf_counter()
+        self.since = time.perf_counter()  # `past["seconds"]` counts the time up to this moment.
+        # For each result table, the rows that have been recorded since the run started or resumed.
         self.tables: dict[str, list[dict[str, Any]]] = {
             table: [] for table in schemas.SCHEMAS if table != "runs"
         }
-        self.committed = 0
-        self.data_layout = dataset.layout
+        self.committed = 0  # The last round whose results have been recorded
+        self.data_layout = dataset.layout  # The pattern of paths by which a data folder was read
         self.warnings: list[str] = []
-        self.client_names: list[str] = []
+        self.client_names: list[str] = []  # This stays empty if the clients have only numbers.
         self.location = (sink.root or sink.scratch, sink.sweep, run.run_id)
         self.checkpoints = Checkpointer(pool, self.layout, self.location)
 
@@ -169,7 +155,7 @@ class RoundOrchestrator:
             self._with_recovery(start, retry=start)
         self._count_seconds()
         self._record("running")
-        if sink.root and self.tables["clusters"]:
+        if sink.root and self.tables["clusters"]:  # `_start` has clustered the clients.
             store.write_rows(*self.location, "clusters", self.tables["clusters"])
         if self.done:  # The run has no rounds, or has resumed after its last one.
             self._record("completed")
@@ -177,10 +163,13 @@ class RoundOrchestrator:
     def _partition(self, dataset: Dataset) -> None:
         """Partition the training data and choose the clients to evaluate."""
         run = self.config
+        # `self.parts` has the indices of each client's training samples. `client_stats` has each
+        # client's number of "samples" and its count of each of the "labels".
         self.parts, self.client_stats = problems.partition_data(run, dataset)
+        # `shares` keeps only these counts, whereas `_form_clusters` adds more to `client_stats`.
         self.shares = dict(self.client_stats)
         self.client_names = client_names(run.data, dataset, self.parts)
-        self.evaluated = problems.evaluated_clients(run)
+        self.evaluated = problems.evaluated_clients(run)  # an array of client IDs
         self.client_columns = self._describe_clients(dataset)
         self._add_initial_warnings(dataset)
         # These are the simulated devices of the clients, not those on which the workers compute.
@@ -190,6 +179,7 @@ class RoundOrchestrator:
 
     def _describe_clients(self, dataset: Dataset) -> list[dict[str, Any]]:
         """Return the columns of each evaluated client that are the same in every round."""
+        # A domain is a source dataset. A client without samples gets the domain index -1.
         domains = partitioning.majority_domains(self.parts[self.evaluated], dataset.train.domains)
         descriptions = []
         for client, domain in zip(self.evaluated.tolist(), domains, strict=True):
@@ -207,16 +197,17 @@ class RoundOrchestrator:
     def _add_initial_warnings(self, dataset: Dataset) -> None:
         """Add the warnings that follow from the configuration and the partition."""
         run = self.config
+        components = run.parts  # the model, the optimizer, the communication protocol, and so on
         self.warnings += [
-            f"{part.as_setting}: batched=False processes one client at a time, which is slower"
-            for part in run.parts
-            if not part.batched
+            f"{component.as_setting}: batched=False processes one client at a time, which is slower"
+            for component in components
+            if not component.batched
         ]
         self.warnings += show.partition_warnings(run.data, dataset, self.client_stats["samples"])
         self.warnings += [with_names(text, self.client_names) for text in topology_warnings(run)]
         self.warnings += timing_warnings(run)
-        for part in run.parts:
-            self.warnings += part._warnings(run, dataset)
+        for component in components:
+            self.warnings += component._warnings(run, dataset)
 
     def _set_up_workers(self, problem: Any) -> None:
         """Have each worker build the model, and collect the workers' descriptions and warnings."""
@@ -225,6 +216,8 @@ class RoundOrchestrator:
         # `all` calls the named method of every worker, each with its own arguments. `guarded`
         # replaces any worker that dies meanwhile, and then retries.
         self.machines = self.workers.guarded(lambda: self.workers.all("setup", setups))
+        # Each worker describes its device and, under "samples", the data. Checkpoints store the
+        # first worker's description of the data, so the clients' names are added there.
         self.machine = self.machines[0]
         if 0 < len(self.client_names) <= MAX_SAVED_NAMES:
             self.machine["samples"]["client_names"] = self.client_names
@@ -242,7 +235,7 @@ class RoundOrchestrator:
         clients but needs all of them at once.
         """
         try:
-            return self.workers.guarded(work, retry)
+            return self.workers.guarded(work, retry)  # This handles the death of a worker.
         except DenseLayoutError as error:
             self.past["dense"] = str(error)  # `retry` then chooses the dense layout.
         return self.workers.guarded(retry)
@@ -254,14 +247,14 @@ class RoundOrchestrator:
             saved = checkpoint.resumable(self.sink.root, self.sink.sweep, self.config.run_id)
         if saved and saved.past.get("dense"):
             self.past["dense"] = saved.past["dense"]
-        self._choose_layout()
+        self._create_executor()
         if saved:
-            saved = self._accept_checkpoint(saved)
+            saved = self._accept_checkpoint(saved)  # None if the run must restart instead
         self._form_clusters()
         self._restore(saved)
 
-    def _choose_layout(self) -> None:
-        """Check that the run fits in memory, and choose how many clients to process at a time."""
+    def _create_executor(self) -> None:
+        """Check that the run fits in memory, and create the executor, which submits its rounds."""
         run = self.config
         reason = self.past["dense"]
         is_dense = bool(reason)
@@ -274,14 +267,15 @@ class RoundOrchestrator:
             mixing_row_bytes = 8 * run.data.clients  # One float64 weight per sender
             if run.data.clients * (self.sizes.total + mixing_row_bytes) > DENSE_WARNING_BYTES:
                 self._warn(f"{text}; see cohort_aware in docs/scaling.md")
-        memory_estimate.check_machines(self.machines)
+        memory_estimate.check_machines(self.machines)  # Raises ConfigError if the run is too large.
 
+        # `TimedExecutor` also simulates the time that the rounds take on the clients' devices.
         executor_class = StepExecutor if run.devices is None else TimedExecutor
         self.executor = executor_class(
             run,
             self.pool,
             samples=self.shares["samples"],
-            chunk=scheduling.chunk_size(self.sizes.total),
+            chunk=scheduling.chunk_size(self.sizes.total),  # the number of clients in a group
             dense=is_dense,
         )
 
@@ -292,7 +286,7 @@ class RoundOrchestrator:
         return None. This can happen under the same run ID when an installed package or a file that
         custom code reads has changed.
         """
-        payload = PopulationPayload.of(saved.payload)
+        payload = PopulationPayload.of(saved.payload)  # all clients' saved tensors, by name
         saved = replace(saved, payload=payload)
         is_complete = saved.round >= saved.past.get("last_round", self.config.total_steps)
         if is_complete:  # Nothing is left to compute, so nothing can conflict.
@@ -303,6 +297,7 @@ class RoundOrchestrator:
             return None
 
         self.committed = saved.round
+        # Adopt the saved progress, but keep the choice of the dense layout that is already in use.
         self.past |= {**saved.past, "dense": self.past["dense"]}
         saved_versions = saved.past.get("versions", provenance.versions())
         if changed := provenance.changed_versions(saved_versions):
@@ -319,6 +314,7 @@ class RoundOrchestrator:
                 f"the checkpoint used {saved_precision}, so the run restarted in {precision} "
                 f"(precision={self.config.precision})"
             )
+        # `payload.shared` has every tensor, with a leading client axis of length 1.
         saved_shapes = {name: value.shape[1:] for name, value in payload.shared.items()}
         if mismatch := blocks.describe_shape_mismatch(self.sizes.shapes, saved_shapes):
             return f"the checkpoint has a different model, so the run restarted ({mismatch})"
@@ -331,13 +327,13 @@ class RoundOrchestrator:
         first.
         """
         run = self.config
-        regime = run.regime
+        regime = run.regime  # the communication protocol
         client_stats = dict(self.shares)
-        if regime.needs_survey(run):
+        if regime.needs_survey(run):  # The protocol wants measurements from every client.
             self.checkpoints.restore(None)  # None gives the workers their initial state.
             client_stats |= self.executor.collect_client_stats()
         with protocol_error_context(run, "before round 1"):
-            groups = regime.groups(run, client_stats)
+            groups = regime.groups(run, client_stats)  # None if it does not use clusters
             if groups is not None:
                 # `places` gives the index of each client's cluster.
                 client_stats["cluster"] = groups.places(run.data.clients)
@@ -353,24 +349,29 @@ class RoundOrchestrator:
 
         The workers load the checkpoint `saved` and then repeat any later rounds up to that one.
         """
-        if saved and saved.round > self.committed:  # This run has not recorded that round.
+        # A checkpoint from beyond that round would skip rounds whose results are still missing.
+        # The workers then start from their initial state, as they do without a checkpoint.
+        if saved and saved.round > self.committed:
             saved = None
-        restored = saved.round if saved else 0
+        restored_round = saved.round if saved else 0
         # An attack may change the training data in some rounds, so the workers get this round's.
-        self.executor._enter_round(max(1, restored))
+        self.executor._enter_round(max(1, restored_round))
         self.checkpoints.restore(saved)
         self.executor.observer = self.observer
 
-        self.clock = None
+        self.clock = None  # Only a run that simulates the time on the clients' devices has a clock.
         if isinstance(self.executor, TimedExecutor):
             self.executor.restore(self.client_stats, saved, self.devices)
             self.clock = self.executor.clock
+        # Some protocols need new measurements from the clients, such as their losses, to plan each
+        # round. `steps` calls the function `survey` to get them.
         survey = self.executor.collect_client_stats if self.config.regime.survey_each_step else None
+        # This iterator yields the protocol's plan (a `Step`) for each remaining round.
         self.steps = steps(
-            self.config, self.client_stats, start=restored + 1, look=survey, clock=self.clock
+            self.config, self.client_stats, start=restored_round + 1, look=survey, clock=self.clock
         )
         # The results of the repeated rounds are discarded, because they are already recorded.
-        for step in islice(self.steps, self.committed - restored):
+        for step in islice(self.steps, self.committed - restored_round):
             self.executor.collect(self.executor.submit(step))
 
     @property
@@ -399,7 +400,8 @@ class RoundOrchestrator:
         return record
 
     def _restore_and_advance(self) -> dict[str, Any]:
-        self._choose_layout()
+        """Return to the last recorded round after a recoverable error, and train from there."""
+        self._create_executor()
         self._restore(self.checkpoints.latest() if self.committed else None)
         return self._advance()
 
@@ -407,14 +409,16 @@ class RoundOrchestrator:
         """Run the rounds up to the next evaluation, and return the last one's metrics."""
         in_flight: deque[PendingStep] = deque()
         records: list[dict[str, Any]] = []
-        # Rounds are submitted ahead of their results, except across an evaluation.
+        # `submit` starts a round on the workers, and `collect` waits for it and returns its row of
+        # the `rounds` table. Up to `window` rounds may be running when the next one is submitted.
         window = 0 if self._plans_from_results() else WINDOW
         for step in self.steps:
             in_flight.append(self.executor.submit(step))
-            max_in_flight = 0 if step.measure else window
+            is_evaluated = step.measure
+            max_in_flight = 0 if is_evaluated else window  # An evaluation waits for all rounds.
             while len(in_flight) > max_in_flight:
                 records.append(self.executor.collect(in_flight.popleft()))
-            if step.measure or (self.clock and self.clock.out_of_time):
+            if is_evaluated or (self.clock and self.clock.out_of_time):
                 return self._commit(step, records)
         raise RuntimeError(
             f"the run has already ended at round {self.committed}"
@@ -424,8 +428,9 @@ class RoundOrchestrator:
     def _plans_from_results(self) -> bool:
         """Return whether a round must have ended before the next one can be planned."""
         algorithm = self.config.algorithm
-        selects = algorithm is not None and algorithm._selects
-        return bool(self.config.regime.survey_each_step or self.clock or selects)
+        # An algorithm's `select` hook chooses the clients of each round.
+        has_select_hook = algorithm is not None and algorithm._selects
+        return bool(self.config.regime.survey_each_step or self.clock or has_select_hook)
 
     def _commit(self, step: Step, records: list[dict[str, Any]]) -> dict[str, Any]:
         """Evaluate the models, save the metrics of all unsaved rounds, then save a checkpoint.
@@ -434,31 +439,35 @@ class RoundOrchestrator:
         `step`; it receives the evaluation's metrics and is returned.
         """
         record = records[-1]
-        progress: dict[str, Any] = {}  # The new entries of `past`
-        evaluation_round = step.round
+        progress: dict[str, Any] = {}  # These entries are added to `self.past` at the end.
         if self.clock and self.clock.out_of_time:
             progress["last_round"] = step.round
             # The run ends here, so it is evaluated like the planned last round, on all test data.
             evaluation_round = self.config.total_steps
-        progress |= self._validate(record)
+        else:
+            evaluation_round = step.round
+        progress |= self._validate(record)  # Early stopping may add "best" and "last_round".
         best_round = progress["best"].round if "best" in progress else None
         is_last = "last_round" in progress or evaluation_round == self.config.total_steps
 
-        # `reports` has each worker's per-client metrics, and `overall` those of all clients.
+        # `reports` has each worker's per-client metrics, and `overall` the metrics of all clients
+        # together, such as the averaged model's score.
         reports, overall = self.executor.evaluate(evaluation_round, self.evaluated)
+        # `new_warnings` returns the workers' warnings, plus one if the training loss has exploded.
         self.warnings += rows.new_warnings([*reports, overall], self.warnings, records)
-        record |= rows.finetuning_columns(reports, record)
-        record |= rows.evaluation_columns(reports, overall)
+        record |= rows.finetuning_columns(reports, record)  # the cost of fine-tuning in evaluation
+        record |= rows.evaluation_columns(reports, overall)  # the mean score and other summaries
         self._note_conditions(records, is_last)
-        clients = rows.client_rows(step.round, reports, overall["measure"], self.client_columns)
+        metric_name = overall["measure"]  # such as "accuracy"
+        client_rows = rows.client_rows(step.round, reports, metric_name, self.client_columns)
         if best_round:
-            clients = [row | {BEST_ROUND: best_round} for row in clients]
+            client_rows = [row | {BEST_ROUND: best_round} for row in client_rows]
 
-        new_tables = {"rounds": records, "clients": clients}
+        new_tables = {"rounds": records, "clients": client_rows}
         if self.sink.root:
             for table, new_rows in new_tables.items():
                 store.write_rows(*self.location, table, new_rows)
-            write_answers(*self.location, reports)
+            write_answers(*self.location, reports)  # the text that a language model has generated
         if self.sink.root or self.sink.scratch:
             self._save_checkpoint(step.round, progress, is_best=best_round == step.round)
 
@@ -467,10 +476,11 @@ class RoundOrchestrator:
             self.tables[table] += new_rows
         self.past |= progress
         self.committed = step.round
-        self.workers.losses = 0  # This counts lost workers since the last checkpoint.
+        self.workers.losses = 0  # The limit on lost workers applies between two checkpoints.
         return record
 
     def _save_checkpoint(self, round: int, progress: dict[str, Any], is_best: bool) -> None:
+        """Save the workers' state, with `self.past` as it will be once `progress` is added."""
         self._count_seconds()
         environment = {"precision": self.machine["precision"], "versions": provenance.versions()}
         simulation = self.executor.state() if isinstance(self.executor, TimedExecutor) else {}
@@ -484,18 +494,21 @@ class RoundOrchestrator:
         )
 
     def _validate(self, record: dict[str, Any]) -> dict[str, Any]:
-        """Apply early stopping to a round and add to its `record`; return what checkpoints keep."""
+        """Validate the models for early stopping, and add the result to the round's `record`.
+
+        Return the new entries of `self.past`: "best", and also "last_round" if the run stops now.
+        """
         stopping = self.config.early_stopping
         if stopping is None:
             return {}
         round = record["round"]
-        value = self.executor._validate(round, self.evaluated)
+        value = self.executor._validate(round, self.evaluated)  # the monitored metric's mean
         if math.isnan(value):
             self._warn(f"early_stopping.monitor={stopping.monitor} was undefined in some rounds")
         earlier_best = Best(*self.past.get("best", ()))  # `Best()` is the state before any round.
         best = stopping._updated(self.config, earlier_best, round, value)
         record |= {VALIDATION_VALUE: value, BEST_ROUND: best.round}
-        stops = stopping._stops(best)
+        stops = stopping._stops(best)  # True once the patience has run out
         last_round = round if stops else self.config.total_steps
         # The workers evaluate the best and the last round in full, so they must know both.
         self.workers.all("_note_stopping", [(best.round, last_round)] * len(self.layout))
@@ -504,12 +517,16 @@ class RoundOrchestrator:
         return {"best": best}
 
     def _note_conditions(self, records: list[dict[str, Any]], is_last: bool) -> None:
-        """Add the conditions that training has applied to the progress that checkpoints keep."""
-        # Conditions are training settings, such as weight decay or random flips, that an
-        # algorithm's own code may fail to apply. Without any local training, none can be checked.
+        """Record in `self.past` which conditions the rounds in `records` have applied.
+
+        Conditions are training settings, such as weight decay or random flips, that an algorithm's
+        own code may fail to apply. The last round (`is_last`) adds a warning about those.
+        """
+        # This column is None in rounds whose local training is absent or was not observed.
         if all(record["gradient_samples"] is None for record in records):
             return
-        # `effort` is the workers' account of local training: its samples and its conditions.
+        # `effort` is the workers' account of local training. It has the number of `samples`, the
+        # conditions that were `applied`, and those that were seen to be undone (`violated`).
         effort = self.executor.effort
         applied = sorted({*self.past.get("applied", ()), *effort.applied})
         violated = sorted({*self.past.get("violated", ()), *effort.violated})
@@ -562,6 +579,7 @@ class RoundOrchestrator:
         A run with `rounds=0` does not train, so the result describes its client clustering instead.
         """
         if not self.config.total_steps:
+            # The table has a row for each clustering that was tried, one of which was chosen.
             return next(row for row in self.tables["clusters"] if row["chosen"])
         round = self.committed
         if self.done and "best" in self.past:

@@ -1,9 +1,7 @@
 """The client-server protocol, in which a server samples clients and aggregates their updates.
 
-`Server` plans each round as a `Step`; the engine executes it. The cohort is the set of sampled
-clients. `SparseVector(size, ids, values)` holds one value per client, which is 0 except at `ids`. A
-classifier head that is computed `from_statistics` is a closed-form one, such as ridge regression:
-in steps with `describe` set, clients compute feature statistics and upload them under `STATS`.
+`Server` plans each round as a `Step`, which the engine executes. The clients that are sampled for a
+round are its cohort.
 """
 
 from __future__ import annotations
@@ -47,15 +45,16 @@ class Server(SamplingRegime):
         For example, "all clients" is included if there is no client sampling, and "equal weights"
         if the server averages uniformly.
         """
-        is_withdrawn = {
-            "all clients": self.samples_clients,
-            "equal weights": self.average != "uniform",
-        }
-        return super().offers - {
-            capability for capability, withdrawn in is_withdrawn.items() if withdrawn
-        }
+        withdrawn: set[str] = set()
+        if self.samples_clients:
+            withdrawn.add("all clients")
+        if self.average != "uniform":
+            withdrawn.add("equal weights")
+        return super().offers - withdrawn
 
     def _shares_one_model(self) -> bool:
+        """Return whether all clients adopt one global model after each round."""
+        # The class attribute `server` is True unless a subclass changes it.
         return self.server and self.average != "none"
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
@@ -78,6 +77,8 @@ class Server(SamplingRegime):
         For example, a closed-form classifier head needs all clients and uniform weights.
         """
         super().check(run)
+        # A classifier head with `from_statistics` is not trained by gradient descent. It is
+        # computed in closed form from the clients' feature statistics, as in ridge regression.
         if self.restat and not run.head.from_statistics:
             raise ValueError(
                 "regime.restat=True: this setting recomputes the feature statistics of a "
@@ -93,9 +94,10 @@ class Server(SamplingRegime):
         if self.samples_clients and (self.average == "none" or run.head.from_statistics):
             local_only = self.average == "none"
             conflicting_setting = "regime.average=none" if local_only else run.head.as_setting
-            sampling_setting = f"regime.participation={self.participation:g}"
             if self.clients_per_round:
                 sampling_setting = f"regime.clients_per_round={self.clients_per_round}"
+            else:
+                sampling_setting = f"regime.participation={self.participation:g}"
             raise ValueError(
                 f"{sampling_setting}: client sampling cannot be combined with "
                 f"{conflicting_setting}, which needs every client in every round; set "
@@ -108,6 +110,7 @@ class Server(SamplingRegime):
         The feature statistics of a closed-form classifier head are uploaded only in rounds that
         recompute them.
         """
+        # Clients compute the statistics if `step.describe` is set. Their names start with `STATS`.
         return () if step.describe else (STATS,)
 
     def total(self, run: RunSettings) -> int:
@@ -119,23 +122,29 @@ class Server(SamplingRegime):
 
     def steps(self, run: RunSettings, client_stats: ClientStats, start: int) -> Iterator[Step]:
         """Yield each round's plan (a `Step`): the sampled clients and aggregation weights."""
-        sampler = run.privacy if run.privacy and _samples_privately(run) else self
+        # Under central differential privacy, the privacy component draws the cohort, because its
+        # accounting assumes Poisson sampling.
+        sampler = run.privacy if run.privacy and _has_central_privacy(run) else self
         for round in range(start, self.total(run) + 1):
             yield self._cohort_step(run, client_stats, round, sampler.sample_cohort(run, round))
 
     def _releases(self, run: RunSettings, round: int) -> tuple[int, int]:
-        """Count for privacy accounting the rounds up to `round` that (train, send statistics).
+        """Return how many rounds up to `round` train, and how many send feature statistics.
 
-        Feature statistics are sent in each evaluated round before the last, and in every round from
-        `run.rounds` on, which includes the one that `restat` adds.
+        Privacy accounting needs these counts. Statistics are sent in every evaluated round. With
+        `rounds=10` and `eval_every=4`, these are rounds 4 and 8 (the periodic evaluations), round
+        10, and round 11 if `restat` adds it (the final evaluations).
         """
-        earlier_evaluations = min(round, run.rounds - 1) // run.eval_every
-        return min(round, run.rounds), earlier_evaluations + max(0, round - run.rounds + 1)
+        training_rounds = min(round, run.rounds)
+        periodic_evaluations = min(round, run.rounds - 1) // run.eval_every
+        final_evaluations = max(0, round - run.rounds + 1)
+        return training_rounds, periodic_evaluations + final_evaluations
 
     def _accepts_cohorts(self) -> bool:
-        """Return whether a clock or private sampling may choose the clients of each round.
+        """Return whether the time simulation or private sampling may choose each round's clients.
 
-        They would bypass the `steps` of a subclass, so it must not be overridden.
+        A cohort that is chosen in this way goes directly to `_cohort_step`. That would bypass a
+        subclass's own `steps`, so the answer is False for such a subclass.
         """
         return type(self).steps is Server.steps and self.average != "none"
 
@@ -144,31 +153,42 @@ class Server(SamplingRegime):
     ) -> Step:
         """Return a round's participants and aggregation weights, given the sampled clients."""
         clients = run.data.clients
-        restat = round > run.rounds
-        evaluated = round >= run.rounds or round % run.eval_every == 0
-        # Under privacy, sample counts must not influence the weights.
-        samples = np.ones(len(active.ids)) if run.privacy else client_stats["samples"][active.ids]
-        idle = not _samples_privately(run) and not samples.any()  # No sampled client has data.
-        if self.average == "none":
+        cohort = active.ids  # `active` is a sparse mask that selects the clients with these IDs.
+        is_extra_round = round > run.rounds  # The setting `restat` adds this round.
+        is_evaluated = round >= run.rounds or round % run.eval_every == 0
+        # Under privacy, sample counts must not influence the weights, so every client counts as 1.
+        sizes = np.ones(len(cohort)) if run.privacy else client_stats["samples"][cohort]
+        # Training is skipped if no sampled client has data. Central differential privacy never
+        # skips it, because the server must add its noise even if the cohort is empty.
+        skips_training = not _has_central_privacy(run) and not sizes.any()
+        if self.average == "none":  # Every client keeps its own model, and none sends anything.
             weights = Mixing.identity(clients)
-            senders = active.ids[:0]
+            senders = cohort[:0]
         else:
-            share = samples if self.average == "samples" and not idle else np.ones(len(samples))
-            row = SparseVector(clients, active.ids[share > 0], share[share > 0] / share.sum())
-            # All clients aggregate with this one row of weights, which amounts to a broadcast.
-            weights = Mixing(row=row)
-            senders = active.ids
+            # If training is skipped, all sizes are 0 and cannot serve as weights.
+            is_weighted_by_size = self.average == "samples" and not skips_training
+            shares = sizes if is_weighted_by_size else np.ones(len(sizes))
+            weights = _broadcast_average(clients, cohort, shares)
+            senders = cohort
         return Step(
             round=round,
-            phase="restat" if restat else "server",
+            phase="restat" if is_extra_round else "server",
             active=active,
-            train=not restat and not idle,
+            train=not is_extra_round and not skips_training,
             weights=weights,
-            describe=run.head.from_statistics and evaluated,
-            messages=SparseVector(clients, senders, np.ones(len(senders), np.int64)),
+            describe=run.head.from_statistics and is_evaluated,
+            messages=SparseVector(clients, senders, np.ones(len(senders), np.int64)),  # one each
         )
 
 
-def _samples_privately(run: RunSettings) -> bool:
-    """Return whether the run uses central differential privacy, with Poisson client sampling."""
+def _broadcast_average(clients: int, cohort: np.ndarray, shares: np.ndarray) -> Mixing:
+    """Return the mixing matrix that gives all clients the cohort's `shares`-weighted average."""
+    has_share = shares > 0
+    # This vector has one weight for each of the `clients`, which is 0 except at the given IDs.
+    row = SparseVector(clients, cohort[has_share], shares[has_share] / shares.sum())
+    return Mixing(row=row)  # Every row of the mixing matrix is this one.
+
+
+def _has_central_privacy(run: RunSettings) -> bool:
+    """Return whether the run uses differential privacy in which the server adds the noise."""
     return run.privacy is not None and run.privacy.is_central(run)

@@ -1,9 +1,7 @@
 """Progress display for a sweep: finished runs and rounds, remaining time and best score.
 
 A Ray Tune trial trains the runs of one configuration in turn, and returns a `result` dict after
-each evaluation. In it, `latest` is the current run's value of `metric`, `rounds_done` the number of
-rounds since the previous result, and `seed_index` the run's position in the trial. `status` is
-"running", "completed", "diverged" or "failed", with an explanation in `reason`.
+each evaluation. Tune passes every result to `ShowProgress`, which hands it to the `Display`.
 """
 
 from __future__ import annotations
@@ -57,7 +55,9 @@ class Display:
     ) -> None:
         """Prepare a display for this many `rounds` and `runs` in total.
 
-        `metric` and `mode` define the best score. `complete` receives each completed run's ID.
+        The best score is the largest or smallest value of `metric`, as `mode` ("max" or "min")
+        says. `metric` is "" if the runs' tasks have no common metric, and no best score is shown
+        then. The function `complete` is called with the ID of each run that completes.
         """
         self.console = console
         self.metric = metric
@@ -67,9 +67,11 @@ class Display:
         self.runs = 0
         """The number of runs that have ended."""
         self.total = rounds
+        """The number of rounds of all runs together."""
         self.done = 0
         """The number of rounds that have been trained, out of `total`."""
         self.best: float | None = None
+        # The sweep's runner replaces the next two functions, which receive every result.
         self.track: Callable[[dict[str, Any]], None] = lambda result: None
         """Tells the experiment trackers about a result."""
         self.observe: Callable[[dict[str, Any]], None] = lambda result: None
@@ -100,6 +102,7 @@ class Display:
             console.print(f"{runs} runs, {rounds} rounds in total ...")
         self.started = time.monotonic()
         self.last_line = self.started
+        """The time at which the latest log line was printed."""
 
     def _title(self) -> str:
         return f"run {self.runs}/{self.total_runs}"
@@ -119,12 +122,13 @@ class Display:
             text += f" · {_clock(seconds)}, {_clock(seconds_left)} left"
         return text
 
-    def _show(self, best: str) -> None:
+    def _show(self, note: str) -> None:
+        """Redraw the live progress line. It ends with `note`, which is usually the best score."""
         self.bar.update(
-            self.task, completed=self.done, total=self.total, description=self._title(), best=best
+            self.task, completed=self.done, total=self.total, description=self._title(), best=note
         )
         if self.notebook is not None:
-            parts = (self._title(), self._format_progress(), best)
+            parts = (self._title(), self._format_progress(), note)
             self.notebook(" · ".join(part for part in parts if part))
 
     def __enter__(self) -> Display:
@@ -161,33 +165,41 @@ class Display:
 
     def measured(self, result: dict[str, Any]) -> None:
         """Update the sweep's progress bar and best score with a trial's latest evaluation."""
-        value = float(result["latest"])
-        status = result["status"]
-        metric = result["metric"]
+        value = float(result["latest"])  # The current run's latest score
+        status = result["status"]  # "running", "completed", "diverged" or "failed"
+        # This is the name of that score: `self.metric`, or else the main metric of the run's task.
+        run_metric = result["metric"]
+        has_ended = status != "running"
         self.observe(result)
         self.track(result)
-        if status != "running":
-            self.runs += 1
-            self.finished.add(result["run_id"])
-        if status == "completed":
-            self.complete(result["run_id"])
-        if status == "failed":
-            self.reasons[result["run_id"]] = result["reason"]
+        if has_ended:
+            self._count_ended_run(result)
 
-        # Without a common metric, the scores of different tasks cannot be compared.
-        if status == "completed" and self.metric and self._is_new_best(value):
+        scores_are_comparable = bool(self.metric)
+        if status == "completed" and scores_are_comparable and self._is_new_best(value):
             self.best = value
-        best = "" if self.best is None else f"best {scores.format_named(metric, self.best)}"
-        self.done += result["rounds_done"]
+        best = "" if self.best is None else f"best {scores.format_named(run_metric, self.best)}"
+        self.done += result["rounds_done"]  # The rounds since the trial's previous result
         self._show(best)
-        if status != "running":
+
+        if has_ended:
             has_score = status == "completed" and not math.isnan(value)
-            outcome = scores.format_named(metric, value) if has_score else status
+            outcome = scores.format_named(run_metric, value) if has_score else status
             if best:
                 outcome += f", {best}"
             self._log(f"{result['title']}: {outcome}")
         elif time.monotonic() - self.last_line > LOG_INTERVAL_S:
             self._log(self._format_progress())
+
+    def _count_ended_run(self, result: dict[str, Any]) -> None:
+        """Record the last result of a run that has completed, diverged or failed."""
+        run_id = result["run_id"]
+        self.runs += 1
+        self.finished.add(run_id)
+        if result["status"] == "completed":
+            self.complete(run_id)
+        elif result["status"] == "failed":
+            self.reasons[run_id] = result["reason"]
 
     def _is_new_best(self, value: float) -> bool:
         if not math.isfinite(value):
@@ -197,7 +209,11 @@ class Display:
         return value > self.best if self.mode == "max" else value < self.best
 
     def stopped_at_breakpoint(self, config: RunConfig) -> None:
-        """Add the command that reruns a run alone to its failure reason; print the first one."""
+        """Tell the user how to debug a run that failed at `breakpoint()` or `input()`.
+
+        The run's failure reason gets the command that reruns it in the user's own process. Only
+        the first such run is printed right away.
+        """
         self.reasons[config.run_id] += f"; {qualify_commands(rerun_advice(config))}"
         if not self.breakpoints:
             self.console.print(f"{config.run_id}: {self.reasons[config.run_id]}", highlight=False)
@@ -219,6 +235,7 @@ def _last_error(trial: Any) -> str:
         errors = Path(trial.error_file).read_text(errors="replace")
     except (OSError, TypeError):  # no error file
         return "the trial's process died"
+    # Tune appends every failure to the file, under a line that starts with "Failure # ".
     last_failure = errors.rpartition("Failure # ")[2]
     if out_of_memory := describe_out_of_memory(last_failure):
         return out_of_memory
@@ -264,9 +281,10 @@ class ShowProgress(tune.Stopper):
         """Send a trial's evaluation to the progress display and return False."""
         if Display.active is not None:
             Display.active.measured(result)
-            # This is the error message of `breakpoint()` and `input()` in a worker.
+            # In a worker, `breakpoint()` and `input()` fail with the message `NO_TERMINAL`.
             if NO_TERMINAL in result["reason"]:
-                run = result["config"]["runs"][result["seed_index"]]
+                trial_runs = result["config"]["runs"]
+                run = trial_runs[result["seed_index"]]  # The run that this result belongs to
                 Display.active.stopped_at_breakpoint(run)
         return False
 

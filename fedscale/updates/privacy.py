@@ -6,13 +6,8 @@ The engine calls three stages in each round:
 2. `_on_arrival` clips again on a trusted server, in case another transform has changed an update.
 3. `_after_merge` adds a trusted server's noise to the average.
 
-`outgoing` holds the tensors of a group of clients `before` and `after` training, and the names of
-those that are `sent`. `run.regime` is the communication protocol.
-
-Clients can release two things. In a round (`Step`) with `train`, they send model updates. In one
-with `describe`, they send feature statistics, from which the classifier is fitted in closed form if
-`run.head.from_statistics`. `parameters` and `statistics` select the names of these two kinds of
-tensors.
+Clients can release two things, which are clipped and noised separately: their model updates, and
+feature statistics such as Gram matrices, from which some methods fit the classifier in closed form.
 """
 
 from __future__ import annotations
@@ -46,6 +41,8 @@ from fedscale.updates.vectors import flatten, unflatten
 
 ROUNDING = 1 + 1e-6
 """The factor by which float32 rounding can make a clipped update exceed its bound."""
+
+# These are the texts of warnings.
 UNBOUNDED = (
     "clip_update() returned updates that are longer than the clip norm or not finite, so they were "
     "scaled to that L2 norm or set to zero; return vectors whose L2 norm is at most the bound"
@@ -78,7 +75,10 @@ class Privacy(UpdateTransform):
     _covers_message: ClassVar[bool] = True
     _supports_gpu: ClassVar[bool] = True
     _protected: ClassVar[tuple[str, ...]] = ()
-    """The entries that the mechanism itself adds to a message, and protects."""
+    """The names of tensors that a subclass adds to the clients' messages and protects itself.
+
+    Adaptive clipping, for example, adds each client's report of whether its update was clipped.
+    """
 
     clip: Positive = 1.0
     """Largest L2 norm of a client's update."""
@@ -109,7 +109,7 @@ class Privacy(UpdateTransform):
         if not (noise := self.multiplier(run)):
             return math.nan
         rate = self.sampling_rate(run)
-        releases = count_releases(run, round)
+        releases = count_releases(run, round)  # how often noisy results have left a client
         return accounting.spent_epsilon(noise, rate, releases, self.delta)
 
     def multiplier(self, run: RunSettings) -> float:
@@ -120,6 +120,7 @@ class Privacy(UpdateTransform):
         if not self.epsilon:
             return self.noise
         rate = self.sampling_rate(run)
+        # `run.regime` is the communication protocol, and `total` gives its number of rounds.
         releases = count_releases(run, run.regime.total(run))
         return accounting.calibrate_noise(self.epsilon, rate, releases, self.delta)
 
@@ -135,7 +136,7 @@ class Privacy(UpdateTransform):
         if not self.is_central(run):
             return 1.0
         server = cast(Server, run.regime)
-        # `clients_per_round` is 0 if the cohort is given as a fraction.
+        # `clients_per_round` is 0 if the cohort's size is given as the fraction `participation`.
         return float(server.clients_per_round / run.data.clients or server.participation)
 
     def sample_cohort(self, run: RunSettings, round: int) -> SparseVector:
@@ -151,13 +152,14 @@ class Privacy(UpdateTransform):
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
         """Return ranges for the clip norms. Feature statistics are much longer than updates."""
-        updates = f"{self.clip / 100:.3g}..{self.clip * 10:.3g}:log"
-        statistics = f"{self.clip / 10:.3g}..{self.clip * 1e4:.3g}:log"
+        update_range = f"{self.clip / 100:.3g}..{self.clip * 10:.3g}:log"
+        statistics_range = f"{self.clip / 10:.3g}..{self.clip * 1e4:.3g}:log"
+        # Clients send feature statistics only if the classifier head is computed from them.
         if not run.head.from_statistics:
-            return {"clip": updates}
+            return {"clip": update_range}
         if not run.trains:  # Clients send only statistics, which `clip` bounds by default.
-            return {"clip": statistics}
-        return {"clip": updates, "statistics_clip": statistics}
+            return {"clip": statistics_range}
+        return {"clip": update_range, "statistics_clip": statistics_range}
 
     @property
     def default_statistics_clip(self) -> float:
@@ -171,8 +173,10 @@ class Privacy(UpdateTransform):
         """
         if not run.head.from_statistics:
             return {"statistics_clip": "clients send no feature statistics"}
-        only_statistics = self.statistics_clip and not run.trains
-        return {"clip": "clients send only feature statistics"} if only_statistics else {}
+        # Without training, `clip` is needed only as the default of `statistics_clip`.
+        if self.statistics_clip and not run.trains:
+            return {"clip": "clients send only feature statistics"}
+        return {}
 
     def _check_run(self, run: RunSettings) -> None:
         """Reject settings that would void the guarantee, also if a subclass replaces `check`."""
@@ -186,21 +190,24 @@ class Privacy(UpdateTransform):
                 f"privacy.epsilon={self.epsilon:g}: the privacy accountant cannot certify such a "
                 f"small budget; set privacy.epsilon to at least {accounting.MIN_EPSILON}"
             )
-        # The count of batches is 0 unless clients exchange models after each mini-batch.
+        # `_batches_per_round` is 0 unless clients exchange models after each mini-batch. Its second
+        # argument is the largest client's number of samples. Any positive value serves this test.
         if run.trains and run.regime._batches_per_round(run, 1):
             raise ValueError(
                 "regime.mix_after=batch: privacy accounts for one message per round; remove the "
                 "privacy settings or regime.mix_after"
             )
-        require_guarantee(self, run)
+        require_guarantee(self, run)  # This rejects components that the accounting does not cover.
 
     def _warnings(self, run: RunSettings, dataset: Any) -> list[str]:
         """Reject a protocol whose schedule reads client data, and warn about a custom `spent`."""
         require_public_schedule(run, dataset.num_classes)
         text = f"privacy_epsilon comes from the spent() of {self.as_setting} and is not verified"
+        # `custom_hooks` returns those of the named methods that a user's subclass overrides.
         return [text] if custom_hooks(self, "spent") else []
 
     def _expected_cohort(self, run: RunSettings) -> float:
+        """Return the expected number of clients that Poisson sampling selects in a round."""
         return float(self.sampling_rate(run) * run.data.clients)
 
     def _bound(self, state: Payload) -> float:
@@ -212,8 +219,10 @@ class Privacy(UpdateTransform):
         return self.multiplier(run)
 
     def _check_message(self, run: RunSettings, sent: Sequence[str]) -> None:
-        """Also raise a ConfigError if a tensor in `sent` would bypass clipping and noise."""
+        """Raise a ConfigError if a tensor named in `sent` would bypass clipping and noise."""
         super()._check_message(run, sent)
+        # `parameters` selects the names of trained parameters, and `statistics` those of feature
+        # statistics.
         covered = [*parameters(sent), *self._protected]
         if run.head.from_statistics:
             covered += statistics(sent)
@@ -234,7 +243,11 @@ class Privacy(UpdateTransform):
         return central if self.is_central(run) else ""
 
     def _on_send(self, outgoing: Outgoing) -> None:
-        """Clip each client's update and, without a trusted server, add the client's noise."""
+        """Clip each client's update and, without a trusted server, add the client's noise.
+
+        `outgoing` holds the tensors of a group of `clients`, both `before` and `after` training,
+        and the names of those that are `sent`.
+        """
         clients = outgoing.clients
         run: Any = clients.run
         self._check_message(run, outgoing.sent)
@@ -244,21 +257,29 @@ class Privacy(UpdateTransform):
                 "updates are clipped but get no noise, so there is no privacy guarantee; set "
                 "privacy.epsilon or privacy.noise"
             )
+        # Each client that adds noise itself gets a random generator. In central DP, none does.
         noisy_clients = [] if self.is_central(run) else clients.ids
         rngs = {client: run.rng(self, clients.step.round, client) for client in noisy_clients}
+        # `clients.step` is the round's plan. It says whether the clients train, and whether they
+        # compute feature statistics (`describe`).
         if clients.step.train:
             self._protect_updates(outgoing, rngs)
         if clients.step.describe:
             self._protect_statistics(outgoing, rngs)
-        # `_on_arrival` clips only the updates that a later transform marks as altered.
+        # Clear the mask of the clients whose updates have been changed. A later transform, such as
+        # an attack or compression, sets it again, and `_on_arrival` clips only those updates.
         outgoing.altered = np.zeros(len(clients.ids), bool)
 
     def _check_personalized_layers(self, outgoing: Outgoing) -> None:
-        """Raise a ConfigError if a custom `not_sent` has changed its choice since round 1."""
+        """Raise a ConfigError if the layers that stay on the clients differ from round 1's.
+
+        A component chooses these layers in its `not_sent` hook.
+        """
         run: Any = outgoing.clients.run
         step = outgoing.clients.step
         if not any(has_custom_hook(part, "not_sent") for part in run.parts):
             return
+        # `sent_in` returns the names that the clients would send if this round were round 1.
         first_step = Step(round=1, weights=step.mixing, active=step.cohort)
         if parameters(outgoing.sent_in(first_step)) != parameters(outgoing.sent):
             raise ConfigError(
@@ -266,71 +287,6 @@ class Privacy(UpdateTransform):
                 "changes between rounds, so a layer trained without clipping or noise could "
                 "be sent later; keep the same layers local in every round"
             )
-
-    def _protect_updates(self, outgoing: Outgoing, rngs: dict[int, np.random.Generator]) -> None:
-        """Clip the sampled clients' model updates, and add noise for the clients in `rngs`."""
-        clients = outgoing.clients
-        norms: dict[int, torch.Tensor] = {}  # The mechanism fills in the norms before clipping.
-        bound = self._bound(outgoing.before)
-        multiplier = self._update_multiplier(clients.run)
-        mechanism = self._mechanism(outgoing, bound, multiplier, rngs, norms)
-        outgoing.replace(self, parameters(outgoing.sent), clients.active, mechanism)
-
-        all_norms = np.zeros(len(clients.ids))  # A client that was not sampled has the norm 0.
-        if norms:
-            all_norms[clients.active] = torch.stack(list(norms.values())).tolist()
-        self._observe(outgoing, all_norms)
-        if self._noise_to_signal(outgoing) > 1:
-            outgoing.warnings.add(TOO_MUCH_NOISE)
-
-    def _protect_statistics(self, outgoing: Outgoing, rngs: dict[int, np.random.Generator]) -> None:
-        """Clip every client's feature statistics, and add noise for the clients in `rngs`."""
-        clients = outgoing.clients
-        bound = self.statistics_clip or self.clip
-        mechanism = self._mechanism(outgoing, bound, self.multiplier(clients.run), rngs, norms={})
-        everyone = np.ones(len(clients.ids), bool)
-        outgoing.replace(self, statistics(list(outgoing.after)), everyone, mechanism)
-
-    def _noise_to_signal(self, outgoing: Outgoing) -> float:
-        """Return the norm of the run's summed noise over the largest possible sum of its updates.
-
-        It depends only on the settings and on the size of the model.
-        """
-        run = outgoing.clients.run
-        size = sum(outgoing.after[name][0].numel() for name in parameters(outgoing.sent))
-        # Averaging n clients divides the variance of a server's noise by n², and of theirs by n.
-        variance_reduction = (
-            self._expected_cohort(run) ** 2 if self.is_central(run) else cohort_size(run)
-        )
-        training_rounds, _ = _releases(run, run.regime.total(run))
-        return self._update_multiplier(run) * math.sqrt(
-            size / (variance_reduction * max(1, training_rounds))
-        )
-
-    def _observe(self, outgoing: Outgoing, norms: np.ndarray) -> None:
-        """Warn if the `norms` of round 1, before clipping, are far below the clip norm."""
-        if outgoing.clients.step.round != 1:
-            return
-        # This runs once per group of clients, so a later group can withdraw the warning.
-        largest = max(outgoing.cache.get("largest update", 0.0), norms.max())
-        outgoing.cache["largest update"] = largest
-        ratio = self._noise_to_signal(outgoing)  # It assumes updates as long as the clip norm.
-        outgoing.warnings.discard(CLIP_TOO_LARGE)
-        # A ratio above 1 gets the warning `TOO_MUCH_NOISE` instead.
-        if ratio <= 1 and 0 < largest < ratio * self.clip:
-            outgoing.warnings.add(CLIP_TOO_LARGE)
-
-    def _before_merge(self, neighbourhood: Near, hooks: Hooks) -> Payload:
-        """Make aggregation hooks fail if they read the clients' samples or statistics."""
-        hide_client_data(neighbourhood)
-        return Payload()
-
-    def _on_arrival(self, outgoing: Outgoing) -> None:
-        """Clip what a trusted server decodes, since later transforms can lengthen an update."""
-        if self.is_central(outgoing.clients.run):
-            bound = self._bound(outgoing.before)
-            mechanism = self._mechanism(outgoing, bound, multiplier=0, rngs={}, norms={})
-            outgoing.replace(self, parameters(outgoing.sent), outgoing.altered, mechanism)
 
     def _mechanism(
         self,
@@ -352,6 +308,8 @@ class Privacy(UpdateTransform):
         def protect(update: torch.Tensor, client: int) -> torch.Tensor:
             norms[client] = _norm(update)
             if has_custom_clip:
+                # `_call` calls the named method with the last two arguments and checks the shape
+                # of its result. A custom method's result may still be too long or not finite.
                 update = self._call(hooks, "clip_update", update, bound)
                 norm = float(_norm(update))
                 is_within_bound = norm <= bound * ROUNDING  # False for NaN
@@ -367,10 +325,89 @@ class Privacy(UpdateTransform):
 
         return protect
 
+    def _protect_updates(self, outgoing: Outgoing, rngs: dict[int, np.random.Generator]) -> None:
+        """Clip the sampled clients' model updates, and add noise for the clients in `rngs`."""
+        clients = outgoing.clients
+        norms: dict[int, torch.Tensor] = {}  # The mechanism fills in the norms before clipping.
+        bound = self._bound(outgoing.before)
+        multiplier = self._update_multiplier(clients.run)
+        mechanism = self._mechanism(outgoing, bound, multiplier, rngs, norms)
+        # `replace` flattens the change in the named tensors for each client in the mask
+        # `clients.active`, and replaces that update with `mechanism(update, client ID)`.
+        outgoing.replace(self, parameters(outgoing.sent), clients.active, mechanism)
+
+        all_norms = np.zeros(len(clients.ids))  # A client that was not sampled has the norm 0.
+        if norms:
+            all_norms[clients.active] = torch.stack(list(norms.values())).tolist()
+        self._observe(outgoing, all_norms)
+        if self._noise_to_signal(outgoing) > 1:
+            outgoing.warnings.add(TOO_MUCH_NOISE)
+
+    def _protect_statistics(self, outgoing: Outgoing, rngs: dict[int, np.random.Generator]) -> None:
+        """Clip every client's feature statistics, and add noise for the clients in `rngs`."""
+        clients = outgoing.clients
+        bound = self.statistics_clip or self.clip
+        mechanism = self._mechanism(outgoing, bound, self.multiplier(clients.run), rngs, norms={})
+        everyone = np.ones(len(clients.ids), bool)
+        outgoing.replace(self, statistics(list(outgoing.after)), everyone, mechanism)
+
+    def _noise_to_signal(self, outgoing: Outgoing) -> float:
+        """Return the norm of the run's summed noise over the largest possible sum of its updates.
+
+        The model has d parameters and trains for T rounds, with the clip norm C and the noise
+        multiplier z. Each coordinate of a round's mean update gets noise of variance (z·C)² / v,
+        where v is the reduction by averaging. The sum of all rounds' noise thus has a norm of about
+        z·C·√(d·T / v). The mean updates sum to at most C·T, so the ratio is z·√(d / (v·T)).
+        """
+        run = outgoing.clients.run
+        size = sum(outgoing.after[name][0].numel() for name in parameters(outgoing.sent))
+        if self.is_central(run):  # The server divides one draw of noise by the number of clients.
+            variance_reduction = self._expected_cohort(run) ** 2
+        else:  # The clients' independent draws are averaged.
+            variance_reduction = cohort_size(run)
+        training_rounds, _ = _releases(run, run.regime.total(run))
+        return self._update_multiplier(run) * math.sqrt(
+            size / (variance_reduction * max(1, training_rounds))
+        )
+
+    def _observe(self, outgoing: Outgoing, norms: np.ndarray) -> None:
+        """Warn if the `norms` of round 1, before clipping, are far below the clip norm."""
+        if outgoing.clients.step.round != 1:
+            return
+        # This method is called once per group of clients. `cache` keeps the largest norm between
+        # the calls, and each call withdraws the warning and decides anew.
+        largest = max(outgoing.cache.get("largest update", 0.0), norms.max())
+        outgoing.cache["largest update"] = largest
+        ratio = self._noise_to_signal(outgoing)
+        outgoing.warnings.discard(CLIP_TOO_LARGE)
+        # `ratio` assumes updates as long as the clip norm. For updates of the norm `largest`, it
+        # becomes ratio · clip / largest, which exceeds 1 if largest < ratio · clip. If `ratio`
+        # itself exceeds 1, the run gets the warning `TOO_MUCH_NOISE` instead.
+        if ratio <= 1 and 0 < largest < ratio * self.clip:
+            outgoing.warnings.add(CLIP_TOO_LARGE)
+
+    def _before_merge(self, neighbourhood: Near, hooks: Hooks) -> Payload:
+        """Make aggregation hooks fail if they read the clients' samples or statistics.
+
+        `neighbourhood` is the argument from which these hooks get the round's models and data.
+        """
+        hide_client_data(neighbourhood)
+        return Payload()  # This stage adds no tensors to the clients' state.
+
+    def _on_arrival(self, outgoing: Outgoing) -> None:
+        """Clip what a trusted server decodes, since later transforms can lengthen an update."""
+        if self.is_central(outgoing.clients.run):
+            bound = self._bound(outgoing.before)
+            # Without random generators, the mechanism only clips.
+            mechanism = self._mechanism(outgoing, bound, multiplier=0, rngs={}, norms={})
+            outgoing.replace(self, parameters(outgoing.sent), outgoing.altered, mechanism)
+
     def _after_merge(self, neighbourhood: Near, merged: Payload, hooks: Hooks) -> Payload:
         """Add a trusted server's noise to the averaged parameters and feature statistics.
 
         The mean update becomes (sum of updates + noise) / expected number of sampled clients.
+        `merged` holds the averages, and `neighbourhood.before` the tensors from before training.
+        The result holds the noisy tensors that replace those in `merged`.
         """
         run = neighbourhood.run
         step = neighbourhood.step
@@ -383,20 +420,26 @@ class Privacy(UpdateTransform):
         statistics_std = (self.statistics_clip or self.clip) * self.multiplier(run)
         update_names = parameters(list(merged)) if step.train else []
         statistics_names = statistics(list(merged)) if step.describe else []
+        groups = (update_names, update_std), (statistics_names, statistics_std)
+        # `seed_hook` seeds the global random generators, which a custom `sample_noise` may use.
         with hooks.seed_hook(self, "sample_noise", neighbourhood):
-            for names, noise_std in (update_names, update_std), (statistics_names, statistics_std):
+            for names, noise_std in groups:
                 if not names:
                     continue
                 # Updates are differences from the previous model; statistics are absolute values.
-                origin = 0 if statistics(names) else flatten(neighbourhood.before, names)
-                total = (flatten(merged, names) - origin) * len(step.cohort.ids)  # mean → sum
+                are_statistics = bool(statistics(names))
+                origin = 0 if are_statistics else flatten(neighbourhood.before, names)
+                # `flatten` joins the tensors into a matrix with a leading client axis. Multiplying
+                # the mean by the number of sampled clients gives their sum.
+                total = (flatten(merged, names) - origin) * len(step.cohort.ids)
                 noise = self._call(hooks, "sample_noise", total[0], rng)
                 total += noise_std * noise
                 result |= unflatten(origin + total / expected, merged, names)
         return result
 
     def _round_columns(self, run: RunSettings, step: Step, hooks: Hooks) -> dict[str, float]:
-        with hooks.attribute_errors(self, "spent"):
+        """Return the budget that has been spent so far, for the round's row of the results."""
+        with hooks.attribute_errors(self, "spent"):  # An error's message then names the method.
             return {"privacy_epsilon": self.spent(run, step.round)}
 
 
@@ -418,9 +461,12 @@ def _clip(update: torch.Tensor, norm: torch.Tensor, bound: float) -> torch.Tenso
 
 def _releases(run: RunSettings, round: int) -> tuple[int, int]:
     """Return upper bounds on the (training rounds, feature-statistics rounds) up to `round`."""
-    # A protocol with a custom schedule gets the base class's count, which is every round.
-    kind = Regime if custom_hooks(run.regime, "steps", "_cohort_step") else type(run.regime)
-    return kind._releases(run.regime, run, round)
+    # The protocol's class normally provides the counts. If a user's subclass plans the rounds
+    # itself, those may be too low. The base class `Regime` provides them then, and it assumes that
+    # every round both trains and sends statistics.
+    has_custom_schedule = custom_hooks(run.regime, "steps", "_cohort_step")
+    counting_class = Regime if has_custom_schedule else type(run.regime)
+    return counting_class._releases(run.regime, run, round)
 
 
 def count_releases(run: RunSettings, round: int) -> int:
@@ -430,5 +476,6 @@ def count_releases(run: RunSettings, round: int) -> int:
     computation of feature statistics is one release; averaging noisy models costs no privacy. A
     custom communication protocol is assumed to use the data in every round.
     """
-    training, statistics = _releases(run, round)
-    return int(training * run.trains + statistics * run.head.from_statistics)
+    training_rounds, statistics_rounds = _releases(run, round)
+    # Multiplying by these two flags counts each kind of round only if the run has that kind.
+    return int(training_rounds * run.trains + statistics_rounds * run.head.from_statistics)
