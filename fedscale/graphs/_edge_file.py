@@ -1,11 +1,11 @@
 """Read the edges of a topology from an edge-list file or from text such as `0-1 1-2`.
 
 Clients are given by number, from 0, or by their names in the dataset. A file may have a header, an
-index column as pandas and R write it, and columns of remarks. A `Line` is a line number with that
-line's cells, and a `TextTable` has a header, such lines, and notes that become warnings.
+index column as pandas and R write it, and columns of remarks.
 
-`_by_number` and `_by_name` each make a table of the input and define how a cell becomes a client's
-number. `_parse` then finds the columns of an edge's two ends, sender and receiver, and reads them.
+`read_edges`, at the end of this module, tries `_by_number` and then `_by_name`. Each of them turns
+the input into a table and passes it to `_parse`, which finds the columns of the edges' two ends,
+sender and receiver, and reads them.
 """
 
 from __future__ import annotations
@@ -42,110 +42,9 @@ _Edges = tuple[np.ndarray, list[str]]
 """The (sender, receiver) rows of an edge list, and warnings."""
 
 
-@lru_cache(maxsize=4)
-def read_edges(path: str, digest: str, text: str, clients: int, names: NodeNames) -> _Edges:
-    """Return the (sender, receiver) rows of the file `path`, or else of `text`, and warnings.
-
-    `digest` is the SHA-256 that the file must have, and `clients` is the number of clients.
-    """
-    source = f"graph.file={path}" if path else f"graph.edges={text:.40}"
-    try:
-        content = read_unchanged(path, digest, comments=True) if path else text
-        pairs, notes = _by_number_or_name(content, clients, names)
-    except ValueError as error:
-        raise ValueError(f"{source}: {error}") from None
-    return pairs, [f"{source}: {note}" for note in notes]
-
-
-def _by_number_or_name(content: list[Line] | str, clients: int, names: NodeNames) -> _Edges:
-    """Read the clients as numbers if that is possible, and otherwise as names."""
-    try:
-        pairs, notes = _by_number(content, clients)
-    except ValueError:
-        if not names.training:
-            raise
-        return _by_name(content, clients, names)
-    # Warn if the IDs can also be read as names, and that reading gives other edges.
-    with suppress(ValueError):
-        if names.training and not np.array_equal(pairs, _by_name(content, clients, names)[0]):
-            notes.append(
-                "the IDs are read as client numbers from 0, although they are also the names of "
-                "other clients; `fedscale data show` lists both"
-            )
-    return pairs, notes
-
-
-def _by_number(content: list[Line] | str, clients: int) -> _Edges:
-    """Read the edges of a file's lines or of a text, with clients given by number."""
-
-    def number(cell: str, ends: list[str]) -> int:
-        value = int(cell) if cell.isdecimal() else to_number(cell)
-        if re.fullmatch(r"[1-9]\d{0,2}[.,]000", cell) and any(map(str.isdecimal, ends)):
-            value = None  # Next to a plain integer, 1.000 may mean a thousand.
-        if value is None or value % 1 or not 0 <= value < clients:
-            raise ValueError(
-                f"must have two client IDs from 0 to {clients - 1}, but has {cell[:40]!r}; number "
-                "the clients with integers from 0, or change data.clients"
-            )
-        return int(value)
-
-    if isinstance(content, str):
-        rows = [(n, edge.split("-")) for n, edge in enumerate(content.split(), 1)]
-        return _parse(TextTable([], rows, []), number, "edge")
-    table = split_header(content, _end_columns)
-    # A file without rows is valid only if it consists of a header such as "source,target". Any
-    # other such file probably has clients' names, which were taken for titles.
-    names_the_ends = _end_columns(table.header) and not re.search(r"\d", "".join(table.header))
-    is_only_header = names_the_ends and not table.notes
-    if not table.rows and not is_only_header:
-        raise ValueError(
-            f"no line has two client IDs from 0 to {clients - 1}; number the clients, or set "
-            "data.partition=natural to use their names"
-        )
-    return _parse(table, number, "line")
-
-
-def _by_name(content: list[Line] | str, clients: int, names: NodeNames) -> _Edges:
-    """Read the edges of a file's lines or of a text, with clients given by name."""
-    index = NameIndex([*names.training, *names.held_out])  # `find` gives a name's number, or None.
-
-    def number(cell: str, ends: list[str]) -> int:
-        found = index.find(cell)
-        if found is None:
-            raise ValueError(
-                f"has {cell[:40]!r}, which is no client's name; use only the names "
-                f"({join_first(index.names, 12)}) or only the numbers 0 to {clients - 1}"
-            )
-        return found
-
-    def is_header(cells: list[str]) -> bool:  # client_1 and client_2 could also be titles.
-        return bool(_end_columns(cells)) and all(index.find(cell) is None for cell in cells)
-
-    def value(cell: str) -> float | None:
-        """Count a name as a number, since `split_header` finds the rows by their numbers."""
-        found = index.find(cell)
-        return to_number(cell) if found is None else found
-
-    if isinstance(content, str):
-        rows = [(n, _split_names(edge, index)) for n, edge in enumerate(content.split(), 1)]
-        pairs, notes = _parse(TextTable([], rows, []), number, "edge")
-    else:
-        pairs, notes = _parse(split_header(content, is_header, value), number, "line")
-    if not len(pairs):
-        raise ValueError(f"no line names two clients; choose from {join_first(index.names, 12)}")
-    if len(names.training) != clients:
-        raise ValueError(
-            f"the edges name clients, but each seed trains another {clients:,} of the "
-            f"{len(names.training):,}; remove data.clients and data.unseen_clients, or use numbers"
-        )
-    return pairs[(pairs < clients).all(axis=1)], notes  # Held-out clients lose their edges.
-
-
-def _split_names(edge: str, index: NameIndex) -> list[str]:
-    """Split an edge such as new-york-oslo at the one hyphen that separates two names."""
-    halves = ([edge[: at.start()], edge[at.end() :]] for at in re.finditer("-", edge))
-    valid = [ends for ends in halves if None not in map(index.find, ends)]
-    return valid[0] if len(valid) == 1 else edge.split("-")
+def _split_camel_case(title: str) -> str:
+    """Return a title in lower case, with its words separated: "fromNode" becomes "from node"."""
+    return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", title).lower()
 
 
 def _end_columns(header: list[str]) -> list[int]:
@@ -165,20 +64,20 @@ def _end_columns(header: list[str]) -> list[int]:
     return [*senders, *receivers] if is_unambiguous else []
 
 
-def _split_camel_case(title: str) -> str:
-    return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", title).lower()
-
-
 def _complete_header(header: list[str], rows: list[Line]) -> tuple[list[str], list[Line]]:
-    """Return the header and the rows of a table, with the titles that pandas and R leave out."""
+    """Return the header and the rows of a table, with the titles that pandas and R leave out.
+
+    Each row is a pair of its line number and its cells.
+    """
     first_cells = rows[0][1] if rows else []
     if first_cells == ["", "0", "1"]:  # This is the header with which pandas numbers its columns.
         header = ["", "sender", "receiver"]
         rows = rows[1:]
     # R starts each row with its number, from 1, and writes no title for that column.
     if header and rows and all(len(cells) == len(header) + 1 for _, cells in rows):
-        numbered = [cells[0] for _, cells in rows] == [str(index + 1) for index in range(len(rows))]
-        header = ["", *header] if numbered else header
+        row_numbers = [str(index + 1) for index in range(len(rows))]
+        if [cells[0] for _, cells in rows] == row_numbers:
+            header = ["", *header]
     return header, rows
 
 
@@ -211,21 +110,21 @@ def _choose_columns(
     return ends, index_columns + remark_columns
 
 
-def _parse(table: TextTable, client: Callable[[str, list[str]], int], row_noun: str) -> _Edges:
-    """Return the edges of a table.
+def _parse(table: TextTable, to_clients: Callable[[list[str]], list[int]], row_noun: str) -> _Edges:
+    """Return the edges of a table, and the table's notes as warnings.
 
-    `client(cell, ends)` converts `cell`, which is one of an edge's two cells `ends`, to a number.
-    Error messages call a row `row_noun`: "line" in a file, and "edge" in a text.
+    `to_clients` converts the sender's and the receiver's cell of one row to client numbers. Error
+    messages call a row `row_noun`: "line" in a file, and "edge" in a text.
     """
     header, rows, notes = table
     header, rows = _complete_header(header, rows)
-    ends, ignored_columns = _choose_columns(header, rows, notes)
+    end_columns, ignored_columns = _choose_columns(header, rows, notes)
     pairs = []
-    understood = {*ends, *ignored_columns}
+    understood = {*end_columns, *ignored_columns}
     for line_number, cells in rows:
-        ids = [cells[index] if index < len(cells) else "" for index in ends]
+        end_cells = [cells[index] if index < len(cells) else "" for index in end_columns]
         try:
-            pairs += [client(cell, ids) for cell in ids]
+            pairs += to_clients(end_cells)
         except ValueError as error:
             raise ValueError(f"in the edge list, {row_noun} {line_number} {error}") from None
         # Any other cell must be empty, NetworkX's empty attributes "{}", or a weight of 1.
@@ -238,3 +137,127 @@ def _parse(table: TextTable, client: Callable[[str, list[str]], int], row_noun: 
                     "two client IDs"
                 )
     return np.array(pairs, np.int64).reshape(-1, 2), notes
+
+
+def _by_number(content: list[Line] | str, clients: int) -> _Edges:
+    """Read the edges of a file's lines or of a text, with clients given by number."""
+
+    def to_clients(end_cells: list[str]) -> list[int]:
+        numbers = []
+        for cell in end_cells:
+            # `to_number` also reads forms such as "3.0" and "3,0"; it returns None for other text.
+            value = int(cell) if cell.isdecimal() else to_number(cell)
+            # The edge ("1.000", "2.000") joins clients 1 and 2. Beside a plain integer, as in
+            # ("1.000", "999"), the cell "1.000" may also mean a thousand, so it is rejected.
+            may_be_thousands = re.fullmatch(r"[1-9]\d{0,2}[.,]000", cell)
+            is_ambiguous = may_be_thousands and any(map(str.isdecimal, end_cells))
+            if is_ambiguous or value is None or value % 1 or not 0 <= value < clients:
+                raise ValueError(
+                    f"must have two client IDs from 0 to {clients - 1}, but has {cell[:40]!r}; "
+                    "number the clients with integers from 0, or change data.clients"
+                )
+            numbers.append(int(value))
+        return numbers
+
+    if isinstance(content, str):
+        rows = [(n, edge.split("-")) for n, edge in enumerate(content.split(), 1)]
+        return _parse(TextTable(header=[], rows=rows, notes=[]), to_clients, "edge")
+    # `split_header` looks for the header above the first line with two numbers, and prefers a line
+    # that `is_header` accepts. It skips the lines above the header, and says so in `table.notes`.
+    table = split_header(content, is_header=_end_columns)
+    # A file without rows is valid only if it consists of a header such as "source,target". Any
+    # other such file probably has clients' names, such as "client_1,client_2", so that its last
+    # line was taken for the header and the others were skipped.
+    header_names_ends = _end_columns(table.header) and not re.search(r"\d", "".join(table.header))
+    is_only_header = header_names_ends and not table.notes
+    if not table.rows and not is_only_header:
+        raise ValueError(
+            f"no line has two client IDs from 0 to {clients - 1}; number the clients, or set "
+            "data.partition=natural to use their names"
+        )
+    return _parse(table, to_clients, "line")
+
+
+def _split_names(edge: str, index: NameIndex) -> list[str]:
+    """Split an edge such as new-york-oslo at the one hyphen that separates two names."""
+    halves = ([edge[: at.start()], edge[at.end() :]] for at in re.finditer("-", edge))
+    valid = [ends for ends in halves if None not in map(index.find, ends)]
+    return valid[0] if len(valid) == 1 else edge.split("-")
+
+
+def _by_name(content: list[Line] | str, clients: int, names: NodeNames) -> _Edges:
+    """Read the edges of a file's lines or of a text, with clients given by name."""
+    # `index.find` returns a name's position in this list, or None for an unknown name.
+    index = NameIndex([*names.training, *names.held_out])
+
+    def to_clients(end_cells: list[str]) -> list[int]:
+        numbers = []
+        for cell in end_cells:
+            found = index.find(cell)
+            if found is None:
+                raise ValueError(
+                    f"has {cell[:40]!r}, which is no client's name; use only the names "
+                    f"({join_first(index.names, 12)}) or only the numbers 0 to {clients - 1}"
+                )
+            numbers.append(found)
+        return numbers
+
+    def is_header(cells: list[str]) -> bool:
+        # The line "client_1,client_2" looks like a header, but is an edge if these are names.
+        return bool(_end_columns(cells)) and all(index.find(cell) is None for cell in cells)
+
+    def as_number(cell: str) -> float | None:
+        # `split_header` starts the data at the first line with two numbers, so a client's name
+        # must count as a number too.
+        found = index.find(cell)
+        return to_number(cell) if found is None else found
+
+    if isinstance(content, str):
+        rows = [(n, _split_names(edge, index)) for n, edge in enumerate(content.split(), 1)]
+        pairs, notes = _parse(TextTable(header=[], rows=rows, notes=[]), to_clients, "edge")
+    else:
+        pairs, notes = _parse(split_header(content, is_header, as_number), to_clients, "line")
+    if not len(pairs):
+        raise ValueError(f"no line names two clients; choose from {join_first(index.names, 12)}")
+    # A name's position is its client number only if the run trains all of `names.training`.
+    # Otherwise, each seed selects a different subset of them.
+    if len(names.training) != clients:
+        raise ValueError(
+            f"the edges name clients, but each seed trains another {clients:,} of the "
+            f"{len(names.training):,}; remove data.clients and data.unseen_clients, or use numbers"
+        )
+    # The held-out clients have the numbers from `clients` on, and their edges are dropped.
+    return pairs[(pairs < clients).all(axis=1)], notes
+
+
+def _by_number_or_name(content: list[Line] | str, clients: int, names: NodeNames) -> _Edges:
+    """Read the clients as numbers if that is possible, and otherwise as names."""
+    try:
+        pairs, notes = _by_number(content, clients)
+    except ValueError:
+        if not names.training:  # The dataset's clients have no names.
+            raise
+        return _by_name(content, clients, names)
+    # Warn if the IDs can also be read as names, and that reading gives other edges.
+    with suppress(ValueError):
+        if names.training and not np.array_equal(pairs, _by_name(content, clients, names)[0]):
+            notes.append(
+                "the IDs are read as client numbers from 0, although they are also the names of "
+                "other clients; `fedscale data show` lists both"
+            )
+    return pairs, notes
+
+
+@lru_cache(maxsize=4)
+def read_edges(path: str, digest: str, text: str, clients: int, names: NodeNames) -> _Edges:
+    """Return the (sender, receiver) rows of the file `path`, or else of `text`, and warnings.
+
+    `digest` is the SHA-256 that the file must have, and `clients` is the number of clients.
+    """
+    source = f"graph.file={path}" if path else f"graph.edges={text:.40}"
+    try:
+        content = read_unchanged(path, digest, comments=True) if path else text
+        pairs, notes = _by_number_or_name(content, clients, names)
+    except ValueError as error:
+        raise ValueError(f"{source}: {error}") from None
+    return pairs, [f"{source}: {note}" for note in notes]

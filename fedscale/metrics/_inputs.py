@@ -70,7 +70,7 @@ def class_scores(labels: np.ndarray, logits: np.ndarray) -> np.ndarray:
     This is the probability of class 1 for binary classification, all class probabilities for more
     classes, and the predicted value for regression.
     """
-    if labels.ndim == 1 and logits.shape[1] == 1 and not _is_binary(labels):
+    if labels.ndim == 1 and logits.shape[1] == 1 and not _is_binary(labels):  # regression
         return logits[:, 0]
     values = probabilities(labels, logits)
     return values[:, -1] if labels.ndim == 1 and values.shape[1] <= 2 else values
@@ -104,10 +104,10 @@ def call_sklearn(
         labels, logits: One model's test labels and outputs.
         options: All keyword arguments of the metric, including those left at their defaults.
     """
-    scores = probabilities(labels, logits)
+    class_probabilities = probabilities(labels, logits)  # This also rejects regression tasks.
     logits = logits.astype(np.float64)
-    classes = np.arange(max(2, logits.shape[1]))
-    if name in _LABEL_RANKINGS:
+    classes = np.arange(max(2, logits.shape[1]))  # A single logit stands for two classes.
+    if name in _LABEL_RANKINGS:  # These metrics take the labels as 0/1 indicators (B, K).
         relevant = labels if labels.ndim == 2 else labels[:, None] == classes
         return function(relevant.astype(int), logits, **options)
     if labels.ndim == 2:
@@ -117,13 +117,22 @@ def call_sklearn(
     if has_two_classes and name in ("hinge_loss", *_THRESHOLD_CURVES):
         return _call_with_margin(function, name, labels, logits, options)
     if name in _THRESHOLD_CURVES and options.get("multi_class") != "ovo":  # "ovo" is one-vs-one.
-        return _one_vs_rest(function, labels[:, None] == classes, scores, options)
-    if has_two_classes:  # The metric takes only the probability of the positive class.
-        scores = 1 - scores[:, -1] if options.get("pos_label") == 0 else scores[:, -1]
-    # By default, scikit-learn infers the classes from the samples, which may lack some of them.
+        return _one_vs_rest(function, labels[:, None] == classes, class_probabilities, options)
+
+    # What remains are the log losses, the Brier scores and top-k accuracy and, with more than two
+    # classes, the hinge loss and one-vs-one ROC AUC. All of them take the labels as they are.
+    if name == "hinge_loss":
+        scores = logits
+    elif has_two_classes:  # The metric takes only the probability of the positive class.
+        class_1_probability = class_probabilities[:, -1]
+        scores = 1 - class_1_probability if options.get("pos_label") == 0 else class_1_probability
+    else:
+        scores = class_probabilities
+    # The option "labels" lists the classes. By default, scikit-learn infers them from the samples,
+    # which may lack some of them.
     if "labels" in options and options["labels"] is None:
         options = {**options, "labels": classes}
-    return function(labels, logits if name == "hinge_loss" else scores, **options)
+    return function(labels, scores, **options)
 
 
 def _call_multi_label(
@@ -160,7 +169,8 @@ def _call_with_margin(
     # The log-odds of class 1, from either two logits or a single one.
     margin = logits[:, -1] - (logits[:, 0] if logits.shape[1] == 2 else 0)
     if name == "hinge_loss":
-        # scikit-learn treats a lone class as negative, even if it is class 1.
+        # If all samples have the same class, scikit-learn takes it for the negative one. When that
+        # class is 1, negating the margin gives the correct loss.
         return function(labels, -margin if labels.all() else margin, **options)
     if labels.min() == labels.max():  # The curves need samples of both classes.
         return float("nan")
@@ -174,7 +184,8 @@ def _one_vs_rest(
     scores: np.ndarray,
     options: dict[str, Any],
 ) -> float:
-    """Average a binary metric over the classes that have both positive and negative samples."""
+    """Average a binary metric over the classes; `positive` (B, K) marks each one's samples."""
+    # These averages compute the metric per class, which needs both positive and negative samples.
     if options["average"] in ("macro", "weighted"):
         defined = positive.any(0) & ~positive.all(0)
         positive = positive[:, defined]

@@ -35,6 +35,7 @@ _MAX_CODES = 4
 _RECORD_NUMBER = re.compile(
     r"(patient|subject|record|case|sample|mrn)[\W_]*(no|nr|number)?\.?", re.I
 )
+"""Matches the names of columns that number the records, such as "Patient No." or "mrn"."""
 
 
 class _Findings(NamedTuple):
@@ -51,9 +52,10 @@ class _Findings(NamedTuple):
 def dropped_clients_note(owners: np.ndarray, clients: np.ndarray) -> str:
     """Return a warning if the held-out test set took all samples of some clients, or else ""."""
     # Both arrays hold each sample's client number: `owners` before the clients without training
-    # samples were removed, and `clients` after.
+    # samples were removed, and `clients` after. Each numbers its clients consecutively from 0.
     total = int(owners.max()) + 1
-    dropped = total - int(clients.max()) - 1
+    remaining = int(clients.max()) + 1
+    dropped = total - remaining
     if not dropped:
         return ""
     return (
@@ -72,75 +74,96 @@ def compare_sites(
         samples, labels, clients: the converted samples of all splits, with their client indices.
         names: the name of each client.
     """
-    if train.built_in or not 1 < len(names) <= _MAX_SITES:
+    if train.built_in:  # The user cannot have miscoded a dataset that comes with fedscale.
         return
+    if not 1 < len(names) <= _MAX_SITES:
+        return
+    # `split_words` finds the words in a name that denote a split, such as "test".
     like_splits = [name for name in map(str, names) if split_words(name)]
-    if like_splits and "{client}" not in train.layout:  # File names were already reviewed.
+    # `layout` is the pattern of the files' paths. The folder's reader has already checked the
+    # clients' names if they come from these paths.
+    if like_splits and "{client}" not in train.layout:
         yield f"these clients are named like splits, but are trained on: {join_first(like_splits)}"
-    owned = np.flatnonzero(clients >= 0)  # The samples of a shared test set have no client.
-    sites = {}  # the rows of each client that is large enough, by its name
-    for group in partitioning.group_rows(clients[owned]):
-        rows = owned[group]
-        if len(rows) >= _MIN_ROWS:
-            name = names[clients[rows[0]]]
-            sites[str(name)] = rows
-    if len(sites) < 2:
+    site_rows = _rows_by_site(clients, names)
+    if len(site_rows) < 2:
         return
-    if labels.targets is None:  # The labels are classes.
+    labels_are_classes = labels.targets is None
+    if labels_are_classes:
+        # `labels.numbers` has each sample's class, as an index into `labels.names`.
         classes = {
             site: frozenset(labels.names[number] for number in np.unique(labels.numbers[rows]))
-            for site, rows in sites.items()
+            for site, rows in site_rows.items()
         }
         if difference := _different_codes(classes):
             yield (
                 f"the clients may code their labels differently: {difference}; these are "
                 f"{len(labels.names)} classes, so use the same codes if they mean the same"
             )
+    # Only the samples of a table have feature `names`, and `items` of shape (samples, features).
     if samples.names and isinstance(samples.items, np.ndarray) and samples.items.ndim == 2:
-        yield from _compare_columns(samples, sites)
+        yield from _compare_columns(samples, site_rows)
+
+
+def _rows_by_site(clients: np.ndarray, names: np.ndarray) -> dict[str, np.ndarray]:
+    """Return the sample indices of each client that is large enough to compare, by its name."""
+    owned = np.flatnonzero(clients >= 0)  # The samples of a shared test set have no client.
+    site_rows = {}
+    for group in partitioning.group_rows(clients[owned]):  # one client's positions in `owned`
+        rows = owned[group]
+        if len(rows) >= _MIN_ROWS:
+            name = names[clients[rows[0]]]
+            site_rows[str(name)] = rows
+    return site_rows
 
 
 def _different_codes(values: dict[str, frozenset[str]]) -> str:
     """Describe two sites whose sets of values look like two codings of the same thing, or ""."""
-    # Reversing makes the first site with a set of values overwrite the later ones.
-    site_with = {codes: site for site, codes in reversed(values.items())}
-    # A proper subset of another site's values is label skew, not another coding.
-    codings = [
-        codes for codes in reversed(site_with) if not any(codes < other for other in site_with)
-    ]
+    # Map each distinct set of values to the first site that has it. The sites are visited in
+    # reverse, so that an earlier site overwrites a later one.
+    first_site_with = {codes: site for site, codes in reversed(values.items())}
+    value_sets = list(reversed(first_site_with))  # Reversing again restores the forward direction.
+    # A site with only {0, 1} beside one with {0, 1, 2} merely lacks a value, so a proper subset of
+    # another set does not count as a coding.
+    codings = [codes for codes in value_sets if not any(codes < other for other in value_sets)]
     if len(codings) > _MAX_CODINGS:
         return ""
     for first, second in combinations(codings, 2):
+        # Two sites with a single value each, such as {0} and {1}, may just hold different classes.
         has_several_values = max(len(first), len(second)) > 1
-        is_recoded = len(codings) == 2 and len(first) == len(second)  # as 0, 1 beside 1, 2
+        # Codings without a common value, such as {F, M} and {0, 1}, are reported. Overlapping ones,
+        # such as {0, 1} and {1, 2}, are reported if they are equally large and there is no third.
+        is_recoded = len(codings) == 2 and len(first) == len(second)
         if has_several_values and (is_recoded or first.isdisjoint(second)):
             return " but ".join(
-                f"{site_with[codes]} has {join_first(sorted(codes), 4)}"
+                f"{first_site_with[codes]} has {join_first(sorted(codes), 4)}"
                 for codes in (first, second)
             )
     return ""
 
 
-def _compare_columns(samples: Samples, sites: dict[str, np.ndarray]) -> Iterator[str]:
+def _compare_columns(samples: Samples, site_rows: dict[str, np.ndarray]) -> Iterator[str]:
     """Yield warnings about a table's columns that identify rows or clients, or differ in coding."""
-    tables = {}  # a sample of each site's rows
-    for site, rows in sites.items():
+    site_features = {}  # For each site, the features of at most `_MAX_ROWS` of its samples
+    for site, rows in site_rows.items():
         stride = math.ceil(len(rows) / _MAX_ROWS)
-        tables[site] = samples.items[rows[::stride]]
+        site_features[site] = samples.items[rows[::stride]]
     identifiers = []
     differences = []
-    start = 0  # The column's first feature; a categorical column has one per category.
+    # Each column of the user's table is described by a dict with the fields of `ColumnEncoder`. A
+    # numeric column has become one feature, and a categorical column one feature per category.
+    start = 0  # The index of the column's first feature
     for column in samples.preprocessing.get("columns", ()):
         categories = column["categories"]
         if categories is None:
-            findings = _compare_numeric(column, start, samples, sites, tables)
+            findings = _compare_numeric(column, start, samples, site_rows, site_features)
             start += 1
         else:
-            findings = _compare_categorical(categories, start, tables)
+            findings = _compare_categorical(categories, start, site_features)
             start += len(categories)
 
         is_constant_per_site = all(len(found) == 1 for found in findings.distinct)
-        identifies_sites = is_constant_per_site and len(set(findings.distinct)) == len(sites)
+        differs_at_every_site = len(set(findings.distinct)) == len(site_rows)
+        identifies_sites = is_constant_per_site and differs_at_every_site
         if findings.is_id or identifies_sites:
             identifiers.append(column["name"])
         elif findings.difference:
@@ -159,48 +182,52 @@ def _compare_numeric(
     column: dict[str, Any],
     feature: int,
     samples: Samples,
-    sites: dict[str, np.ndarray],
-    tables: dict[str, np.ndarray],
+    site_rows: dict[str, np.ndarray],
+    site_features: dict[str, np.ndarray],
 ) -> _Findings:
-    """Compare the numeric column at the index `feature`, as a measurement or as a code.
-
-    `sites` has the indices of all of a site's `samples`, and `tables` the features of some of them.
-    """
-    values = {site: table[:, feature] for site, table in tables.items()}
-    is_date = column["origin"] is not None  # Consecutive days are no row numbers.
-    is_id = not is_date and all(
-        _are_row_numbers(samples.items[rows, feature]) for rows in sites.values()
+    """Compare the numeric column at the index `feature`, as a measurement or as a code."""
+    values = {site: features[:, feature] for site, features in site_features.items()}
+    # A date column counts the days since its "origin". Consecutive days are not row numbers.
+    is_date = column["origin"] is not None
+    # This test reads all of a site's rows, because `site_features` may skip some.
+    counts_rows = not is_date and all(
+        _are_row_numbers(samples.items[rows, feature]) for rows in site_rows.values()
     )
     distinct = [frozenset(numbers.tolist()) for numbers in values.values()]
-    if max(map(len, distinct)) > _MAX_CODES:
-        is_id |= bool(_RECORD_NUMBER.fullmatch(column["name"]))
-        return _Findings(is_id, _different_units(values), distinct)
+    is_measurement = max(map(len, distinct)) > _MAX_CODES
+    if is_measurement:
+        is_named_like_id = bool(_RECORD_NUMBER.fullmatch(column["name"]))
+        return _Findings(counts_rows or is_named_like_id, _different_units(values), distinct)
     codes = {site: _integers(numbers) for site, numbers in values.items()}
-    codes = {site: found for site, found in codes.items() if found}
-    return _Findings(is_id, _different_codes(codes), distinct)
+    non_empty_codes = {site: found for site, found in codes.items() if found}
+    return _Findings(counts_rows, _different_codes(non_empty_codes), distinct)
 
 
 def _compare_categorical(
-    categories: list[str], start: int, tables: dict[str, np.ndarray]
+    categories: list[str], start: int, site_features: dict[str, np.ndarray]
 ) -> _Findings:
-    """Compare the column whose one-hot features begin at the index `start` of each site's table."""
+    """Compare the column whose one-hot features begin at the index `start`."""
     present: dict[str, frozenset[str]] = {}
-    for site, table in tables.items():
-        occurs = table[:, start : start + len(categories)].any(0)
+    for site, features in site_features.items():
+        occurs = features[:, start : start + len(categories)].any(0)  # one flag per category
         present[site] = frozenset(np.compress(occurs, categories))
     distinct = list(present.values())
     return _Findings(is_id=False, difference=_different_codes(present), distinct=distinct)
 
 
 def _integers(values: np.ndarray) -> frozenset[str]:
-    """Return a column's distinct codes, without the mean that replaces missing values."""
+    """Return a column's distinct integers as text.
+
+    Fractions are left out, because missing values have been replaced by the column's mean.
+    """
     return frozenset(f"{value:g}" for value in np.unique(values) if value % 1 == 0)
 
 
 def _are_row_numbers(values: np.ndarray) -> bool:
-    """Return whether a client's values count its rows. Its test rows may repeat the numbers."""
+    """Return whether a client's values count its rows, as 1, 2, 3, … do."""
     distinct = np.unique(values)
     is_consecutive = bool((np.diff(distinct) == 1).all())
+    # The client's test rows may repeat the numbers, so only 70% of the values must be distinct.
     return is_consecutive and len(distinct) >= max(_MIN_ROWS, 0.7 * len(values))
 
 
@@ -209,20 +236,31 @@ def _different_units(columns: dict[str, np.ndarray]) -> str:
     varying = {site: values for site, values in columns.items() if len(np.unique(values)) > 2}
     if len(varying) < 2:
         return ""
-    low = min(varying, key=lambda site: varying[site].max())
-    high = max(varying, key=lambda site: varying[site].min())
-    gap = varying[high].min() - varying[low].max()
-    # A gap that is wider than one of the two ranges suffices as evidence. Otherwise, `low` and
-    # `high` become the sites with the smallest and the largest interquartile range.
-    if gap <= min(np.ptp(varying[low]), np.ptp(varying[high])):
-        spreads = {}
-        for site, values in varying.items():
-            lower, upper = np.percentile(values, [25, 75])
-            spreads[site] = upper - lower
-        low = min(spreads, key=spreads.__getitem__)
-        high = max(spreads, key=spreads.__getitem__)
-        if not 0 < _SCALE_RATIO * spreads[low] < spreads[high]:
-            return ""
+    pair = _sites_far_apart(varying) or _sites_with_unequal_spreads(varying)
+    if pair is None:
+        return ""
     return " but ".join(
-        f"{site} has {varying[site].min():.3g} to {varying[site].max():.3g}" for site in (low, high)
+        f"{site} has {varying[site].min():.3g} to {varying[site].max():.3g}" for site in pair
     )
+
+
+def _sites_far_apart(columns: dict[str, np.ndarray]) -> tuple[str, str] | None:
+    """Return two sites whose ranges are separated by more than the narrower range, or None."""
+    low = min(columns, key=lambda site: columns[site].max())  # Its values end first.
+    high = max(columns, key=lambda site: columns[site].min())  # Its values begin last.
+    gap = columns[high].min() - columns[low].max()
+    narrower_range = min(np.ptp(columns[low]), np.ptp(columns[high]))
+    return None if gap <= narrower_range else (low, high)
+
+
+def _sites_with_unequal_spreads(columns: dict[str, np.ndarray]) -> tuple[str, str] | None:
+    """Return two sites whose interquartile ranges differ by more than `_SCALE_RATIO`, or None."""
+    spreads = {}
+    for site, values in columns.items():
+        lower, upper = np.percentile(values, [25, 75])
+        spreads[site] = upper - lower
+    narrowest = min(spreads, key=spreads.__getitem__)
+    widest = max(spreads, key=spreads.__getitem__)
+    if 0 < _SCALE_RATIO * spreads[narrowest] < spreads[widest]:
+        return narrowest, widest
+    return None

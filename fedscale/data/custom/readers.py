@@ -3,9 +3,8 @@
 Every reader returns a training split and an optional test split. No reader executes code from a
 file.
 
-A `File` has a `name` relative to the dataset's folder and a full `path`. A `Layout` is the user's
-pattern for these names, such as {client}/{split}/{label}/*. Natural clients are those that the data
-itself identifies, such as one folder per hospital.
+`read_path` handles single files itself. It passes folders to `_read_folder`, and archives to
+`_read_archive`, which unpacks them and calls `read_path` again.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from fedscale.data.custom import (
     table_folders,
     text_files,
 )
-from fedscale.data.custom import arrays as by_name
+from fedscale.data.custom import arrays as named_arrays
 from fedscale.data.custom._array_folders import load_npz
 from fedscale.data.custom._fitting_layouts import Kind
 from fedscale.data.custom._layout import CLIENT, Layout
@@ -57,6 +56,7 @@ from fedscale.data.custom.table import (
 __all__ = ["TABLE_EXTENSIONS", "Tables", "load_npz", "read_path"]
 
 Tables = tuple[RawSplit, RawSplit | None]
+"""A training split, and a test split if the data has one."""
 TABLE_EXTENSIONS = (*delimited.CSV_EXTENSIONS, ".parquet", ".arrow", ".feather")
 _ARCHIVE_ERRORS = (
     OSError, EOFError, RuntimeError, LZMAError, tarfile.TarError, zipfile.BadZipFile, zlib.error,
@@ -88,13 +88,15 @@ def read_path(  # noqa: PLR0917 (released signature)
 
     Args:
         place: path of the file or folder.
-        files: the files at that path.
+        files: the files at that path. Each has a full `path` and a `name` relative to the folder.
         label: name of the label column; empty to use the recognized names.
         text: the value of `data.text`, which names the text columns of a table.
         masks: whether the task is segmentation.
         client: the column or folder level of the client IDs; empty to detect it.
-        layout: the value of `data.layout`, which states the roles of a folder's names.
-        natural: whether the run asks for natural clients, which decides how A/B/FILE is read.
+        layout: the value of `data.layout`, a pattern for the files' names such as
+            {client}/{split}/{label}/*.
+        natural: whether the run asks for natural clients, which the data itself identifies. This
+            decides whether the outer folder in a path A/B/FILE is a client or a class.
 
     Raises:
         BadDataError: the format is unsupported or the content is invalid.
@@ -102,23 +104,26 @@ def read_path(  # noqa: PLR0917 (released signature)
     settings = _Settings(label, text, masks, client, layout, natural)
     if os.path.isdir(place):
         train, test = _read_folder(files, settings)
-        were_read = train.files | (test or train).files
-        return train.with_notes(unread_note(files, were_read)), test
+        read_paths = train.files | test.files if test else train.files
+        return train.with_notes(unread_note(files, read_paths)), test  # Warn of the other files.
     ending = delimited.file_extension(place)
     if ending in (".zip", ".tar", ".tgz"):
         return _read_archive(place, settings)
     if ending == ".npz":
-        return by_name.read_named_arrays(load_npz(place), label, client=client)
-    # Next-character data has three columns: the client, a window of text, and the next character.
+        return named_arrays.read_named_arrays(load_npz(place), label, client=client)
+    # A CSV file for next-character prediction has three columns: the client, a window of text, and
+    # the next character. `find_columns` returns their names, or None for any other file.
     if ending == ".csv" and (names := _next_character.find_columns(place)):
-        target = columns.find_column(names, [name_key(label)] if label else LABELS)
         _, _, character_column = names
-        has_other_use = target or label or text  # The file or a setting names a label or a text.
-        if target == character_column or not has_other_use:
+        # This is the column that `label` names or that has a usual name such as "y", if any.
+        label_column = columns.find_column(names, [name_key(label)] if label else LABELS)
+        # The file is an ordinary table if the user or its header names another label or a text.
+        has_named_columns = label_column or label or text
+        if label_column == character_column or not has_named_columns:
             return _next_character.read_csv(place, names, client)
     if ending == text_files.EXTENSION and not label and text_files.is_prose(place):
         return text_files.read(files)
-    if ending == ".json" and leaf.is_leaf(place):
+    if ending == ".json" and leaf.is_leaf(place):  # the format of the LEAF benchmark
         return leaf.read([File(os.path.basename(place), place, size=0, changed=0)])
     table, notes = table_files.read_table(place, label, text, client)
     train, test = columns.to_splits(table, label, client)
@@ -130,14 +135,20 @@ def _read_images(files: Sequence[File], settings: _Settings, layout: Layout | No
     images = [file for file in files if file.name.lower().endswith(IMAGE_EXTENSIONS)]
     if settings.masks:
         return _read_segmentation(images, settings.client, layout)
+    # The task is classification, but the folder may be meant for segmentation. Pairing the images
+    # with masks gives None for a folder without masks, and fails if some image lacks its mask.
     try:
-        with_masks = read_pairs(images, settings.client, layout)  # None if there are no masks
+        with_masks = read_pairs(images, settings.client, layout)
     except BadDataError:
         with_masks = None
     try:
-        train, test = image_folders.read(files, "", settings.client, layout, settings.natural)
+        train, test = image_folders.read(
+            files, label="", client=settings.client, layout=layout, natural=settings.natural
+        )
     except BadDataError:
-        if with_masks:  # The task's own check then asks for segmentation.
+        # The images have no classes. If they have masks, these are returned, so that the task's own
+        # check of the labels can tell the user to choose segmentation.
+        if with_masks:
             return with_masks
         raise
     note = (
@@ -160,82 +171,115 @@ def _read_segmentation(images: list[File], client: str, layout: Layout | None) -
 
 
 def _select(files: Sequence[File], settings: _Settings, layout: Layout) -> list[File]:
-    """Return the files that match a pattern.
+    """Return the files that match the pattern `layout`.
 
     Raises:
-        BadDataError: none does, none has a stated split, or the pattern contradicts `data.client`.
+        BadDataError: the pattern and `data.client` both name the clients, no file matches the
+            pattern, or no file belongs to a split that the pattern names.
     """
     if settings.client and layout.has(CLIENT):
         raise BadDataError(
             f"data.client={settings.client}: data.layout already names the clients; remove the "
             f"setting or the pattern's {CLIENT}"
         )
-    data = [file for file in files if not is_documentation(file)]
-    if matches := [entry.file for entry in layout.match(files)]:
-        if missing := layout.missing_splits(matches):
-            unread = sorted({file.name for file in data} - {file.name for file in matches})
-            detail = f", and these files are not read: {join_first(unread, 6)}" if unread else ""
-            raise BadDataError(
-                f"no file matches the split name {' or '.join(map(repr, missing))} in "
-                f"data.layout{detail}; correct or remove the name"
-            )
-        return matches
-    # Nothing matches. The error shows files of the commonest type, and `offer`s patterns for them.
-    extensions = Counter(delimited.file_extension(file.path) for file in data)
+    data_files = [file for file in files if not is_documentation(file)]
+    matches = [entry.file for entry in layout.match(files)]
+    if not matches:
+        raise BadDataError(_no_match_message(data_files, layout))
+    # A pattern can name a split, as in {split:test=NAME}. These are the names that no file has.
+    if missing := layout.missing_splits(matches):
+        unread = sorted({file.name for file in data_files} - {file.name for file in matches})
+        detail = f", and these files are not read: {join_first(unread, 6)}" if unread else ""
+        raise BadDataError(
+            f"no file matches the split name {' or '.join(map(repr, missing))} in "
+            f"data.layout{detail}; correct or remove the name"
+        )
+    return matches
+
+
+def _no_match_message(files: list[File], layout: Layout) -> str:
+    """Return the error for a pattern that matches no file; it shows files of the commonest type."""
+    extensions = Counter(delimited.file_extension(file.path) for file in files)
     commonest = max(extensions, key=extensions.__getitem__, default="")
-    examples = [file for file in data if delimited.file_extension(file.path) == commonest]
-    kind: Kind = "texts" if commonest == text_files.EXTENSION else "tables"
-    raise BadDataError(
+    examples = [file for file in files if delimited.file_extension(file.path) == commonest]
+    kind: Kind
+    if commonest in IMAGE_EXTENSIONS:
+        kind = "images"
+    elif commonest == text_files.EXTENSION:
+        kind = "texts"
+    else:
+        kind = "tables"
+    return (
         f"data.layout={layout.text} matches none of the paths inside the folder, such as "
         f"{join_first([file.name for file in examples], 2)}; correct it, and declare unusual names "
         "of splits as in {split:train=NAME:test=NAME}"
-        + offer(examples, "images" if commonest in IMAGE_EXTENSIONS else kind)
+        + offer(examples, kind)  # This lists the patterns that would fit the files, if any.
     )
 
 
 def _read_folder(listed: Sequence[File], settings: _Settings) -> Tables:
-    """Read a dataset folder as LEAF files, images, tables, arrays or texts, in this order."""
+    """Read a dataset folder as LEAF files, images, tables, texts or arrays, in this order."""
+    layout = Layout(settings.layout) if settings.layout else None
+    # Excel keeps a lock file such as ~$north.csv beside an open table. Such files are dropped.
+    all_files = [file for file in listed if "/~$" not in f"/{file.name}"]
+    selected = _select(all_files, settings, layout) if layout else all_files
+    has_images = any(file.name.lower().endswith(IMAGE_EXTENSIONS) for file in selected)
+    non_images = [file for file in selected if not file.name.lower().endswith(IMAGE_EXTENSIONS)]
+    json_files = _having(non_images, ".json")
+
+    # The first three readers get all files, because they may need some that the pattern does not
+    # select, such as a table of labels or the masks.
+    if leaf.is_dataset(json_files, beside_images=has_images):
+        return leaf.read(json_files, all_files, layout)
+    if has_images and settings.label:  # A table holds the images' labels.
+        return image_folders.read(
+            all_files, settings.label, settings.client, layout, settings.natural
+        )
+    if has_images:
+        return _read_images(all_files, settings, layout)
+    return _read_without_images(selected, settings, layout)
+
+
+def _read_without_images(files: list[File], settings: _Settings, layout: Layout | None) -> Tables:
+    """Read a folder's files as tables, texts or arrays."""
     label = settings.label
     client = settings.client
-    layout = Layout(settings.layout) if settings.layout else None
-    # Excel keeps a lock file such as ~$north.csv beside an open table.
-    files = [file for file in listed if "/~$" not in f"/{file.name}"]
-    chosen = _select(files, settings, layout) if layout else files
-    has_images = any(file.name.lower().endswith(IMAGE_EXTENSIONS) for file in chosen)
-    others = [file for file in chosen if not file.name.lower().endswith(IMAGE_EXTENSIONS)]
-
-    if leaf.is_dataset(_having(others, ".json"), beside_images=has_images):
-        return leaf.read(_having(others, ".json"), files, layout)
-    if has_images and label:  # A table holds the images' labels.
-        return image_folders.read(files, label, client, layout, settings.natural)
-    if has_images:
-        return _read_images(files, settings, layout)
-    texts = _having(others, text_files.EXTENSION)
-    tables = _choose_tables(others, texts, label)
-    arrays = _having(others, ".npz") or _having(others, ".npy")
+    texts = _having(files, text_files.EXTENSION)
+    tables = _choose_tables(files, texts, label)
+    arrays = _having(files, ".npz") or _having(files, ".npy")
     if not (tables or arrays or texts):
-        return image_folders.read(chosen, label)  # Its error describes what the folder contains.
-    try:
-        if tables:
+        # The image reader fails here, with an error that describes what the folder contains.
+        return image_folders.read(files, label)
+
+    # JSON or text files beside arrays may be only a description of the arrays. If they cannot be
+    # read as a dataset, the arrays are therefore read instead.
+    if tables:
+        try:
             return table_folders.read_folder(tables, label, settings.text, client, layout)
-        if len(texts) >= max(len(arrays), 1):
-            return text_files.read(chosen, client, layout, settings.natural)
-    except BadDataError:
-        # The JSON files, or the texts in a folder without any, may only describe the arrays.
-        may_describe_arrays = arrays and tables == _having(others, ".json")
-        if not may_describe_arrays:
-            raise
+        except BadDataError:
+            tables_are_json = tables == _having(files, ".json")
+            if not (arrays and tables_are_json):
+                raise
+    elif texts and len(texts) >= len(arrays):
+        try:
+            return text_files.read(files, client, layout, settings.natural)
+        except BadDataError:
+            # If the folder has JSON files, they are the description, and the texts are the data.
+            if not arrays or _having(files, ".json"):
+                raise
     return _array_folders.read_folder(arrays, label, client, layout)
 
 
 def _choose_tables(files: list[File], texts: list[File], label: str) -> list[File]:
     """Return the files to read as tables, given the .txt files among them as `texts`."""
-    # The first of these groups that exists is used: CSV, Parquet or Arrow files; JSON Lines or
-    # .data files; JSON files; or .txt files if a label column is named.
-    secondary = _having(files, *table_files.JSON_LINES, ".data") or _having(files, ".json")
-    if len(texts) > len(secondary) and not label:  # These tables only describe the texts.
-        secondary = []
-    return _having(files, *TABLE_EXTENSIONS) or secondary or (texts if label else [])
+    if usual_tables := _having(files, *TABLE_EXTENSIONS):  # CSV, Parquet or Arrow files
+        return usual_tables
+    other_tables = _having(files, *table_files.JSON_LINES, ".data") or _having(files, ".json")
+    if label:  # The user has named a column, so even .txt files must be tables.
+        return other_tables or texts
+    if len(texts) > len(other_tables):  # The texts are the data, and these files describe them.
+        return []
+    return other_tables
 
 
 def _having(files: list[File], *extensions: str) -> list[File]:
@@ -261,8 +305,9 @@ def _read_archive(place: str, settings: _Settings) -> Tables:
             "data.name to the folder"
         ) from None
     files = list_files(scratch.name)
-    inside = files[0].path if len(files) == 1 else scratch.name
-    train, test = read_path(inside, list_files(inside), *settings)
+    # An archive with a single file is read as that file, and any other as a folder.
+    unpacked = files[0].path if len(files) == 1 else scratch.name
+    train, test = read_path(unpacked, list_files(unpacked), *settings)
     return _keep_alive(train, scratch), None if test is None else _keep_alive(test, scratch)
 
 
