@@ -1,8 +1,7 @@
 """Read the weights from which a run starts: those of a sweep's completed runs, or a model file.
 
-This implements the settings `warm_start.path` and `warm_start.run`. A `Block` is a dictionary of
-arrays with a leading client axis, and a `PopulationPayload` is such a mapping for all clients of a
-run. `read` returns one `SavedWeights` per seed, and `current_digest` hashes them.
+This implements the settings `warm_start.path` and `warm_start.run`. `read` returns one
+`SavedWeights` per seed, and `current_digest` hashes them.
 """
 
 from __future__ import annotations
@@ -32,7 +31,8 @@ class SavedWeights:
     """The trained models of one saved run.
 
     Attributes:
-        models: the parameters and buffers, each with one row per client or a single shared row.
+        models: the parameters and buffers by name. Each array has one row per client, or a single
+            row if all clients have the same value.
         settings: the run's settings by dotted key.
         class_names: the classes in the order of the model's outputs.
         other_state: the names of the run's non-empty state besides the models.
@@ -66,6 +66,7 @@ def read(path: str, selected: str) -> tuple[SavedWeights, ...]:
         if selected:
             raise StoreError("a model file holds only one run; remove warm_start.run")
         return (_read_file(path),)
+    # This is a DataFrame with one row for each completed run of the sweep in the folder `path`.
     runs = loading.load(path, "runs", {"status": "completed"}).sort_values(["seed", "run_id"])
     if runs.empty:
         raise StoreError("no run in this folder has completed; finish its sweep first")
@@ -93,14 +94,17 @@ def _read_run(folder: str, run_id: str, config: str) -> SavedWeights:
         raise StoreError(
             f"the checkpoint of {run_id} is missing or damaged; repeat its sweep with --fresh"
         )
+    # `result()` is the best round's checkpoint under early stopping, and otherwise the last one.
+    # `payload` maps the name of each of its tensors to an array with one row per client.
     payload = PopulationPayload.of(saved.result().payload)
     models = {name: payload[name] for name in payload if is_model_entry(name)}
-    # State counts as empty if it is zero for all clients. `shared` has a common value of each
-    # tensor, and `store.private` has the tensors for which some clients have their own.
+    # Find the other state, such as momentum, that is not simply zero for all clients. Every tensor
+    # has a default value in `payload.shared`. It is also in `payload.store.private` if some clients
+    # have a value of their own.
     other_state = tuple(
         name
-        for name, value in payload.shared.items()
-        if name not in models and (name in payload.store.private or value.any())
+        for name, default in payload.shared.items()
+        if name not in models and (name in payload.store.private or default.any())
     )
     return _to_saved_weights(models, json.loads(config), saved.samples, other_state)
 
@@ -112,10 +116,11 @@ def _read_file(path: str) -> SavedWeights:
         raise StoreError("this file does not exist; create it with --save-model")
     try:
         arrays, metadata = _safetensors.parse(content)
-        rows = arrays.pop("clients")  # the row of each client's model
-        if not rows.any():  # all clients have the same model
-            rows = rows[:1]
-        # The arrays named `fixed.*` are the frozen weights.
+        # The file has one row per distinct model, and its array "clients" gives each client's row.
+        client_rows = arrays.pop("clients")
+        all_use_row_0 = not client_rows.any()
+        rows = client_rows[:1] if all_use_row_0 else client_rows
+        # The arrays named `fixed.*` are the frozen weights, which the run has not trained.
         models = {
             name: value[rows] for name, value in arrays.items() if not name.startswith("fixed.")
         }
@@ -136,9 +141,11 @@ def _to_saved_weights(
     """Bundle a run's models with its settings; `samples` describes its training data."""
     if not models:
         raise StoreError("the saved run trained no weights; choose a run of another method")
-    # Reading the models back from a store reduces each tensor that all clients share to one row.
+    # A `ClientStore` keeps a tensor that is equal for all clients only once. Reading all clients
+    # back from one therefore reduces each such tensor to a single row.
     store = PopulationPayload.of(models).store
-    compact = store.read(np.arange(len(store.clients)))
+    all_clients = np.arange(len(store.clients))
+    compact = store.read(all_clients)
     # Add the settings that an earlier release lacked, and flatten all of them to dotted keys.
     settings = dict(leaves(fill_added_settings(config)))
     class_names = tuple(samples.get("names", ()))

@@ -48,12 +48,13 @@ class RowTable(ABC):
         If the new and the stored tensors differ in shape, the smaller ones are padded with zeros.
         """
         if values.shape[1:] != self.shape:
-            # If every stored row is replaced, the shape may also shrink.
-            stored = np.count_nonzero(self.present)
-            overwrites_all = stored == np.count_nonzero(self.present[positions])
+            stored_rows = np.count_nonzero(self.present)
+            replaced_rows = np.count_nonzero(self.present[positions])
+            # If no old row remains, the table takes the new shape, even if that is smaller.
+            # Otherwise, each axis must be long enough for both the new and the remaining rows.
             shape = (
                 values.shape[1:]
-                if overwrites_all
+                if replaced_rows == stored_rows
                 else tuple(map(max, values.shape[1:], self.shape))
             )
             if shape != self.shape:
@@ -77,7 +78,10 @@ class RowTable(ABC):
         """
 
     def _view(self, positions: np.ndarray) -> np.ndarray:
-        """Return the rows at sorted `positions`, without a copy if that is possible."""
+        """Return the rows at sorted `positions`, without a copy if that is possible.
+
+        `ClientStore` calls this instead of `read` for rows that will not be modified.
+        """
         return self.read(positions)
 
     @abstractmethod
@@ -106,15 +110,20 @@ class MemoryTable(RowTable):
     def _view(self, positions: np.ndarray) -> np.ndarray:
         first = positions[0]
         stop = positions[-1] + 1
-        return self._values[first:stop] if stop - first == len(positions) else self.read(positions)
+        is_consecutive = stop - first == len(positions)
+        return self._values[first:stop] if is_consecutive else self.read(positions)
 
     def _adopt(self, values: np.ndarray) -> bool:
-        """Make `values` the storage of all rows, and return whether it was suitable."""
+        """Make `values` the storage of all rows, without a copy; return whether that was possible.
+
+        `ClientStore` tries this before `write` if no other code uses the array.
+        """
         fits = values.shape == (len(self.present), *self.shape) and values.dtype == self.dtype
-        if fits := fits and values.flags.c_contiguous and values.flags.writeable:
-            self._values = values
-            self.present[:] = True
-        return fits
+        if not (fits and values.flags.c_contiguous and values.flags.writeable):
+            return False
+        self._values = values
+        self.present[:] = True
+        return True
 
     def release(self) -> None:
         """Free the array that holds the clients' tensors, and mark every row as unwritten."""
@@ -168,19 +177,21 @@ class DiskTable(RowTable):
     def __init__(self, size: int, example: np.ndarray, file: SpillFile) -> None:
         super().__init__(size, example)
         self._file = file
-        self._places: dict[int, tuple[int, tuple[int, ...]]] = {}  # Offset and shape of each row
+        # For each row's position: its offset in the file, and the shape in which it was written.
+        self._places: dict[int, tuple[int, tuple[int, ...]]] = {}
 
     def read(self, positions: np.ndarray) -> np.ndarray:
         """Read the clients' tensors at `positions` from the file; they must have been written."""
         values = np.empty((len(positions), *self.shape), self.dtype)
         for index, position in enumerate(positions.tolist()):
             offset, shape = self._places[position]
-            target = values[index : index + 1]
-            row = target if shape == self.shape else np.empty((1, *shape), self.dtype)
             self._file.handle.seek(offset)
-            self._file.handle.readinto(row)
-            if row is not target:
-                target[:] = pad_rows(row, self.shape)
+            if shape == self.shape:
+                self._file.handle.readinto(values[index : index + 1])
+            else:  # The row was written in a smaller shape than the table has now.
+                row = np.empty((1, *shape), self.dtype)
+                self._file.handle.readinto(row)
+                values[index : index + 1] = pad_rows(row, self.shape)
         return values
 
     def release(self) -> None:
@@ -190,6 +201,7 @@ class DiskTable(RowTable):
         self.present[:] = False
 
     def _free(self, position: int) -> None:
+        """Make the space of one row reusable, if the row has been written."""
         if place := self._places.pop(position, None):
             offset, shape = place
             self._file.free[math.prod(shape) * self.dtype.itemsize].append(offset)

@@ -4,7 +4,7 @@ Figures are sized for the screen, or for print inside `output_format`. They disp
 notebooks.
 
 A figure function calls `canvas`, draws into the two panels, and calls `finish` for the legend.
-Stored baselines are results that come with a benchmark and were not trained in this sweep.
+`mean_line` and `mean_band` draw the curves, and `save` writes the figure's files.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _LINE_HEIGHT = 0.022
 _CROWDED = 8
 """More learning curves than this hide each other, unless the plot shows only their upper part."""
 _FAINT = 0.04
-"""The opacity of a stored baseline's band. A plot often has ten of them."""
+"""The opacity of the standard deviation bands in a plot that has many of them."""
 
 
 @dataclass(frozen=True)
@@ -54,16 +54,20 @@ class _Page:
     font_size: float
     """Font size in points."""
     panel: float
-    """Panel height in inches per point of font size."""
+    """The height of one panel, in inches per point of font size."""
     horizontal: bool
     """Whether panels are arranged horizontally instead of vertically."""
     files: dict[str, dict[str, None]]
-    """File extension → metadata to omit, so that equal results give identical files."""
+    """The extension of each file to write, with the `metadata` argument of its `savefig` call.
+
+    Matplotlib omits the metadata that is set to None, so that equal results give identical files.
+    """
 
 
 _IMAGES = {"png": {"Software": None}, "svg": {"Date": None, "Creator": None}}
+"""The files of a figure for the screen, each with the metadata that it omits."""
 _PRINT = dict.fromkeys(("CreationDate", "Creator", "Producer"))
-"""The metadata that PDF files omit. Matplotlib leaves out an entry whose value is None."""
+"""The metadata that PDF files omit."""
 _PAGES = {
     "png": _Page(width=10.0, font_size=10.0, panel=0.43, horizontal=True, files=_IMAGES),
     "pdf": _Page(width=7.16, font_size=7.0, panel=0.43, horizontal=True, files={"pdf": _PRINT}),
@@ -118,8 +122,10 @@ def canvas(
         axes.grid(color="#e5e5e5", linewidth=0.8)
         axes.set_axisbelow(True)
         axes.spines[["top", "right"]].set_visible(False)
-    if page.files is _IMAGES:  # In a paper, the caption replaces the title.
-        line_length = int(100 * page.width / page.font_size)  # characters per line in a large font
+    is_for_screen = page.files is _IMAGES
+    if is_for_screen:  # In a paper, the caption replaces the title.
+        # A character of the title's large font is about `font_size` / 100 inches wide.
+        line_length = int(100 * page.width / page.font_size)
         shown = figure.suptitle(textwrap.fill(title, line_length), fontsize="large")
         shown.set_parse_math(False)
     return figure, panels
@@ -128,8 +134,8 @@ def canvas(
 def _resize(figure: Figure, lines: float) -> None:
     """Resize a figure to fit its panels and the given number of text lines."""
     page = _page.get()
-    panels = 1 if page.horizontal else 2
-    height = page.font_size * (page.panel * panels + _LINE_HEIGHT * lines)
+    panel_rows = 1 if page.horizontal else 2
+    height = page.font_size * (page.panel * panel_rows + _LINE_HEIGHT * lines)
     figure.set_size_inches(page.width, height)
 
 
@@ -141,9 +147,11 @@ def mean_line(axes: Axes, grouped: Any, color: str, label: str) -> None:
 
 
 def _emphasis(is_own: bool, width: float) -> dict[str, Any]:
-    """Return the look of a line in a plot that includes stored baselines, given the usual width.
+    """Return the `plot` options for a curve in a figure that also shows stored baselines.
 
-    The sweep's own methods are thicker and lie on top, so that the baselines do not hide them.
+    Stored baselines are results that come with a benchmark. The methods that the sweep has trained
+    itself (`is_own`) are thicker than the usual `width` and lie on top, so that the baselines do
+    not hide them. `report.figures` and the export for papers use this style.
     """
     return {"linewidth": 2 * width, "zorder": 3} if is_own else {"linewidth": 0.8 * width}
 
@@ -152,6 +160,7 @@ def mean_band(axes: Axes, grouped: Any, unit: float, *, _faint: bool = False, **
     """Plot the mean of each pandas group as a line, with a band of one standard deviation.
 
     Values are multiplied by `unit`, such as 100 for percentages. `look` is passed to `axes.plot`.
+    `_faint` makes the band almost transparent, as it is for stored baselines.
     """
     mean = unit * grouped.mean()
     std = unit * grouped.std(ddof=1).fillna(0)
@@ -166,6 +175,7 @@ def _zoom_if_crowded(axes: Axes) -> None:
     """With many curves of a score, cut off the early rounds' low values and fade the bands.
 
     Every curve's end stays visible, and so do the last three quarters of a typical curve.
+    `report.figures` and the export for papers call this after drawing a panel's learning curves.
     """
     curves = [np.asarray(line.get_ydata(), float) for line in axes.lines]
     curves = [curve for curve in curves if len(curve) > 1 and np.isfinite(curve).all()]
@@ -207,19 +217,25 @@ def finish(figure: Figure, axes: Axes, title: str, note: str) -> Figure:
     The legend lists the lines in `axes`, with the heading `title` and an optional warning `note`.
     """
     page = _page.get()
-    line_length = 150 * page.width / page.font_size  # characters per line
+    # A character of the heading's small font is about `font_size` / 150 inches wide.
+    heading_line_length = 150 * page.width / page.font_size
+    entry_line_length = 0.8 * heading_line_length  # The entries have a larger font.
     labels = [str(handle.get_label()) for handle in _labelled_artists(axes)]
-    entry_length = max(map(len, labels), default=0) + 8  # The line's sample and the gaps take 8.
-    columns = max(1, int(0.8 * line_length / entry_length))
-    lines = [line for text in (title, note) for line in textwrap.wrap(text, int(line_length))]
-    _resize(figure, lines=math.ceil(len(labels) / columns) + len(lines))
+    # Beside its label, an entry's marker and the gaps take as much room as 8 characters.
+    entry_length = max(map(len, labels), default=0) + 8
+    columns = max(1, int(entry_line_length / entry_length))
+    heading_lines = [
+        line for text in (title, note) for line in textwrap.wrap(text, int(heading_line_length))
+    ]
+    entry_lines = math.ceil(len(labels) / columns)
+    _resize(figure, lines=entry_lines + len(heading_lines))
     legend = add_legend(
         figure,
         axes,
         loc="outside lower center",
         ncols=columns,
         frameon=False,
-        title="\n".join(lines) or None,
+        title="\n".join(heading_lines) or None,
         title_fontsize="small",
     )
     if note:
@@ -237,7 +253,7 @@ def save(figure: Figure, path_stem: files.Place) -> list[str]:
     written = []
     for extension, metadata in _page.get().files.items():
         sink = io.BytesIO()
-        form = extension.rpartition(".")[2]
+        form = extension.rpartition(".")[2]  # "column.pdf" has the format "pdf".
         dpi = _PNG_WIDTH / figure.get_figwidth()
         # A fixed salt makes SVG files reproducible, and font type 42 embeds TrueType fonts.
         with rc_context({"svg.hashsalt": "fedscale", "pdf.fonttype": 42}):

@@ -20,14 +20,21 @@ def sent(block: Any, home: Any) -> list[str]:
 
     The first release's form `sent(config, block)` excludes the head if it stays on the clients.
     """
-    if isinstance(block, RunConfig):  # In the old form, the block is the second argument.
-        config: Any = block
-        block = home
-        # An analytic head is solved from feature statistics, so its weights are not sent.
-        keeps_head = config.analytic or config.merge.head == "local"
-        home = ["head."] if keeps_head else []
+    if isinstance(block, RunConfig):  # The call has the form `sent(config, block)`.
+        return _sent_in_run(config=block, block=home)
+    return _sent_except(block, excluded_prefixes=home)
+
+
+def _sent_in_run(config: Any, block: Any) -> list[str]:
+    """Return the names of the arrays that clients send in the run that `config` describes."""
+    # An analytic head is solved from feature statistics, so its weights are not sent.
+    keeps_head = config.analytic or config.merge.head == "local"
+    return _sent_except(block, excluded_prefixes=["head."] if keeps_head else [])
+
+
+def _sent_except(block: Any, excluded_prefixes: Iterable[str]) -> list[str]:
     # `KEPT` is the prefix of state that never leaves its client.
-    return [name for name in block if not name.startswith((KEPT, *home))]
+    return [name for name in block if not name.startswith((KEPT, *excluded_prefixes))]
 
 
 def join(
@@ -35,13 +42,18 @@ def join(
 ) -> Block:
     """Concatenate the workers' parameter and state arrays along the client axis.
 
-    `layout` gives each worker's range of clients. Missing workers and smaller arrays are
-    zero-filled.
+    `layout` gives each worker's range of clients, and `parts` its arrays, or None if they are
+    missing. Missing workers and smaller arrays are zero-filled. `keys` are the names of the arrays
+    to join; None means all.
     """
-    # Label each worker's rows with its client IDs, then gather the rows of all clients in order.
+    # `as_rows` pairs each of a worker's arrays with the IDs of that worker's clients.
     pairs = zip(layout, parts, strict=True)
     rows = [as_rows(block, np.asarray(clients)) for clients, block in pairs if block is not None]
-    joined = assemble({}, np.arange(layout[-1].stop), rows, keys)
+    # `assemble` puts each row at its client's ID. A client without a row would get the value in
+    # `shared`, and gets zeros because that is empty.
+    all_clients = np.arange(layout[-1].stop)
+    joined = assemble(shared={}, ids=all_clients, sources=rows, names=keys)
+    # The copies are needed because `assemble` may return a worker's own array.
     return {name: value.copy() for name, value in joined.items()}
 
 

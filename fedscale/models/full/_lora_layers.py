@@ -1,16 +1,8 @@
 """Adds the LoRA parameters `lora_A` and `lora_B` to the layers of a single client's module.
 
-A `Network` describes which tensors of a model clients train. A tensor has a name in the clients'
-state (the payload), such as `lora.fc.weight.a`, and a path in the module, such as `fc.lora_A`. The
-attributes that are used here are:
-
-- `low`: maps the path of each adapted weight to its payload prefix, such as `lora.fc.weight`.
-- `factored`: the adapted weights whose layer computes B(A(x)); the others become W + scale·B·A.
-- `frozen_factors`: the matrices A, by payload name, if they are not trained.
-- `places`: maps every path of a parameter to its canonical path, which differs for tied weights.
-- `entries` and `buffers`: map the payload names of the other per-client tensors to their paths.
-
-The residual is a full-size weight update that aggregation with `merge.name=products` leaves.
+An adapter takes effect in one of two ways. Usually, a forward hook adds scale·B(A(x)) to its
+layer's output (`apply_factors`). Where that is impossible, as for a tied weight, or slower, a
+parametrization replaces the weight W with W + scale·B·A instead (`MergedLoRA`).
 """
 
 from __future__ import annotations
@@ -42,7 +34,10 @@ def add_factors(
     else:
         owner.lora_A = FrozenParameter(frozen_a, requires_grad=False)
     owner.lora_B = nn.Parameter(torch.zeros(len(weight), rank, device=weight.device))
+    # `_adapter` reads these two plain attributes.
     vars(owner).update(lora_scale=options.scale(rank), lora_dropout=options.dropout)
+    # The residual is a full-size weight update that aggregation with `merge.name=products` leaves.
+    # It stays None in other runs.
     owner.register_buffer("lora_residual", None, persistent=False)
     owner.register_load_state_dict_pre_hook(_load_residual)
 
@@ -53,29 +48,37 @@ def apply_factors(layer: nn.Module) -> None:
 
 
 def add_adapters(module: nn.Module, network: Network) -> None:
-    """Give a new module the LoRA adapters of a run's `network`."""
+    """Give a new module the LoRA adapters of a run's `network`, which says what clients train."""
+    # `network.low` maps the path of each adapted weight, such as `fc.weight`, to the prefix of its
+    # factors' names in a client's state, such as `lora.fc.weight`.
     for path, prefix in network.low.items():
         weight = module.get_parameter(path)
-        frozen_a = network.frozen_factors.get(f"{prefix}.a")
-        if path in network.factored:
+        frozen_a = network.frozen_factors.get(f"{prefix}.a")  # None if A is trained
+        if path in network.factored:  # The weight's layer applies A and B in turn.
             layer = module.get_submodule(_layer_path(path))
             add_factors(layer, weight, network.rank, network.lora, frozen_a)
             apply_factors(layer)
         else:
             merged = MergedLoRA()
             add_factors(merged, weight, network.rank, network.lora, frozen_a)
-            for place, canonical in network.places.items():  # Tied weights share one adapter.
+            # A tied weight has several paths, which `network.places` maps to one canonical path.
+            # All of them get the same adapter.
+            for place, canonical in network.places.items():
                 if canonical == path:
                     merged.attach(module, place)
 
 
 def tensor_paths(network: Network) -> dict[str, str]:
-    """Map the payload names of a network to the paths of the tensors in a module with adapters."""
+    """Map the names in a client's state to the paths of these tensors in a module with adapters.
+
+    For example, `lora.fc.weight.a` maps to `fc.lora_A`. Frozen factors are left out.
+    """
+    # These two map the names of the ordinary trained parameters and of the buffers to their paths.
     paths = network.entries | network.buffers
-    for weight, prefix in network.low.items():
-        layer, dot, attribute = weight.rpartition(".")
-        owner = layer + dot
-        if weight not in network.factored:
+    for weight_path, prefix in network.low.items():
+        layer, dot, attribute = weight_path.rpartition(".")
+        owner = layer + dot  # This is "" for a weight of the top-level module.
+        if weight_path not in network.factored:
             owner += f"parametrizations.{attribute}.0."  # Where PyTorch keeps the `MergedLoRA`
         paths[f"{prefix}.a"] = f"{owner}lora_A"
         paths[f"{prefix}.b"] = f"{owner}lora_B"
@@ -88,6 +91,7 @@ class MergedLoRA(nn.Module):
     def attach(self, module: nn.Module, weight: str) -> None:
         """Register this parametrization for the parameter of `module` that is named `weight`."""
         path, _, name = weight.rpartition(".")
+        # `unsafe` skips PyTorch's check that `forward` keeps the weight's shape and dtype.
         parametrize.register_parametrization(module.get_submodule(path), name, self, unsafe=True)
 
     def forward(self, weight: Tensor) -> Tensor:
@@ -110,10 +114,12 @@ def _adapter(owner: Any) -> Adapter:
 def _add_output(
     layer: nn.Module, args: tuple[Tensor, ...], kwargs: dict[str, Tensor], output: Tensor
 ) -> Tensor:
+    """The forward hook that returns a layer's `output` plus scale·B(A(x))."""
     adapter = _adapter(layer)
     x = args[0] if args else kwargs["input"]
     if x.is_floating_point():
-        x = x.to(adapter.a.dtype)  # As in PEFT
+        x = x.to(adapter.a.dtype)  # The adapter computes in its own dtype, as in PEFT.
+    # `add_output` has the signature of a forward hook too, and gets the converted input.
     return adapter.add_output(layer, args=(x,), kwargs={}, output=output).to(output.dtype)
 
 

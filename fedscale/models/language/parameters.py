@@ -1,11 +1,6 @@
 """The trainable parameters of a language model: LoRA matrices or the full weights.
 
 This module names and initializes these parameters and merges LoRA matrices into a model.
-
-A `Payload` is a dict of tensors with a leading client axis, and `skeleton` is the `transformers`
-model built without weights. A residual is a matrix that aggregation with `merge.name=products` adds
-to a frozen weight. It is stored as the buffer `BUFFERS.PREFIX`, or as `BUFFERS.alike.PREFIX` if all
-clients have the same one.
 """
 
 from __future__ import annotations
@@ -28,12 +23,16 @@ from fedscale.payload import BUFFERS, Payload
 class LoRAParameters:
     """Names and initializes the LoRA matrices of a language model.
 
-    Each adapted layer has `PREFIX.a` with shape (rank, inputs) and `PREFIX.b` (outputs, rank). An
-    embedding has the shapes (rank, width) and (vocabulary, rank), the transposes of PEFT's B and A.
+    A layer whose weight W has the shape (outputs, inputs) gets the matrices A (rank, inputs) and B
+    (outputs, rank), so that B·A has the shape of W. They are kept in a `Payload`, a dict of tensors
+    with a leading client axis, under names such as `lora.model.PATH.weight.a` and
+    `lora.model.PATH.weight.b`, where PATH is the layer's module path.
+
+    An embedding's weight is (vocabulary, width), so its A is (rank, width) and its B is
+    (vocabulary, rank). PEFT names them the other way round and stores them transposed.
 
     Attributes:
-        prefixes: the PREFIX of each adapted module: `lora.model.PATH.weight`, followed by
-            `.T` if the layer stores its weight transposed.
+        prefixes: for each adapted layer's path, the name of its matrices without `.a` or `.b`.
         embeddings: the paths of the adapted embeddings.
         initial: the initial trainable tensors of one client, including an encoder's head.
         frozen: the A matrices if they are not trained. Every worker derives them from the seed.
@@ -42,15 +41,19 @@ class LoRAParameters:
     def __init__(
         self, skeleton: Any, options: LoRA, rank: int, classes: int, seed: int, device: torch.device
     ) -> None:
-        """Initialize the LoRA matrices as PEFT does, and a linear classifier if `classes` > 0."""
+        """Initialize the LoRA matrices as PEFT does, and a linear classifier if `classes` > 0.
+
+        `skeleton` is the `transformers` model, built without weights.
+        """
         self.options = options
         self.rank = rank
         self.prefixes: dict[str, str] = {}
         self.initial = Payload()
         self.frozen = Payload()
-        layers = _adapted_layers(skeleton, options)
+        layers = _adapted_layers(skeleton, options)  # the layers that `options` selects, by path
         self.embeddings = {path for path in layers if isinstance(layers[path], nn.Embedding)}
-        # The paths of the adapted layers that LoRA leaves out by default.
+        # `linear_layers` are those that LoRA adapts by default. The only others that can be
+        # selected are the LM head and the embeddings.
         self._head_and_embeddings = layers.keys() - linear_layers(skeleton).keys()
 
         # The LM head and the embeddings draw from a separate random stream (2 instead of 1), so
@@ -66,14 +69,15 @@ class LoRAParameters:
         a_matrices = self.frozen if options.freeze_a else self.initial
         for path, layer in layers.items():
             prefix = f"lora.model.{path}.weight"
-            if not isinstance(layer, nn.Linear | nn.Embedding):  # GPT-2's Conv1D
+            # GPT-2's Conv1D stores its weight as (inputs, outputs), which `.T` marks in the name.
+            if not isinstance(layer, nn.Linear | nn.Embedding):
                 prefix += ".T"
             self.prefixes[path] = prefix
             outputs, inputs = weight_matrix(layer).shape
             rng = head_and_embedding_rng if path in self._head_and_embeddings else default_rng
             a_matrices[f"{prefix}.a"] = uniform(rank, inputs, rng)
-            # An embedding's A comes from N(0, 1) instead. The uniform values above are discarded,
-            # but drawing them has advanced the stream, on which a seed's results depend.
+            # An embedding's A is overwritten with values from N(0, 1). The uniform draw above must
+            # still happen, because skipping it would change the stream's later draws.
             if path in self.embeddings:
                 normal = head_and_embedding_rng.standard_normal((1, rank, inputs), np.float32)
                 a_matrices[f"{prefix}.a"] = torch.from_numpy(normal).to(device)
@@ -93,6 +97,9 @@ class LoRAParameters:
             path: Adapter(
                 a=entries[f"{prefix}.a"],
                 b=entries[f"{prefix}.b"],
+                # Aggregation with `merge.name=products` leaves a full-size update of the frozen
+                # weight, the residual. It is stored as a buffer, with "alike" in its name if all
+                # clients have the same one. Other runs have neither name, which gives None.
                 residual=entries.get(
                     f"{BUFFERS}.{prefix}", entries.get(f"{BUFFERS}.alike.{prefix}")
                 ),
@@ -112,27 +119,30 @@ class LoRAParameters:
             # An adapter changes only one of the two layers, so they can no longer share a weight.
             head.weight = nn.Parameter(head.weight.clone(), requires_grad=False)
             model.config.tie_word_embeddings = False
-        for path, (a, b, residual, scale, _) in self.adapters(payload).items():
+        for path, stacked in self.adapters(payload).items():
             # This is a view of the weight as (outputs, inputs), so `copy_` changes the model.
             weight = weight_matrix(model.get_submodule(path))
-            # Indexing with 0 removes the client axis, and the last argument turns dropout off.
-            adapter = Adapter(a[0], b[0], None if residual is None else residual[0], scale, 0)
+            adapter = Adapter(
+                a=stacked.a[0],  # Indexing with 0 removes the client axis.
+                b=stacked.b[0],
+                residual=None if stacked.residual is None else stacked.residual[0],
+                scale=stacked.scale,
+                dropout=0,
+            )
             weight.copy_(adapter.merge_into(weight))
 
     def upgrade(self, payload: Payload) -> None:
-        """Rename and transpose, in place, LoRA matrices saved by older releases.
-
-        This affects only layers that store their weight transposed, such as GPT-2's. Those
-        releases also left the LM head and the embeddings unadapted, so these get a zero update.
-        """
-        # Missing adapters get their initial values, in which B is zero.
+        """Convert, in place, the LoRA matrices that an older release has saved."""
+        # Older releases did not adapt the LM head and the embeddings. These layers get their
+        # initial matrices, which change nothing because B is zero.
         for path in self._head_and_embeddings:
             for factor in ("a", "b"):
                 name = f"{self.prefixes[path]}.{factor}"
                 if name in self.initial:
                     payload.setdefault(name, self.initial[name])
 
-        # Older releases factorized a transposed weight as it is stored, with no `.T` in its name.
+        # For a layer that stores its weight transposed, older releases saved the update in that
+        # layout too, under a name without `.T`. These tensors are renamed and transposed.
         for prefix in self.prefixes.values():
             if not prefix.endswith(".T"):
                 continue
@@ -141,6 +151,7 @@ class LoRAParameters:
                 # The factors swap, because (B·A)ᵀ = Aᵀ·Bᵀ.
                 f"{old_prefix}.a": f"{prefix}.b",
                 f"{old_prefix}.b": f"{prefix}.a",
+                # The residual has one of these two names, as in `adapters`.
                 f"{BUFFERS}.{old_prefix}": f"{BUFFERS}.{prefix}",
                 f"{BUFFERS}.alike.{old_prefix}": f"{BUFFERS}.alike.{prefix}",
             }
@@ -151,8 +162,10 @@ class LoRAParameters:
 def full_model_entries(skeleton: Any) -> dict[str, str]:
     """Return the key under which clients store each parameter in full fine-tuning.
 
-    The result maps keys to parameter names. The LM head's keys start with `head.` and all others
-    with `body.`. `skeleton` is the model built without weights.
+    The result maps each key to the parameter's path in the learner's wrapper module, which holds
+    the language model as its attribute `model`. For example, it maps `head.weight` to
+    `model.lm_head.weight`. For a parameter outside the LM head, it maps `body.model.NAME` to
+    `model.NAME`. `skeleton` is the language model, built without weights.
     """
     head = skeleton.get_output_embeddings()
     entries = {}
