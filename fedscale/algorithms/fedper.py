@@ -25,6 +25,8 @@ class FedPer(fs.Algorithm):
 
     def check_model(self, server: fs.Server) -> None:
         """Reject a model that cannot be split."""
+        # `body_and_head` splits the state dict into the output layer (the head) and the rest (the
+        # body). It raises a ValueError if either part has no trainable parameters.
         fs.body_and_head(server.model)
 
     def _not_downloaded(self, client: fs.Client) -> Collection[str]:
@@ -43,5 +45,7 @@ class FedPer(fs.Algorithm):
 
     def eval_model(self, client: fs.Client, message: dict[str, Any]) -> nn.Module:
         """Put the client's head on the received body."""
+        # fedscale has already loaded the received weights from `message` into `client.model`. A
+        # client that has not trained yet has no stored head, and so keeps the initial one.
         client.model.load_state_dict(client.state.get("head", {}), strict=False)
         return client.model

@@ -1,13 +1,12 @@
 """Aggregate the clients' models, either on a server or for a group of gossip clients.
 
-An `Exchange` holds the senders' messages and the receivers' tensors `before` and `after` local
-training. Hooks see it as a `Near` object, the `neighbourhood`, whose `payload` is the state after
-training. A `Block` is a dict of arrays and a `Payload` a dict of tensors, each with a row per
-client. `step` is the plan of the round, `run.merge` the aggregation rule, and the transforms are
-the components that act on updates: privacy, compression and attacks.
+The input is an `Exchange`: the senders' messages, and the receivers' own state `before` and `after`
+local training. A server counts as a single receiver. State is stored as a `Block`, a dict of arrays
+with one row per client, and is processed as a `Payload`, the same dict with tensors.
 
 `aggregate` decides whether the receivers are processed together or one by one.
 `_aggregate_together` converts their arrays to tensors and back, and `_combine` does the arithmetic.
+The hooks of the run's components get the exchange as a `Near` object, the `neighbourhood`.
 """
 
 from __future__ import annotations
@@ -42,7 +41,10 @@ MIN_ROW_VALUES = 2**13
 Combine = Callable[[Near, Payload], Payload]
 """Maps (neighbourhood, tensors that are already averaged) to the receivers' new tensors."""
 Wrapper = Callable[[Near, Payload, Combine], Payload]
-"""Takes the place of a `Combine`, which it may call, as an algorithm's own `aggregate` does."""
+"""A function that is called instead of `_combine`, and gets `_combine` as its third argument.
+
+The engine uses one to run the `aggregate` hook of a method that is an `Algorithm` class.
+"""
 
 
 def aggregate(
@@ -59,35 +61,50 @@ def aggregate(
     """
     run = context.run
     count = len(exchange.receivers)
-    if exchange.receivers[0] == 0:  # Only one group of receivers reports the round's columns.
-        for transform in transforms(run):
-            columns = transform._round_columns(run, step, hooks)
-            report.notes.append({name: np.array([value]) for name, value in columns.items()})
-    # Receivers are processed one by one only if a hook needs a single receiver's updates
-    # (`aggregates_alone`), and the run's algorithm does not separate them itself (`only_averages`).
-    can_aggregate_together = count == 1 or not aggregates_alone(run) or only_averages(context)
-    if can_aggregate_together:
+    # In gossip, this function runs once per group of receivers. Values that describe the whole
+    # round are reported only by the group with client 0, which also stands for a server.
+    if exchange.receivers[0] == 0:
+        _report_round_columns(context, step, report)
+
+    # A hook may need the separate updates of one receiver at a time (`aggregates_alone`). If the
+    # only such hook is an `Algorithm`'s `aggregate` (`only_averages`), `wrapper` separates them.
+    needs_single_receivers = count != 1 and aggregates_alone(run) and not only_averages(context)
+    if not needs_single_receivers:
         return _aggregate_together(context, step, exchange, report, wrapper)
 
     results = []
-    for place in range(count):
-        single = exchange.single(step, place, all_senders=context.dense)
+    for row in range(count):
+        # `single` has one receiver and the messages of its neighbours. It keeps all messages if a
+        # custom component needs all clients at once (`dense`).
+        single = exchange.single(step, row, all_senders=context.dense)
         results.append(_aggregate_together(context, step, single, report, wrapper))
     return _stack_results(results, exchange.after)
 
 
-def _stack_results(results: list[Block], unchanged: Block) -> Block:
-    """Join the results of single receivers; one that lacks an entry keeps its `unchanged` row."""
+def _report_round_columns(context: RunContext, step: Step, report: StageReport) -> None:
+    """Add the transforms' values for this round, such as the privacy budget spent, to `report`."""
+    # Transforms are the components that act on updates: privacy, attacks and compression. They are
+    # given the module `hooks`, with which they seed custom code and attribute its errors.
+    for transform in transforms(context.run):
+        columns = transform._round_columns(context.run, step, hooks)
+        report.notes.append({name: np.array([value]) for name, value in columns.items()})
+
+
+def _stack_results(results: list[Block], previous: Block) -> Block:
+    """Join the results of single receivers into a block with one row per receiver.
+
+    A result may lack an entry that others have. That receiver then keeps its row of `previous`.
+    """
     # One value of each entry provides its shape and dtype.
     examples = {name: value for result in results for name, value in result.items()}
-    # As in the client store, an entry is zero for the clients that have never had it.
-    zeros = {name: np.zeros_like(examples[name]) for name in examples.keys() - unchanged.keys()}
-    unchanged = broadcast(unchanged | zeros, len(results))
+    # An entry that `previous` lacks too is new, and is zero for the receivers that did not set it.
+    zeros = {name: np.zeros_like(examples[name]) for name in examples.keys() - previous.keys()}
+    defaults = broadcast(previous | zeros, len(results))  # A single row is repeated for everyone.
     stacked = {}
     for name in examples:
         rows = [
-            result[name] if name in result else unchanged[name][[place]]
-            for place, result in enumerate(results)
+            result[name] if name in result else defaults[name][[row]]
+            for row, result in enumerate(results)
         ]
         stacked[name] = blocks.stack(rows)
     return stacked
@@ -107,7 +124,9 @@ def _aggregate_together(
     means = Payload()
     for name, mean in blocks.views(exchange.means or {}, device).items():
         means[name] = mean.to(neighbourhood.payload[name].dtype)
-    receivers_state = Payload(neighbourhood.payload)  # a new dict with the same tensors
+    # `neighbourhood.payload` is the receivers' state after training. This shallow copy keeps
+    # its tensors, to detect at the end whether a hook has changed them in place.
+    receivers_state = Payload(neighbourhood.payload)
 
     transform_state = Payload()
     # Receivers apply the transforms in the reverse of the senders' order. Each transform may
@@ -117,29 +136,35 @@ def _aggregate_together(
     merged = wrapper(neighbourhood, means, _combine) if wrapper else _combine(neighbourhood, means)
     merged = merged | transform_state
     report.notes.append(neighbourhood.notes)  # the values that the hooks have logged
-    # A number that a hook has `asked` for, such as the senders' loss, counts as traffic.
+    # `asked` names the extra numbers that the hooks have read from the senders, such as their loss.
+    # Each counts as traffic.
     report.extra_scalars = len(neighbourhood.asked)
 
     if neighbourhood.on_server or not has_custom_hooks(context):
         return blocks.arrays(merged)
     # A custom hook may have updated the receivers' state in place instead of returning it.
     others = {name: value for name, value in receivers_state.items() if name not in merged}
+    # `modified` selects the tensors that now differ from their stored arrays.
     return blocks.modified(others, exchange.after) | blocks.arrays(merged)
 
 
 def _combine(neighbourhood: Near, means: Payload) -> Payload:
     """Apply the aggregation rule, the transforms, the `receive` hook and the server optimizer."""
     run = neighbourhood.run
-    step = neighbourhood.step
+    step = neighbourhood.step  # the plan of this round
     merged = Payload()
+    # `run.merge` is the aggregation rule. The plain weighted mean does not override its hook.
     if overrides_hook(run.merge, "merge"):
         merged = call_hook(run.merge, "merge", neighbourhood)
-    # `_add_local_updates` keeps the buffers that the rule has set, unless the rule is a robust one.
-    set_by_rule = set() if "robust aggregation" in run.merge.offers else set(merged)
+    # `_add_local_updates` leaves a buffer alone if the rule has set it. That does not apply to a
+    # Byzantine-robust rule, which only takes the place of the mean.
+    is_robust = "robust aggregation" in run.merge.offers
+    set_by_rule = set() if is_robust else set(merged)
 
-    # Whatever the rule leaves out is averaged.
+    # The remaining tensors are averaged, unless the workers have already done so (`means`).
     merged |= means
-    # `mixing.row` has a server's weights, and is None in gossip.
+    # `mixing.row` has the IDs and weights of a server's senders, and is None in gossip. A server
+    # may have sampled no client at all, and then keeps its model.
     has_no_senders = step.mixing.row is not None and not len(step.mixing.row.ids)
     for name, values in neighbourhood.received.items():
         if name in merged:
@@ -149,6 +174,7 @@ def _combine(neighbourhood: Near, means: Payload) -> Payload:
         else:
             merged[name] = weighted_mean(name, step, neighbourhood.weights, values)
 
+    # Here, for example, differential privacy adds the server's noise.
     for transform in reversed(transforms(run)):
         merged |= transform._after_merge(neighbourhood, merged, hooks)
     # In combine-then-adapt steps, the clients have sent their models from before training.
@@ -159,14 +185,18 @@ def _combine(neighbourhood: Near, means: Payload) -> Payload:
     if run.local is not None and overrides_hook(run.local, "receive"):
         merged |= call_hook(run.local, "receive", neighbourhood, merged)
     if run.server is not None and step.train:
-        # A server optimizer never depends on how the clients are divided into chunks.
+        # With `chunked`, a custom component would have to declare that it works on a subset of the
+        # clients. A server optimizer need not, because it gets only the aggregate.
         neighbourhood.chunked = False
         merged |= call_hook(run.server, "apply", neighbourhood, neighbourhood.before, merged)
     return merged
 
 
 def _add_local_updates(neighbourhood: Near, merged: Payload, set_by_rule: set[str]) -> None:
-    """Add each receiver's own update to `merged`, the mix of the models from before training."""
+    """Add each receiver's own update to `merged`, the mix of the models from before training.
+
+    The buffers named in `set_by_rule` keep the values that the aggregation rule has given them.
+    """
     for name in neighbourhood.received:
         if not name.startswith(BUFFERS):
             update = neighbourhood.payload[name] - neighbourhood.before[name]
@@ -191,28 +221,30 @@ def weighted_mean(
 def _aggregation_device(context: RunContext, exchange: Exchange) -> str:
     """Return the device on which an exchange is aggregated.
 
-    The result is stored in main memory, so a GPU is used only for more than a weighted mean.
+    The result has to return to main memory, so a GPU is worthwhile only if the aggregation does
+    more than compute a weighted mean.
     """
     run = context.run
-    # `parts` has the components that act during aggregation, and None for each that does not.
     rule = run.merge if overrides_hook(run.merge, "merge") else None
     local_update = run.local if run.local and overrides_hook(run.local, "receive") else None
-    parts = [rule, local_update, run.server, *transforms(run)]
+    # These are the components that act during aggregation.
+    acting = [part for part in (rule, local_update, run.server, *transforms(run)) if part]
     on_server = exchange.means is not None
-    # In gossip, only a rule other than the mean justifies a GPU; on a server, any component does.
-    may_use_gpu = rule or (on_server and any(parts))
+    # In gossip, only a rule other than the mean justifies a GPU; on a server, any of these does.
+    may_use_gpu = rule or (on_server and acting)
     if not may_use_gpu:
         return "cpu"
     size = sum(value.nbytes for value in (exchange.means or exchange.received).values())
-    # The GPU is chosen if all of these components support it and the updates fit.
-    return context.device_for([*parts, run.algorithm], size)
+    # `device_for` chooses the GPU if all of these components support it and `size` bytes fit.
+    return context.device_for([*acting, run.algorithm], size)
 
 
 def _neighbourhood_of(context: RunContext, step: Step, exchange: Exchange, device: str) -> Near:
     """Return an exchange as the `neighbourhood` argument of hooks, with its tensors on `device`."""
     count = len(exchange.receivers)
     senders = exchange.senders
-    # Custom hooks may write in place, so they get copies (`tensors`) instead of views.
+    # Custom hooks may write in place, so they get copies (`tensors`) instead of views. Both
+    # functions repeat an entry that has a single, shared row for all `count` receivers.
     convert = blocks.tensors if has_custom_hooks(context) else blocks.views
     before = convert(exchange.before, device, count)
     # An array that training has not replaced is moved to the device only once.
@@ -220,6 +252,7 @@ def _neighbourhood_of(context: RunContext, step: Step, exchange: Exchange, devic
         name: before[name] if value is exchange.before.get(name) else value
         for name, value in exchange.after.items()
     }
+    # `view` bundles the receivers' IDs, data and state. The state becomes the attribute `payload`.
     clients = context.view(np.asarray(exchange.receivers), convert(after, device, count), step)
     on_server = exchange.means is not None
     # `chunked` records that the hook sees only a subset of the clients.

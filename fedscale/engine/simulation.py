@@ -1,13 +1,9 @@
 """Execute a run's rounds while simulating the time they would take on the clients' devices.
 
 A `Workload` describes the computation and the messages of clients, a `Fleet` the speeds of their
-devices, and the `Clock` turns both into time. From its base class, the executor has `run`, `pool`,
-the clients' sample counts `samples`, and `versions`: the older global models from which
-asynchronous clients are still training, by version number.
-
-An exchange is one pass of training, sending and aggregating; a round may have several. Workers
-report what clients did in it as `work`: arrays with one column per client and four rows, which hold
-the client's ID, its number of training loops, and the bytes that it uploaded and downloaded.
+devices, and a `Clock` turns both into time. `measure_workload` estimates the workload before the
+first round. After each round, `TimedExecutor` advances the clock by the work that the workers have
+reported.
 """
 
 from __future__ import annotations
@@ -45,6 +41,8 @@ class TimedExecutor(StepExecutor):
     on the simulated time.
     """
 
+    # The base class provides the run's configuration `run`, the `pool` of worker processes, and
+    # `samples`, the number of training samples of each client.
     clock: Clock = field(init=False)
 
     def restore(
@@ -54,8 +52,31 @@ class TimedExecutor(StepExecutor):
 
         Call this after the workers' client state has been initialized or restored.
         """
-        # `dense` means that workers process all their clients at once, and only an asynchronous
-        # server has models in flight.
+        self._check_protocol()
+        clock_type = clock_class(self.run)
+        # Asynchronous clients may still be training from older global models. The base class keeps
+        # those models in `versions`, by version number.
+        self.versions = {}
+        # A checkpoint has the arrays that `state` returns: "clock", and those of the older models.
+        saved_arrays = dict(saved.simulation) if saved else {}
+        clock_state = json.loads(saved_arrays.pop("clock").tobytes()) if saved_arrays else None
+        if clock_state:
+            workload = Workload(**clock_state["initial"])
+        else:
+            workload = self._measure_initial_workload(clock_type)
+        # Each round's workload takes its operation counts from this initial measurement.
+        self.initial = workload
+        self.clock = clock_type(Fleet(self.run, self.samples, devices), workload, client_stats)
+        if clock_state:
+            self.clock.restore(clock_state)
+        for key, value in saved_arrays.items():
+            number, _, name = key.partition(".")  # "3.head.bias" is "head.bias" of version 3.
+            self.versions.setdefault(int(number), {})[name] = value
+
+    def _check_protocol(self) -> None:
+        """Reject an asynchronous server if a custom component needs all clients at once."""
+        # `dense` is set if the workers process all their clients at once. `_models_in_flight`
+        # counts the older global models that the server keeps, and is 0 unless it is asynchronous.
         if self.dense and self.run.regime._models_in_flight(self.run):
             raise SimulationError(
                 f"{self.run.regime.as_setting}: a custom component needs all clients at once, "
@@ -63,25 +84,13 @@ class TimedExecutor(StepExecutor):
                 "component work on subsets of clients and set cohort_aware = True on its class "
                 "(see docs/scaling.md)"
             )
-        clock_type = clock_class(self.run)
-        self.versions = {}
-        arrays = dict(saved.simulation) if saved else {}  # the result of `state`, below
-        clock_state = json.loads(arrays.pop("clock").tobytes()) if arrays else None
-        if clock_state:
-            workload = Workload(**clock_state["initial"])
-        else:
-            # These clocks need a client's full cost before it trains, to decide who finishes when.
-            plans_ahead = issubclass(clock_type, DeadlineClock | EventClock)
-            measurement = self.pool.call(0, measure_workload, plans_ahead)  # on worker 0
-            workload = self.pool.get(measurement)
-        # Each round's workload takes its operation counts from this initial measurement.
-        self.initial = workload
-        self.clock = clock_type(Fleet(self.run, self.samples, devices), workload, client_stats)
-        if clock_state:
-            self.clock.restore(clock_state)
-        for key, value in arrays.items():  # The other arrays are those of older global models.
-            number, _, name = key.partition(".")
-            self.versions.setdefault(int(number), {})[name] = value
+
+    def _measure_initial_workload(self, clock_type: type[Clock]) -> Workload:
+        """Run `measure_workload` on worker 0, and wait for its result."""
+        # These clocks need a client's full cost before it trains, to decide who finishes when.
+        needs_trial_update = issubclass(clock_type, DeadlineClock | EventClock)
+        measurement = self.pool.call(0, measure_workload, needs_trial_update)
+        return self.pool.get(measurement)
 
     def state(self) -> Block:
         """Return the simulation's state as named arrays for a checkpoint.
@@ -100,10 +109,15 @@ class TimedExecutor(StepExecutor):
     def _row(
         self, pending: PendingStep, exchanges: list[tuple[Step, list[rows.StageReport]]]
     ) -> dict[str, Any]:
-        """Advance the simulated clock to the end of a round, and add the time to its metrics."""
-        row = super()._row(pending, exchanges)
+        """Return a finished round's row of the results table, with the simulated time added.
+
+        An exchange is one cycle of training, sending and aggregating, and a round may have several.
+        `exchanges` has the plan (`Step`) of each one, and the workers' reports on it.
+        """
+        row = super()._row(pending, exchanges)  # the training metrics, by column name
         for step, reports in exchanges:
             ids, workload = self._measured_workload(step, reports)
+            # `finish` advances the clock and returns the timing columns, such as "sim_seconds".
             row |= self.clock.finish(step, ids, workload)
         return row
 
@@ -111,21 +125,24 @@ class TimedExecutor(StepExecutor):
         self, step: Step, reports: list[rows.StageReport]
     ) -> tuple[np.ndarray, Workload]:
         """Return the sorted IDs of an exchange's clients, and their computation and messages."""
+        # A worker reports one array of shape (4, clients) for each group of clients that it has
+        # trained. The rows hold the client IDs, the number of local training loops (2 for Ditto,
+        # which trains two models), the bytes uploaded, and the bytes downloaded.
         groups = [group for report in reports for group in report.work]
-        work = np.hstack([np.empty((4, 0)), *groups])  # The empty array allows for no groups.
-        order = work[0].argsort(kind="stable")  # Sort the columns by client ID.
-        ids, passes, message_bytes, model_bytes = work[:, order]
+        work = np.hstack([np.empty((4, 0)), *groups])  # `hstack` needs at least one array.
+        by_client_id = work[0].argsort(kind="stable")
+        ids, training_loops, uploaded, downloaded = work[:, by_client_id]
         # A message may also carry a few numbers, such as the client's loss.
-        message_bytes += rows._SCALAR_BYTES * rows.extra_scalars(step, reports)
-        # `links` are transfers that differ by receiver, and `delays` are the transfers and
-        # computation that follow the exchange. Both are lists of rows.
+        uploaded += rows._SCALAR_BYTES * rows.extra_scalars(step, reports)
+        # A client whose messages differ by receiver reports each as (sender, receiver, bytes).
         links = [link for report in reports for link in report.links]
+        # Extra work after the exchange is (client ID, bytes sent, bytes received, operations).
         delays = sorted(delay for report in reports for delay in report.delays)
         workload = replace(
             self.initial,
-            passes=passes,
-            message_bytes=message_bytes,
-            model_bytes=model_bytes,
+            passes=training_loops,
+            message_bytes=uploaded,
+            model_bytes=downloaded,
             links=np.array(links, float) if links else None,
             delays=np.array(delays, float) if delays else None,
         )
@@ -138,11 +155,11 @@ def measure_workload(worker: ClientWorker, rehearse: bool) -> Workload:
     Args:
         worker: the worker that stores client 0.
         rehearse: whether to run a trial update that also counts training loops and message bytes.
-            The largest client takes it, or all of the worker's if they must be processed at once.
     """
     context = worker.context
     run = context.run
     largest_client = context.client_stats["samples"].argmax()
+    # Only the largest client is measured, unless the worker must process all its clients at once.
     ids = context.ids if context.dense else np.array([largest_client])
     with error_context("measuring the model's cost", ids):
         training_flops, forward_flops = context.flops_per_sample
@@ -152,17 +169,22 @@ def measure_workload(worker: ClientWorker, rehearse: bool) -> Workload:
     if not rehearse:
         return workload
 
+    # The trial is a round in which the clients `ids` train and are averaged with equal weights.
     step = uniform_step(round=1, clients=run.data.clients, ids=ids)
-    if run.algorithm is None:  # One mini-batch shows how many training loops an update has.
-        one_batch_each = count_clients(run.data.clients, ids)  # Each ID occurs once.
+    # The number of training loops does not depend on their length, so the trial is limited to one
+    # mini-batch per client. A method that is written as an `Algorithm` class runs without a limit.
+    if run.algorithm is None:
+        # `count_clients` counts how often each client occurs in `ids`, which is once.
+        one_batch_each = count_clients(run.data.clients, ids)
         step = step.replace(step_limits=one_batch_each)
     trainer = worker.trainer(step)
-    # This `store` discards the trained models.
+    # The trainer reads the clients' stored models, and this `store` discards the trained ones.
     trainer.train(ids, worker.state.row_bytes, read=worker.state.read, store=lambda *_: None)
-    _, passes, message_bytes, model_bytes = np.hstack(trainer.report.work)
+    # The report has the same four rows as in `_measured_workload`, with one column per client.
+    _, training_loops, uploaded, downloaded = np.hstack(trainer.report.work)
     return replace(
         workload,
-        passes=float(np.mean(passes)),
-        message_bytes=float(np.mean(message_bytes)),
-        model_bytes=float(np.mean(model_bytes)),
+        passes=float(np.mean(training_loops)),
+        message_bytes=float(np.mean(uploaded)),
+        model_bytes=float(np.mean(downloaded)),
     )

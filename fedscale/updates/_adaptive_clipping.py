@@ -1,9 +1,11 @@
 """Differential privacy with a clip norm that tracks a quantile of the clients' update norms.
 
-The state lives in the clients' `Payload`, a dict of tensors with one row per client. Entries named
-`kept.*` are not communicated, and entries named `sent.*` are averaged with the model. `Privacy`
-calls `_observe` when the clients have trained, and the engine calls `_after_merge` when the server
-has averaged; `neighbourhood` describes that aggregation.
+The base class `Privacy` clips the updates and adds their noise. This subclass adds two steps to a
+round. After training, each client reports whether its update was clipped (`_observe`). After
+averaging, the server adds noise to the count of these reports and adapts the norm (`_after_merge`).
+
+The clip norm and the reports are stored in the clients' `Payload`, a dict of tensors with one row
+per client.
 """
 
 from __future__ import annotations
@@ -22,9 +24,12 @@ from fedscale.updates.checks import refuse
 from fedscale.updates.privacy import Privacy
 
 CLIP = "kept.privacy.clip"
-"""The server's current clip norm."""
+"""The entry with the current clip norm. Its prefix `kept.` means that it is not communicated."""
 UNCLIPPED = "sent.privacy.unclipped"
-"""A client's report: ½ if its update is within the clip norm, −½ if not, and 0 if it is zero."""
+"""The entry with a client's report. Its prefix `sent.` means that the server averages it.
+
+The report is ½ if the update is within the clip norm, −½ if it is longer, and 0 if it is zero.
+"""
 MAX_LOG_CLIP = 30.0
 """The bound on |ln(clip norm)|, which keeps a very noisy count from causing an overflow."""
 
@@ -39,7 +44,8 @@ class AdaptiveClipping(Privacy):
 
     key: ClassVar[str] = "adaptive"
     columns: ClassVar[tuple[str, ...]] = (*Privacy.columns, "privacy_clip")
-    # `Privacy` rejects a message with other entries than those that it covers, and these.
+    # `Privacy` rejects a message with an entry that it does not protect with noise, unless the
+    # entry is listed here. This class adds the noise to the reports itself.
     _protected: ClassVar[tuple[str, ...]] = (UNCLIPPED,)
 
     clip: Positive = 0.1
@@ -73,10 +79,14 @@ class AdaptiveClipping(Privacy):
                 not run.trains
             ),
         }
-        refuse(self, conflicts)
-        # The count has sensitivity ½, so its noise multiplier is twice its standard deviation. That
-        # must exceed the multiplier of the whole mechanism, or no budget remains for the updates.
-        if self.count_noise and 2 * self.count_noise <= (noise := self.multiplier(run)):
+        refuse(self, conflicts)  # This raises the first message whose condition is true.
+        if not self.count_noise:  # The default, from `_count_noise`, always fits the budget.
+            return
+        # One client changes the count by at most ½, so noise with the standard deviation σ has the
+        # noise multiplier 2σ. If that does not exceed the multiplier that the privacy budget
+        # requires of the count and the updates together, no budget remains for the updates.
+        noise = self.multiplier(run)
+        if 2 * self.count_noise <= noise:
             raise ValueError(
                 f"privacy.count_noise={self.count_noise:g}: the count alone would use up the "
                 f"privacy budget; set it well above {noise / 2:.3g}, or remove it"
@@ -89,12 +99,15 @@ class AdaptiveClipping(Privacy):
             return self.count_noise
         if noise == 0:  # Without noise on the updates, the count gets none either.
             return 0.0
+        # `_expected_cohort` is the expected number of clients that are sampled in a round.
         return max(self._expected_cohort(run) / 20, 2 * noise)
 
     def _update_multiplier(self, run: RunSettings) -> float:
         """Return the updates' noise multiplier, (z⁻² − (2σ)⁻²)^(−½), or 0 without noise.
 
-        z is the multiplier that the accounting assumes, and σ the count's noise (Theorem 1).
+        z is the multiplier that the privacy accounting assumes, and σ the standard deviation of the
+        count's noise. By Theorem 1 of the paper, noisy updates and a noisy count with these values
+        together cost as much privacy as one Gaussian mechanism with the multiplier z.
         """
         noise = self.multiplier(run)
         if noise == 0:
@@ -106,28 +119,48 @@ class AdaptiveClipping(Privacy):
         return float(state[CLIP][0])  # All rows are equal.
 
     def _observe(self, outgoing: Outgoing, norms: np.ndarray) -> None:
-        """Add each client's `UNCLIPPED` report to its message, given its update's norm."""
+        """Add each client's `UNCLIPPED` report to its message, given its update's norm.
+
+        `outgoing.before` has the clients' tensors from before training, and `outgoing.store`
+        overwrites entries of those that they are about to send.
+        """
         is_unclipped = norms <= self._bound(outgoing.before)
-        # A client without data must add nothing to the count, or its sensitivity would double.
+        # A client without data has a zero update and must report 0. If it reported ½, adding its
+        # data could turn that into −½, and so change the count by 1 instead of at most ½.
         has_update = norms > 0
         reports = (is_unclipped - 0.5) * has_update
         outgoing.store(Payload({UNCLIPPED: torch.from_numpy(reports).float()}))
 
     def _after_merge(self, neighbourhood: Near, merged: Payload, hooks: Hooks) -> Payload:
-        """Add the server's noise to the updates and to the count, and adapt the clip norm."""
-        result = super()._after_merge(neighbourhood, merged, hooks)
+        """Add the server's noise to the updates and to the count, and adapt the clip norm.
+
+        `neighbourhood` describes the aggregation, and `merged` has the averages of the entries that
+        the clients have sent. The result replaces entries of `merged` and of the clients' state.
+        """
+        result = super()._after_merge(neighbourhood, merged, hooks)  # the noisy model
+        clip = self._bound(neighbourhood.before)
+        # `log` takes one value per receiver, and their mean becomes a column of the results.
+        neighbourhood.log("privacy_clip", np.full(len(neighbourhood.ids), clip))
+        next_clip = clip
+        if neighbourhood.step.train:
+            fraction = self._noisy_unclipped_fraction(neighbourhood, merged)
+            logarithm = math.log(clip) - self.clip_lr * (fraction - self.quantile)
+            next_clip = math.exp(min(max(logarithm, -MAX_LOG_CLIP), MAX_LOG_CLIP))
+        zeros = torch.zeros(len(neighbourhood.ids))
+        # The reports are reset for the next round.
+        return result | {CLIP: zeros.double() + next_clip, UNCLIPPED: zeros}
+
+    def _noisy_unclipped_fraction(self, neighbourhood: Near, merged: Payload) -> float:
+        """Return the server's private estimate of the fraction of updates that were not clipped."""
         run = neighbourhood.run
         step = neighbourhood.step
-        clip = self._bound(neighbourhood.before)
-        neighbourhood.log("privacy_clip", np.full(len(neighbourhood.ids), clip))
-        if step.train:
-            # `merged` holds the mean report. Their sum is a multiple of ½, so rounding recovers it.
-            count = round(2 * float(merged[UNCLIPPED][0]) * len(step.cohort.ids)) / 2
-            # The last argument, 1, separates this generator from that of the updates' noise.
-            count += self._count_noise(run) * run.rng(self, step.round, 1).standard_normal()
-            # The reports are centred, so adding ½ to their mean gives the unclipped fraction.
-            error = count / self._expected_cohort(run) + 0.5 - self.quantile
-            logarithm = math.log(clip) - self.clip_lr * error
-            clip = math.exp(min(max(logarithm, -MAX_LOG_CLIP), MAX_LOG_CLIP))
-        zeros = torch.zeros(len(neighbourhood.ids))
-        return result | {CLIP: zeros.double() + clip, UNCLIPPED: zeros}
+        mean_report = float(merged[UNCLIPPED][0])
+        num_sampled = len(step.cohort.ids)
+        # The sum of the reports is a multiple of ½, so rounding to the nearest one removes the
+        # floating-point error of the mean.
+        count = round(2 * mean_report * num_sampled) / 2
+        noise_std = self._count_noise(run)
+        rng = run.rng(self, step.round, 1)  # The 1 separates it from the updates' noise generator.
+        noisy_count = count + noise_std * rng.standard_normal()
+        # If a fraction b of the reports is ½ and the rest is −½, their mean is b − ½.
+        return noisy_count / self._expected_cohort(run) + 0.5

@@ -1,16 +1,15 @@
 """Lossy compression of the parameters that clients send.
 
-The engine calls `_on_send` after local training, and `_after_merge` after aggregation. With a
-server, `_compress_upload` compresses each update. In gossip, `_update_estimates` compresses the
-change of a model's public estimate x̂, the neighbours aggregate these estimates, and the consensus
-step follows in `_after_merge`.
+`Compression` implements the communication, and its subclasses at the end of the file compress a
+single vector. The engine calls `_on_send` after local training, and `_after_merge` after
+aggregation. There are two cases:
 
-The tensors are in `Payload`s: dicts with one row per client, in which `kept.*` names state that is
-not communicated. `payload.trained` selects the trainable parameters, `under(PREFIX)` adds a prefix
-to all names, and `inside(PREFIX)` selects the names with it and removes it.
+- With a server, each client compresses its update (`_compress_upload`).
+- In gossip, the clients run CHOCO-SGD. The neighbours of a client know only an estimate x̂ of its
+  model x. The client sends a compressed correction to x̂ (`_update_estimates`), the neighbours
+  aggregate the estimates, and each client moves its model towards the aggregate (`_after_merge`).
 
-In gossip, a round's `step.order` says which model a client shares: the trained one with "adapt",
-and the one from before training with "combine".
+Tensors are passed as a `Payload`, which is a dict of tensors with one row per client.
 """
 
 from __future__ import annotations
@@ -46,9 +45,12 @@ from fedscale.updates.checks import refuse, require_updates
 from fedscale.updates.vectors import flatten, sparse_bytes, unflatten
 
 RESIDUAL = "kept.compression.residual"
-"""With a server: what a client's earlier messages left out."""
+"""The name prefix of the error-feedback residual: what a client's earlier uploads left out.
+
+An entry whose name starts with `kept.` stays on its client.
+"""
 ESTIMATE = "kept.compression.estimate"
-"""Without a server: the estimate x̂ of a client's model that its neighbours have."""
+"""The name prefix of the estimate x̂ of a client's model that its neighbours have in gossip."""
 QUANTIZATION_BLOCK = 512
 """The number of consecutive values that share a scale."""
 
@@ -71,6 +73,7 @@ class Compression(UpdateTransform):
     """
 
     slot: ClassVar[str] = "compression"
+    # The result of gossip depends on the receiver's own model, even with equal mixing weights.
     _per_receiver: ClassVar[bool] = True
     _supports_gpu: ClassVar[bool] = True
 
@@ -101,6 +104,7 @@ class Compression(UpdateTransform):
         With a server, this is a zero error-feedback residual. In gossip, it is CHOCO-SGD's estimate
         of each model, which starts at the initial model.
         """
+        # `trained` selects the trainable parameters, and `under` adds a prefix to their names.
         if not clients.run.regime.server:
             return clients.trained.under(ESTIMATE)
         return (0 * clients.trained).under(RESIDUAL) if self.error_feedback else Payload()
@@ -109,7 +113,9 @@ class Compression(UpdateTransform):
         """Return the range of γ in gossip: from a tenth of its default to ten times, at most 1."""
         low = self.default_gamma / 10
         high = min(1, 10 * self.default_gamma)
-        return {"gamma": f"{low:.3g}..{high:.3g}:log"} if low and not run.regime.server else {}
+        if low and not run.regime.server:
+            return {"gamma": f"{low:.3g}..{high:.3g}:log"}
+        return {}
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
         """Return {setting: reason} for the compression settings that have no effect in this run.
@@ -125,17 +131,17 @@ class Compression(UpdateTransform):
         """
         require_updates(self, run)
         complete = overrides_hook(self, "compress") and overrides_hook(self, "size")
-        peers = not run.regime.server
+        is_gossip = not run.regime.server
         conflicts = {
             "the class is incomplete; implement compress() and size()": not complete,
             "compressed gossip always uses error feedback; remove compression.error_feedback": (
-                peers and not self.error_feedback
+                is_gossip and not self.error_feedback
             ),
             "merge.name=products needs the neighbours' exact LoRA factors; use merge.name=mean": (
-                peers and run.merge.key == "products"
+                is_gossip and run.merge.key == "products"
             ),
         }
-        refuse(self, conflicts)
+        refuse(self, conflicts)  # This raises the first message whose condition is true.
 
     def _on_send(self, outgoing: Outgoing) -> None:
         """Compress the updates of a group of clients, and record the bytes of each.
@@ -148,11 +154,13 @@ class Compression(UpdateTransform):
         names = parameters(outgoing.sent)  # the trainable parameters that clients send
         if not names:
             return
+        # `has_server` describes this round, and `run.regime.server` the protocol as a whole. They
+        # differ in a gossip protocol with occasional server rounds, which are not compressed.
         if not has_server(run, step):
             self._update_estimates(outgoing, names)
         elif run.regime.server and step.train:
             self._compress_upload(outgoing, names)
-        else:  # Nothing was trained, or this is a server round of a protocol that mostly gossips.
+        else:  # This is one of those server rounds, or a round without training.
             return
         # `size` may be a user's code, so its errors are reported with the component's name.
         with outgoing.hooks.attribute_errors(self, "size"):
@@ -164,16 +172,20 @@ class Compression(UpdateTransform):
 
         With error feedback, add the previous compression error first and store the new one.
         """
-        values = flatten(outgoing.after, names)  # (clients, parameters)
-        active = outgoing.clients.active
+        models = flatten(outgoing.after, names)  # (clients, parameters)
+        active = outgoing.clients.active  # the mask of the clients that take part in this round
         residual_names = [f"{RESIDUAL}.{name}" for name in names]
         has_feedback = residual_names[0] in outgoing.before
         if has_feedback:
             for row in np.flatnonzero(active).tolist():
-                values[row] += flat_row(outgoing.before, residual_names, row)
-        errors = self._approximate(outgoing, values, outgoing.before, names, active)
-        outgoing.store(unflatten(values, outgoing.after, names))
-        outgoing.altered = active  # the mask of the clients whose updates were changed
+                # `flat_row` concatenates one client's tensors into a vector.
+                models[row] += flat_row(outgoing.before, residual_names, row)
+        # The server knows the model from before training, so only the difference from it is
+        # compressed. This call overwrites `models` with what the server decodes.
+        errors = self._approximate(outgoing, models, outgoing.before, names, active)
+        # `unflatten` splits the rows into tensors with the shapes of those in `outgoing.after`.
+        outgoing.store(unflatten(models, outgoing.after, names))
+        outgoing.altered = active  # Central differential privacy clips these updates again.
         if has_feedback:
             _store_rows(outgoing, errors, residual_names, active)
 
@@ -181,20 +193,26 @@ class Compression(UpdateTransform):
         """Update CHOCO-SGD's public estimate x̂ of each sender's model x: x̂ += compress(x − x̂)."""
         step = outgoing.clients.step
         ids = np.asarray(outgoing.clients.ids)
+        # In the order "adapt" (adapt-then-combine), x is the trained model. In the order "combine"
+        # (combine-then-adapt), it is the model from before training.
         values = flatten(outgoing.after if step.order == "adapt" else outgoing.before, names)
-        num_messages = step.message_counts.at(ids)
+        num_messages = step.message_counts.at(ids)  # how many messages each client sends
         is_sending = num_messages > 0
+        # `inside` selects the names with a prefix and removes that prefix.
+        old_estimates = outgoing.before.inside(ESTIMATE)
         # This turns each sender's row of `values` from x into the new x̂.
-        self._approximate(outgoing, values, outgoing.before.inside(ESTIMATE), names, is_sending)
+        self._approximate(outgoing, values, old_estimates, names, is_sending)
         _store_rows(outgoing, values, [f"{ESTIMATE}.{name}" for name in names], is_sending)
 
-        # Whoever may mix with a client later needs every change to its estimate. `audience` is the
-        # number of copies that count as traffic, if there are more than this round's messages.
+        # If the neighbours change between rounds, a later neighbour needs every correction to x̂,
+        # including this one. A sender's traffic then counts one copy for each possible neighbour.
+        # The engine reads that number of copies from `audience`.
         if "neighbours" not in outgoing.cache:  # The cache lasts for the whole run.
             outgoing.cache["neighbours"] = _possible_neighbours(
                 outgoing.clients.run, outgoing.warnings
             )
-        if (neighbour_counts := outgoing.cache["neighbours"]) is not None:
+        neighbour_counts = outgoing.cache["neighbours"]
+        if neighbour_counts is not None:
             outgoing.audience = np.maximum(num_messages, neighbour_counts[ids] * is_sending)
 
     def _approximate(
@@ -210,29 +228,39 @@ class Compression(UpdateTransform):
         Clients compress only the difference from `known`, a model that the receivers already have.
         Each selected row of `values` becomes known + compress(row − known), in place.
 
-        Return the compression errors.
+        Return the compression errors, which are the old rows minus the new ones.
         """
         errors = torch.zeros_like(values)
         # `compress(vector, client ID)` calls `self.compress` with that client's random generator.
         compress = self._per_client(outgoing, "compress")
+        # This context seeds the global random generators, which a user's `compress` may draw from.
         with outgoing.hooks.seed_hook(self, "compress", outgoing.clients):
             for row in np.flatnonzero(selected).tolist():
                 difference = values[row] - flat_row(known, names, row)
                 compressed = compress(difference, int(outgoing.clients.ids[row]))
                 torch.sub(difference, compressed, out=errors[row])
-                values[row] -= errors[row]  # Exact if nothing was lost.
+                # The result equals known + compressed. In this form, lossless compression leaves
+                # the row exactly as it was, without rounding errors.
+                values[row] -= errors[row]
         return errors
 
     def _stand_ins(self, run: RunSettings, step: Step, sent: Sequence[str]) -> dict[str, str]:
-        """Make neighbours aggregate a client's estimate x̂ in place of its parameters."""
+        """Map each parameter's name to the name of its estimate x̂, or return {} with a server.
+
+        The engine gives a client's neighbours these estimates to aggregate, not its parameters.
+        """
         names = [] if has_server(run, step) else parameters(sent)
         return {name: f"{ESTIMATE}.{name}" for name in names}
 
     def _before_custom_merge(self, neighbourhood: Any) -> None:
         """Prepare the received models for a custom `Algorithm.aggregate`, which expects models.
 
-        Each sender's estimate x̂ⱼ becomes x + γ (x̂ⱼ − x̂), where x and x̂ are the receiver's own model
-        and estimate, from `neighbourhood.payload`. The weighted mean of these is CHOCO-SGD's step.
+        `neighbourhood` describes the aggregation. Its `received` has the senders' estimates x̂ⱼ.
+        Its `before` and `payload` have the receiver's own tensors before and after training, which
+        include its model x and its estimate x̂.
+
+        Each x̂ⱼ is replaced by x + γ (x̂ⱼ − x̂). A weighted mean of these is x + γ (mean(x̂ⱼ) − x̂),
+        which is CHOCO-SGD's consensus step.
         """
         if has_server(neighbourhood.run, neighbourhood.step):
             return
@@ -240,8 +268,8 @@ class Compression(UpdateTransform):
         payload = neighbourhood.payload
         models = payload if neighbourhood.step.order == "adapt" else neighbourhood.before
         neighbourhood.received = neighbourhood.received | {
-            name: models[name] + gamma * (values - payload[f"{ESTIMATE}.{name}"])
-            for name, values in neighbourhood.received.trained.items()
+            name: models[name] + gamma * (sender_estimates - payload[f"{ESTIMATE}.{name}"])
+            for name, sender_estimates in neighbourhood.received.trained.items()
         }
         # `_after_merge` must not take the step a second time.
         neighbourhood._has_consensus_step = True
@@ -250,27 +278,34 @@ class Compression(UpdateTransform):
         """Take CHOCO-SGD's consensus step in gossip: x + γ (merge(x̂) − x̂).
 
         x is a client's model, x̂ its compressed estimate, and γ the consensus step size. `merged`
-        holds the aggregate of the neighbourhood's estimates.
+        holds the aggregate of the neighbourhood's estimates, and the result replaces its entries.
         """
         result = Payload()
         gamma = self.gamma or self.default_gamma
+        # `_before_custom_merge` sets this flag if it has already included the step.
         is_done = getattr(neighbourhood, "_has_consensus_step", False)
         if is_done or has_server(neighbourhood.run, neighbourhood.step):
             return result
         models = (
             neighbourhood.payload if neighbourhood.step.order == "adapt" else neighbourhood.before
         )
-        # A receiver that gives weight to no other sender keeps its model exactly.
-        # Both masks are (receivers, senders).
-        is_other = neighbourhood.senders != torch.tensor(neighbourhood.ids)[:, None]
-        mixes_with_other = (neighbourhood.weights != 0) & is_other
-        alone = np.flatnonzero(~mixes_with_other.any(dim=1)).tolist()
+        isolated_rows = _isolated_receivers(neighbourhood)
         for name in neighbourhood.received.trained:
             estimate = neighbourhood.payload[f"{ESTIMATE}.{name}"]
+            # `lerp` gives x̂ + γ (merge(x̂) − x̂), and adding x − x̂ gives the formula above.
             result[name] = estimate.lerp(merged[name], gamma) + (models[name] - estimate)
-            for row in alone:
+            for row in isolated_rows:  # These keep their models exactly, without rounding errors.
                 result[name][row] = models[name][row]
         return result
+
+
+def _isolated_receivers(neighbourhood: Near) -> list[int]:
+    """Return the rows of the receivers that give no weight to any sender but themselves."""
+    # `senders` and `ids` are the IDs of the senders and of the receivers. The mixing weights and
+    # both masks have the shape (receivers, senders).
+    is_other = neighbourhood.senders != torch.tensor(neighbourhood.ids)[:, None]
+    mixes_with_other = (neighbourhood.weights != 0) & is_other
+    return np.flatnonzero(~mixes_with_other.any(dim=1)).tolist()
 
 
 def _store_rows(
@@ -287,26 +322,36 @@ def _possible_neighbours(run: RunSettings, warnings: set[str]) -> np.ndarray | N
 
     The result is None if every round has the same neighbours.
     """
-    population = run.data.clients
-    # A protocol with a custom `steps` may connect any clients, whatever the graph.
-    if run.graph is not None and not has_custom_hook(run.regime, "steps"):
-        all_participate = "all clients" in run.regime.offers
-        edges = round_edges(run).pairs  # (edges, 2) client IDs
-        # A protocol with `cycles`, such as SSD-FL, keeps one graph but alternates between its edges
-        # within and between clusters.
-        has_fixed_graph = run.regime.cycles or not run.graph.resample
-        uses_every_edge = all_participate and not run.regime.cycles and not run.graph.link_drop
-        if uses_every_edge:
-            # Resampling may give the same graph in every round, as for a complete graph.
-            draws = (round_edges(run, round).pairs for round in range(1, run.rounds + 1))
-            if has_fixed_graph or all(np.array_equal(edges, pairs) for pairs in draws):
-                return None
-        if has_fixed_graph:
-            return np.bincount(edges.ravel(), minlength=population)  # each client's degree
+    # A protocol with a custom `steps` method may connect any clients, whatever the graph.
+    if run.graph is None or has_custom_hook(run.regime, "steps"):
+        return _all_other_clients(run, warnings)
+
+    # `offers` is the set of the protocol's properties. This one means that it samples no clients.
+    all_participate = "all clients" in run.regime.offers
+    edges = round_edges(run).pairs  # (edges, 2) client IDs
+    # A protocol with `cycles`, such as SSD-FL, keeps one graph, but a round may use only the edges
+    # within clusters. `link_drop` is the probability that an edge fails in a round.
+    has_fixed_graph = run.regime.cycles or not run.graph.resample
+    uses_every_edge = all_participate and not run.regime.cycles and not run.graph.link_drop
+    if has_fixed_graph and uses_every_edge:
+        return None
+    if has_fixed_graph:
+        return np.bincount(edges.ravel(), minlength=run.data.clients)  # each client's degree
+    if uses_every_edge:
+        # Resampling may give the same graph in every round, as it does for a complete graph.
+        draws = (round_edges(run, round).pairs for round in range(1, run.rounds + 1))
+        if all(np.array_equal(edges, pairs) for pairs in draws):
+            return None
+    return _all_other_clients(run, warnings)
+
+
+def _all_other_clients(run: RunSettings, warnings: set[str]) -> np.ndarray:
+    """Return the neighbour counts of a complete graph, and add a warning about the traffic."""
     warnings.add(
         "neighbours can change between rounds, so compressed messages go to all other clients; "
         "set graph.resample=false to save bytes"
     )
+    population = run.data.clients
     return np.full(population, population - 1)
 
 
@@ -356,10 +401,11 @@ class TopK(Sparsifier):
         k = self.kept(len(update))
         if update.is_cuda:
             return _keep(update, update.abs().argsort(descending=True, stable=True)[:k])
-        sizes = update.abs().numpy()  # On a CPU, selection is much faster than sorting.
-        threshold = np.partition(sizes, -k)[-k]
-        larger = np.flatnonzero(sizes > threshold)
-        return _keep(update, np.append(larger, np.flatnonzero(sizes == threshold))[:k])
+        magnitudes = update.abs().numpy()  # On a CPU, selection is much faster than sorting.
+        kth_largest = np.partition(magnitudes, -k)[-k]
+        larger = np.flatnonzero(magnitudes > kth_largest)
+        tied = np.flatnonzero(magnitudes == kth_largest)
+        return _keep(update, np.append(larger, tied)[:k])
 
 
 class RandK(Sparsifier):
@@ -406,19 +452,26 @@ class Quantize(Compression):
         """Round the update stochastically to 2^bits levels, with one scale per 512 values."""
         if self.bits == 32:
             return update
+        # The update is padded with zeros and split into blocks, one per row of `values`.
         padding = -len(update) % QUANTIZATION_BLOCK
-        # The levels are −half, −half + 1, …, half, such as ±0.5 and ±1.5 with two bits.
-        half = (2**self.bits - 1) / 2
         values = torch.nn.functional.pad(update, (0, padding)).view(-1, QUANTIZATION_BLOCK)
-        scale = values.abs().amax(1, keepdim=True) / half
-        # Stochastic rounding is floor(u + value / scale + half) − half, with u uniform in [0, 1).
-        # It is computed in place in the tensor of u, and the padding is then set to 0.
+        # The levels are −top, −top + 1, …, top, such as ±0.5 and ±1.5 with two bits. A block's
+        # scale maps its largest magnitude to `top`, and a value is decoded as level · scale.
+        top = (2**self.bits - 1) / 2
+        scale = values.abs().amax(1, keepdim=True) / top
+
+        # Stochastic rounding gives the level floor(u + value / scale + top) − top, where u is
+        # uniform in [0, 1). To save memory, `levels` starts as u and is changed in place.
         levels = torch.from_numpy(rng.random(values.shape, np.float32))
         levels = levels.to(values, non_blocking=True)
-        levels.addcdiv_(values, scale.where(scale > 0, 1)).add_(half).floor_()
-        levels.sub_(half).clamp_(-half, half).view(-1)[len(update) :] = 0
+        levels.addcdiv_(values, scale.where(scale > 0, 1))  # A block of zeros is divided by 1.
+        levels.add_(top).floor_().sub_(top).clamp_(-top, top)
+        levels.view(-1)[len(update) :] = 0  # The padding must not affect the scale below.
+
         if self.error_feedback:
-            # The least-squares scale keeps the error below the input, so residuals stay bounded.
+            # The scale ⟨values, levels⟩ / ‖levels‖² minimizes a block's squared error. The error is
+            # then no longer than the block itself, so the residuals stay bounded. The denominator's
+            # lower bound, 0.25, is the square of the smallest level.
             scale = ((values * levels).sum(1) / levels.square().sum(1).clamp(min=0.25))[:, None]
         return levels.mul_(scale).view(-1)[: len(update)]
 

@@ -1,19 +1,19 @@
 """Measure the backward passes of an `Algorithm`'s hooks, however their code is written.
 
-While hooks run, two functions of PyTorch are wrapped. `Module.__call__` notes how many samples
-enter a model, and the entry point of autograd, which `backward`, `autograd.grad` and `torch.func`
-share, counts the samples that the pass has reached. PyTorch has no public hook for a backward pass,
-and a `TorchFunctionMode`, which sees one, costs more than all of this (`benchmarks/effort.py`).
+The result is the method's `Effort`: how many samples passed backward, and how many weights were
+trained. To measure it, `measuring` wraps two functions of PyTorch: `Module.__call__`, and the entry
+point of autograd that `backward`, `autograd.grad` and `torch.func` share. PyTorch has no public
+hook for a backward pass, and a `TorchFunctionMode` would be slower (see `benchmarks/effort.py`).
 
-The counts give a method's `Effort`: the samples that passed backward and the weights it trained.
+A backward pass is counted in three steps:
 
-A pass is counted in three steps. `_call_module` passes each outermost module call to
-`BackwardMeter.watch`, which hooks the autograd nodes of its outputs. During the backward pass,
-these hooks (`_reach`) mark the call as reached. `_run_backward` then adds up the batch sizes of the
-reached calls in `count_pass`.
+1. `_call_module` passes each outermost module call to `BackwardMeter.watch`, which notes its batch
+   size and registers the autograd hook `_reach` on the nodes of its outputs.
+2. During the backward pass, `_reach` marks the call as reached.
+3. `_run_backward` then calls `count_pass`, which adds up the batch sizes of the reached calls.
 
-A model that calls no modules, but functions such as `F.linear`, needs a fallback. Its batch size is
-read from the gradients of its first layers, which are those whose inputs are data. If it has no
+A model that uses functions such as `F.linear` instead of modules needs a fallback. Its batch size
+is read from the gradients of its first layers, which are those whose inputs are data. If it has no
 such layers either, it is assumed to process the batch that was loaded last.
 """
 
@@ -54,31 +54,37 @@ class BackwardMeter:
     """Adds the backward passes of one hook call to an `Effort`.
 
     Attributes:
+        effort: receives the counts of samples and weights.
         passes: the number of backward passes.
-        unclaimed: the size of the batch that was loaded last, which `Activity.count` sets. It is
-            reset to 0 once a module receives data, and so a positive value enables the fallback.
-        reached: the module calls through which the current backward pass has gone, as an ordered
-            set.
-        functional_samples: the samples that the fallback has counted in the current pass.
-        is_nested: whether a module or a backward pass is running, so that a further call is not
-            an outermost one.
-        first_node: the autograd node of the earliest submodule output that needs a gradient in the
-            current module call, or None.
     """
 
     effort: Effort
     passes: int = 0
     unclaimed: int = 0
+    """The size of the batch that was loaded last, or 0 once a module has received data.
+
+    `Activity.count` sets it whenever a hook reads samples from a dataset. If it is still positive
+    in a backward pass, no module has received those samples, and so the fallback is needed.
+    """
     reached: dict[_Forward, None] = field(default_factory=dict)
+    """The module calls through which the current backward pass has gone, as an ordered set."""
     functional_samples: int = 0
+    """The samples that the fallback has counted at the first layers in the current pass."""
     is_nested: bool = False
+    """Whether a module or a backward pass is running, so that a further call is not outermost."""
     first_node: Any = None
+    """The autograd node of the first submodule output in the current module call, or None.
+
+    Outputs that need no gradient have no node and are passed over.
+    """
 
     def watch(self, module: nn.Module, inputs: Any, outputs: Any) -> None:
         """Prepare to count a module call whenever a backward pass reaches it."""
         tensors = [outputs] if isinstance(outputs, Tensor) else _tensors_in(outputs)
         nodes = [tensor.grad_fn for tensor in tensors if tensor.grad_fn is not None]
-        if self.first_node is not None:  # A loss may use hidden features instead of the outputs.
+        # A loss may use hidden features instead of the outputs. Its backward pass then misses the
+        # output nodes, but still arrives at the node of the earliest layer.
+        if self.first_node is not None:
             nodes.append(self.first_node)
             self.first_node = None
         if not nodes:
@@ -102,12 +108,14 @@ class BackwardMeter:
             samples += forward.samples
             parameters |= forward.parameters
         self.reached.clear()
-        # Use the best available count: module inputs, first layers, or else the latest batch.
+        # The first nonzero count is used: that of the module calls, that of the fallback's first
+        # layers, or the size of the batch that was loaded last.
         self.count_samples(samples or self.functional_samples or self.unclaimed)
         self.functional_samples = 0
-        # Tensors that `functional_call` has derived from weights are no further weights.
+        # Under `functional_call`, a module's parameters may be tensors computed from other
+        # weights, as in MAML. These are not leaf tensors, and do not count as additional weights.
         module_weights = sum([tensor.numel() for tensor in parameters.values() if tensor.is_leaf])
-        # If the modules have no weights of their own, the graph's leaf tensors are counted.
+        # If that leaves no weights, the leaf tensors of the autograd graph are counted instead.
         self.count_weights(module_weights or sum(leaf.numel() for leaf in leaves_of(outputs)))
 
     def count_samples(self, count: int) -> None:
@@ -162,7 +170,7 @@ def measuring() -> Iterator[None]:
 def _call_module(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
     """Run the original `Module.__call__`, and let the meter watch an outermost call."""
     meter = _current.meter
-    # A compiled function cannot take hooks, so it is counted like a model without modules.
+    # Autograd hooks cannot be registered in compiled code, so the fallback counts such a model.
     if meter is None or torch.compiler.is_compiling():
         return _current.call_module(module, *args, **kwargs)
     if meter.is_nested:  # Of a submodule's call, only the output's autograd node is noted.
@@ -186,7 +194,8 @@ def _run_backward(outputs: Any, *args: Any, **kwargs: Any) -> Any:
     meter = _current.meter
     if meter is None or meter.is_nested:
         return _current.run_backward(outputs, *args, **kwargs)
-    meter.is_nested = True  # Activation checkpointing repeats forward passes.
+    # Activation checkpointing calls modules again during this pass. Those calls must not count.
+    meter.is_nested = True
     # The fallback searches the autograd graph only if no module has received the latest batch.
     layers = _first_layers(outputs) if meter.unclaimed else ()
     hooks = [node.register_prehook(meter.count_first_layer) for node in layers]
@@ -213,14 +222,16 @@ def _tensors_in(value: Any) -> list[Tensor]:
 def _batch_size(inputs: Any) -> int:
     """Return the number of samples in a module's inputs, or 0 if they are not data."""
     tensors = [inputs] if isinstance(inputs, Tensor) else _tensors_in(inputs)
+    # A tensor with a `grad_fn` is an intermediate result, whose samples are counted elsewhere.
     if not tensors or any(tensor.grad_fn is not None for tensor in tensors):
         return 0
     first = tensors[0]
     # A vector of integers is taken as a batch of IDs, and a vector of floats as a single sample.
     is_batch = first.ndim > 1 or (first.ndim == 1 and not first.is_floating_point())
     size = first.shape[0] if is_batch else 1
-    # Under `vmap`, the tensor hides a further axis of samples. The unwrapped tensor includes that
-    # axis, so the ratio of their sizes is its length, or 1 outside `vmap`.
+    # Under `vmap`, the tensor hides a further axis of samples, which `debug_unwrap` reveals. For
+    # example, the shape (1, 784) may unwrap to (32, 1, 784). The ratio of their numbers of
+    # elements is the length of the hidden axis, here 32. Outside `vmap`, the ratio is 1.
     return size * torch.func.debug_unwrap(first).numel() // max(1, first.numel())
 
 
@@ -254,17 +265,22 @@ def _nodes_of(outputs: Iterable[Any]) -> Iterator[Node]:
 def _first_layers(outputs: Iterable[Any]) -> list[Node]:
     """Return the nodes of the linear and convolutional layers whose inputs are data."""
     nodes = [*_nodes_of(outputs)]
-    # A linear layer reshapes (batch, tokens, width) to (batch · tokens, width), and a view of its
-    # output restores the batch axis. That view's gradient therefore has the true batch size.
-    # `node.next_functions[i][0]` is the node that has produced operand i of `node`.
+    # A linear layer flattens an input (batch, tokens, width) to (batch · tokens, width) for its
+    # matrix product, and a view of the product restores the batch axis. Only the gradient at that
+    # view has the true batch size, so the view's node stands in for the product's.
+    # `node.next_functions[i][0]` is the node that has produced operand i of `node`, so this dict
+    # maps a node to the view that is applied to its result.
     view_after = {
         node.next_functions[0][0]: node for node in nodes if "ViewBackward" in node.name()
     }
     layers = []
     for node in nodes:
         position = _INPUT_POSITIONS.get(node.name())
-        # An operand that needs no gradient, as data does not, has None in place of a node.
-        if position is not None and node.next_functions[position][0] is None:
+        if position is None:  # The node is not that of a linear or convolutional layer.
+            continue
+        # Data needs no gradient, and so has None in place of a node.
+        input_is_data = node.next_functions[position][0] is None
+        if input_is_data:
             layers.append(view_after.get(node, node))
     return layers
 
