@@ -1,12 +1,8 @@
 """SSD-FL's experiments: section VI and appendix G. Figure 1 is an illustration.
 
-This file declares them for `fedscale reproduce`. An `Item` is a table or figure, whose rows and
-columns map labels to run settings. `named` and `levels` build such a mapping from the values of one
-setting, and `cross` combines mappings into columns. A cell is addressed as (row, *column labels).
-
-A `Claim`, with an ID such as "S1", says that the first cell of each pair is better; `lead` is the
-published margin. `versus` pairs one row with others. `miniature` shrinks a cell's settings for a
-CPU.
+This file declares them for `fedscale reproduce`. It defines the rows and columns that recur, then a
+function for each kind of table or figure, then all tables and figures (`ITEMS`), and finally the
+settings that they share (`PAPER`).
 
 SSD-FL trains in cycles, which the setting `rounds` counts. A cycle has τa steps of training and
 gossip within clusters, and τr steps of gossip over the whole graph.
@@ -30,20 +26,23 @@ from fedscale._papers.declaration import (
 )
 
 OURS = "SSD-FL"
+# Rows and columns are dicts from a printed label to run settings. `named` builds one from the
+# values of a single setting, here {"sDFL": {"method": "sdfl"}, "pDFL": {"method": "pdfl"}, …}.
 METHODS = named(
     "method", {"sdfl": "sDFL", "pdfl": "pDFL", "stc": "STC", "cstc": "cSTC", "ssdfl": OURS}
 )
 DATASET_NAMES = {"fmnist": "FMNIST", "cifar10": "CIFAR10"}
 DATASETS = named("data.name", DATASET_NAMES)
-CIFAR = DATASETS["CIFAR10"]
+CIFAR = DATASETS["CIFAR10"]  # The default dataset, in `PAPER`, is FMNIST.
 SKEWS: dict[str, Settings] = {
     "mild": {"data.labels_per_client": 3},
     "extreme": {"data.labels_per_client": 1},
 }
 OPTIMIZERS = named("optimizer.name", {"sgd": "SGD", "mixed": "heterogeneous"})
-SGD = OPTIMIZERS["SGD"]
+SGD = OPTIMIZERS["SGD"]  # The default, in `PAPER`, is heterogeneous optimizers.
 TEN_DEVICES: Settings = {"data.clients": 10, "eval_every": 1}
-"""Only the runs with ten devices appear in curves and thresholds, which need every cycle."""
+"""Runs with ten devices are evaluated after every cycle, as the curves and the tables require."""
+# `levels` is like `named` for numbers, here {"τa = 1": {"regime.tau_a": 1}, "τa = 3": …}.
 TAU_A = levels("regime.tau_a", (1, 3, 5), "τa = {}")
 TAU_R = levels("regime.tau_r", (3, 5), "τr = {}")
 SIZES = {"10": TEN_DEVICES} | levels("data.clients", (20, 30, 40, 50))
@@ -57,15 +56,21 @@ GRAPHS = named(
         "complete": "complete",
     },
 )
+# `cross` makes one column for each combination, with the settings of all its parts. The column's
+# key, called its heading, is a tuple of labels such as ("FMNIST", "mild", "0.1").
 LINKS = cross(DATASETS, SKEWS, levels("graph.probability", (0.1, 0.2, 0.3, 0.4, 0.5)))
 THRESHOLDS = {"mild": (65, 72), "extreme": (40, 45)}
-"""The accuracies, in percent, up to which the tables count cycles, by label skew."""
+"""The target accuracies in percent, by label skew. The tables count the cycles to reach each."""
 TIE = (-2.0, 2.0)
 """The range of differences, in percentage points, that counts as a tie."""
 
 
 def _cycles(name: str, subject: str, groups: Mapping[str, Settings], settings: Settings) -> Item:
-    """Return one of the tables I to VI, without published values."""
+    """Return one of the tables I to VI, without published values.
+
+    Each of the `groups` of columns is divided by label skew and then by target accuracy, which
+    gives headings such as ("τr = 3", "mild", "65 %"). `settings` apply to the whole table.
+    """
     columns: dict[Heading, Settings] = {}
     for label, group in groups.items():
         for skew, thresholds in THRESHOLDS.items():
@@ -76,13 +81,18 @@ def _cycles(name: str, subject: str, groups: Mapping[str, Settings], settings: S
         f"Cycles to reach an accuracy on {subject}",
         rows=METHODS,
         columns=columns,
+        # "measure" selects what a cell shows: here the cycles until its "threshold" is reached.
         settings={**TEN_DEVICES, "regime.tau_a": 1, "measure": "cycles", **settings},
         choice="The thresholds are those that the text names. We interpolate between cycles.",
     )
 
 
 def _periods(name: str, subject: str, settings: Settings, *panels: Mapping[str, Settings]) -> Item:
-    """Return a figure of learning curves for each intra-cluster period τa."""
+    """Return a figure of learning curves for each intra-cluster period τa.
+
+    Here and in the next two functions, `panels` is empty, or is `DATASETS` for a figure that
+    repeats its panels for each dataset.
+    """
     columns = cross(*panels, SKEWS, TAU_A)
     caption = f"Intra-cluster period, {subject}"
     return Item(
@@ -143,6 +153,8 @@ def _scores(name: str, subject: str, settings: Settings) -> Item:
         f"Bound (28) for each number of clusters, {subject}",
         rows=TAU_A,
         columns=cross(SKEWS, DATASETS),
+        # The bound is computed before training, so the runs need no cycles. A cell's value,
+        # "best_clusters", is the number of clusters with the lowest bound.
         settings={**TEN_DEVICES, "rounds": 0, "measure": "best_clusters", **settings},
         kind="curves",
         choice="We use 10 devices, do not normalize the bound, and omit infinite values.",
@@ -150,19 +162,28 @@ def _scores(name: str, subject: str, settings: Settings) -> Item:
 
 
 def _beats(id: str, others: list[str], *heading: str, lead: float | None = None) -> Claim:
-    """Return the claim that SSD-FL beats `others` in the column with this `heading`."""
+    """Return the claim that SSD-FL beats the methods `others` in the column with this `heading`.
+
+    `id` names the claim, as in "S1". `lead` is the margin that the paper reports, for a claim whose
+    margin does not follow from the published values of its cells.
+    """
     text = f"SSD-FL beats {', '.join(others)} ({', '.join(heading)})"
+    # `versus` pairs the cell of one row with those of the other rows, in each given column. By
+    # default, a `Claim` says that the first cell of each pair is better.
     return Claim(id, text, versus(OURS, others, heading), lead=lead)
 
 
 def _ties_on_complete_graph(id: str, skew: str) -> Claim:
+    """Return the claim that the difference from sDFL on the complete graph lies within `TIE`."""
     text = f"SSD-FL is within 2 points of sDFL ({skew}, complete)"
     return Claim(id, text, versus(OURS, ["sDFL"], (skew, "complete")), between=TIE)
 
 
+# `replace` adds the paper's values and claims to a table or figure. A key of `published` identifies
+# a cell by the label of its row, followed by the heading of its column.
 ITEMS = (
     replace(
-        _cycles("table1", "FMNIST", TAU_R, {}),
+        _cycles("table1", "FMNIST", groups=TAU_R, settings={}),
         published={  # section VI-C
             (OURS, "τr = 3", "mild", "65 %"): 6.56,
             ("pDFL", "τr = 3", "mild", "65 %"): 7.51,
@@ -180,7 +201,7 @@ ITEMS = (
         ),
     ),
     replace(
-        _cycles("table2", "CIFAR10", TAU_R, CIFAR),
+        _cycles("table2", "CIFAR10", groups=TAU_R, settings=CIFAR),
         published={  # section VI-C
             (OURS, "τr = 3", "mild", "72 %"): 17.73,
             ("sDFL", "τr = 3", "mild", "72 %"): 18.64,
@@ -192,12 +213,12 @@ ITEMS = (
             _beats("S10", ["pDFL"], "τr = 3", "extreme", "40 %"),
         ),
     ),
-    _cycles("table3", "FMNIST, with τr = 1", OPTIMIZERS, {}),
-    _cycles("table4", "FMNIST, with plain SGD", TAU_R, SGD),
-    _cycles("table5", "CIFAR10, with τr = 1", OPTIMIZERS, CIFAR),
-    _cycles("table6", "CIFAR10, with plain SGD", TAU_R, {**CIFAR, **SGD}),
+    _cycles("table3", "FMNIST, with τr = 1", groups=OPTIMIZERS, settings={}),
+    _cycles("table4", "FMNIST, with plain SGD", groups=TAU_R, settings=SGD),
+    _cycles("table5", "CIFAR10, with τr = 1", groups=OPTIMIZERS, settings=CIFAR),
+    _cycles("table6", "CIFAR10, with plain SGD", groups=TAU_R, settings={**CIFAR, **SGD}),
     replace(
-        _periods("figure2", "on FMNIST", {}),
+        _periods("figure2", "on FMNIST", settings={}),
         published={(OURS, "extreme", "τa = 5"): 46, ("STC", "extreme", "τa = 5"): 42},  # VI-B
         claims=(
             _beats("S1", ["STC"], "extreme", "τa = 5"),
@@ -219,7 +240,7 @@ ITEMS = (
         ),
     ),
     replace(
-        _sizes("figure4", "on FMNIST", {}),
+        _sizes("figure4", "on FMNIST", settings={}),
         published={  # section VI-D
             (OURS, "mild", "10"): 74.5,
             ("cSTC", "mild", "10"): 74.5,
@@ -236,7 +257,7 @@ ITEMS = (
         claims=(_beats("S23", ["cSTC"], "extreme", "50", lead=4),),
     ),
     replace(
-        _graphs("figure6", "on FMNIST", {}),
+        _graphs("figure6", "on FMNIST", settings={}),
         published={  # section VI-E
             (OURS, "mild", "PrefA"): 73.5,
             ("STC", "mild", "PrefA"): 67.7,
@@ -262,8 +283,8 @@ ITEMS = (
     ),
     _graphs("figure7", "on CIFAR10", CIFAR),
     replace(
-        _links("figure8", "with heterogeneous optimizers", {}),
-        claims=(  # appendix G-A
+        _links("figure8", "with heterogeneous optimizers", settings={}),
+        claims=(  # Appendix G-A makes these claims for every column, that is, every key of `LINKS`.
             Claim("S19", "SSD-FL beats sDFL throughout", versus(OURS, ["sDFL"], *LINKS), lead=4),
             Claim("S24", "SSD-FL beats pDFL throughout", versus(OURS, ["pDFL"], *LINKS), lead=13),
         ),
@@ -273,7 +294,7 @@ ITEMS = (
     _sizes("figure11", "with plain SGD", SGD, DATASETS),
     _graphs("figure12", "with plain SGD", SGD, DATASETS),
     replace(
-        _scores("figure13", "with heterogeneous optimizers", {}),
+        _scores("figure13", "with heterogeneous optimizers", settings={}),
         # Appendix G-C names the panel of mild skew, but no dataset.
         published={("τa = 1", "mild", "FMNIST"): 4, ("τa = 5", "mild", "FMNIST"): 2},
         claims=(
@@ -290,17 +311,19 @@ ITEMS = (
 
 
 def miniature(settings: Settings) -> Settings:
-    """Shrink the model, the data and the schedule, but keep the networks."""
-    is_table = settings["regime.tau_a"] == 1  # The thresholds need all 20 cycles.
+    """Shrink a cell's model, data and schedule for a CPU, but keep its graph of devices."""
+    # All tables have τa = 1. They keep up to 20 cycles, so that the runs can reach the thresholds.
+    has_table_period = settings["regime.tau_a"] == 1
     return {
         **settings,
         "backbone.name": "linear",
         "data.train_size": 600,
         "data.test_size": 300,
         "local.batch_size": 10,
-        "rounds": min(int(settings["rounds"]), 20 if is_table else 4),
-        "eval_every": 4 if is_table else settings["eval_every"],
-        # The gradient norm and smoothness of the paper's CNN give clusters like its own.
+        "rounds": min(int(settings["rounds"]), 20 if has_table_period else 4),
+        "eval_every": 4 if has_table_period else settings["eval_every"],
+        # SSD-FL chooses its clusters from a bound on the gradient norm and a smoothness constant.
+        # These values are those of the paper's CNN, so that the linear model gets similar clusters.
         "regime.bound": 1.3,
         "regime.gamma": 1.0,
     }
@@ -344,9 +367,9 @@ PAPER = Paper(
     ),
     items=ITEMS,
     datasets=DATASET_NAMES,
-    substitutes={"fmnist": "fashion"},
+    substitutes={"fmnist": "fashion"},  # The miniature uses this bundled dataset for FMNIST.
     miniature=miniature,
     miniature_summary="A linear model trains on 600 images for 4 cycles (20 if τa = 1), and is "
     "tested on 300.",
-    miniature_seconds=0.6,
+    miniature_seconds=0.6,  # the mean CPU time of one run
 )

@@ -1,9 +1,8 @@
 """Choose the metrics, scales and labels of figure axes.
 
-A score is a task's primary metric, such as accuracy. Its `Measure` gives its `name`, the column
-`mean` with its mean over clients, and the `factor` that converts it for display (100 for
-percentages). The objective is a column by which a sweep ranks its runs instead. A split is the data
-that was evaluated, such as "test".
+`panels` chooses the metrics that a figure shows, and `set_x_scale` lays out the values of a swept
+setting on the x axis. A score is a task's primary metric, such as accuracy, and a `Measure` says
+how a metric is named and displayed.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from fedscale.tasks.measures import ATTACK_SUCCESS_RATE, KNOWN, Measure
 LOG_SPAN = 30.0
 """Positive values that span more than this factor get a logarithmic axis."""
 CLOSE = 0.08
-"""Swept values closer than this fraction of the axis get a log scale, to separate their labels."""
+"""If two swept values are closer than this fraction of the axis, a log scale separates them."""
 
 _MAX_TICKS = 10
 """Up to this many swept numbers each get a tick of their own."""
@@ -48,13 +47,14 @@ class Panel(NamedTuple):
     """A metric plotted in one panel of a figure."""
 
     column: str
-    """The column of `sweep_table` that holds the metric's mean over seeds."""
+    """The metric's column in the summary table of means over seeds, such as "accuracy"."""
     recorded: str
-    """The metric's column in `rounds`."""
+    """The metric's column in the per-round results, such as "accuracy_mean"."""
     factor: float
+    """The multiplier from stored to displayed values, such as 100 for percentages."""
     label: str
     is_score: bool = False
-    """Whether it is a score or the objective, as opposed to a diagnostic or a cost."""
+    """Whether the metric rates a run's result, as opposed to being a diagnostic or a cost."""
 
 
 _PANELS = {
@@ -75,6 +75,7 @@ def score_label(score: Measure, on: str = "on the test set") -> str:
 
 def split_label(score: Measure, records: pd.DataFrame) -> str:
     """Return an axis label such as "accuracy on the test set (%)" for the runs in `records`."""
+    # `split_name` names the data on which the runs were evaluated, such as "test" or "validation".
     return score_label(score, f"on the {scores.split_name(records)} set")
 
 
@@ -87,36 +88,79 @@ def panels(done: pd.DataFrame, beside: str = "consensus_error") -> list[Panel]:
     that never vary are skipped.
     """
     primary_metrics = scores.primary_metrics(done)
-    candidates = []
-    objective = _objective.current(done)
-    if objective and objective.column in done:
-        measure = objective.measure
-        label = plot_text(measure.label)
-        candidates.append(
-            Panel(measure.name, objective.column, measure.factor, label, is_score=True)
-        )
-    for score in primary_metrics[:2]:
-        label = split_label(score, done)
-        candidates.append(Panel(score.name, score.mean, score.factor, label, is_score=True))
-    rate = KNOWN[ATTACK_SUCCESS_RATE]
-    is_shown = any(panel.recorded == rate.name for panel in candidates)
-    if rate.name in done and done[rate.name].notna().any() and not is_shown:
-        candidates.append(Panel(rate.name, rate.name, rate.factor, rate.label))
-    # The columns of the user's `metric` component come last among the additional ones.
-    if "metric.name" in done and done["metric.name"].notna().any():
-        candidates += [
-            Panel(summary_column(name, done), name, 1.0, name) for name in extra_metrics(done)[-1:]
-        ]
-    min_distinct = 2 if len(done) > 1 else 1  # A single row cannot vary.
-    for name in (beside, "consensus_error", "prompt_spread"):
-        diagnostic = _PANELS[name]
-        if done[diagnostic.recorded].nunique() >= min_distinct:
-            candidates.append(diagnostic)
-    score = primary_metrics[0]
-    local = f"{score.name}_own"
-    label = score_label(score, f"on local {scores.split_name(done)} data")
-    candidates.append(Panel(local, f"{local}_mean", score.factor, label, is_score=True))
+    candidates = _objective_panels(done)
+    candidates += [_score_panel(score, done) for score in primary_metrics[:2]]
+    candidates += _backdoor_panels(done, earlier=candidates)
+    candidates += _custom_metric_panels(done)
+    candidates += _diagnostic_panels(done, beside)
+    candidates.append(_local_score_panel(primary_metrics[0], done))
     return candidates[:2]
+
+
+def _objective_panels(done: pd.DataFrame) -> list[Panel]:
+    """Return a panel for the objective, a metric that ranks the runs in place of the score."""
+    objective = _objective.current(done)  # It is None if the sweep ranks its runs by the score.
+    if not objective or objective.column not in done:
+        return []
+    measure = objective.measure
+    panel = Panel(
+        column=measure.name,
+        recorded=objective.column,
+        factor=measure.factor,
+        label=plot_text(measure.label),
+        is_score=True,
+    )
+    return [panel]
+
+
+def _score_panel(score: Measure, done: pd.DataFrame) -> Panel:
+    """Return the panel of a score's mean over clients."""
+    label = split_label(score, done)
+    return Panel(
+        column=score.name, recorded=score.mean, factor=score.factor, label=label, is_score=True
+    )
+
+
+def _backdoor_panels(done: pd.DataFrame, earlier: list[Panel]) -> list[Panel]:
+    """Return a panel for a backdoor's success rate, if it was recorded and is not yet shown."""
+    rate = KNOWN[ATTACK_SUCCESS_RATE]  # the `Measure` of this metric
+    is_shown = any(panel.recorded == rate.name for panel in earlier)
+    if is_shown or not _has_values(done, rate.name):
+        return []
+    return [Panel(column=rate.name, recorded=rate.name, factor=rate.factor, label=rate.label)]
+
+
+def _custom_metric_panels(done: pd.DataFrame) -> list[Panel]:
+    """Return a panel for the metric that the user has added with `metric.name`, if any."""
+    if not _has_values(done, "metric.name"):
+        return []
+    # `extra_metrics` lists all non-standard result columns, and those of the user's metric come
+    # last. The list may be empty.
+    return [
+        Panel(column=summary_column(name, done), recorded=name, factor=1.0, label=name)
+        for name in extra_metrics(done)[-1:]
+    ]
+
+
+def _diagnostic_panels(done: pd.DataFrame, first: str) -> list[Panel]:
+    """Return the panels of the diagnostics that vary, starting with the one named `first`."""
+    # With a single row of results, nothing can vary, so it is enough that a value was recorded.
+    min_distinct = 2 if len(done) > 1 else 1
+    diagnostics = (_PANELS[name] for name in (first, "consensus_error", "prompt_spread"))
+    return [panel for panel in diagnostics if done[panel.recorded].nunique() >= min_distinct]
+
+
+def _local_score_panel(score: Measure, done: pd.DataFrame) -> Panel:
+    """Return the panel of the score on each client's own data, such as "accuracy_own"."""
+    column = f"{score.name}_own"
+    label = score_label(score, f"on local {scores.split_name(done)} data")
+    return Panel(
+        column=column, recorded=f"{column}_mean", factor=score.factor, label=label, is_score=True
+    )
+
+
+def _has_values(done: pd.DataFrame, column: str) -> bool:
+    return column in done and bool(done[column].notna().any())
 
 
 def x_positions(values: pd.Series) -> dict[Any, float]:
@@ -143,9 +187,10 @@ def _set_category_ticks(axes: Axes, x: list[float], names: list[str]) -> None:
     """Label each category, with slanted text if neighbouring labels would overlap."""
     axes.set_xticks(x, names)
     axes.set_xlim(-0.5, len(x) - 0.5)
-    available = PANEL_LETTERS / len(names)
-    # Labels are centred, so half of each neighbour and a space must fit between two ticks.
-    if any((len(name) + len(other)) / 2 + 1 > available for name, other in pairwise(names)):
+    letters_between_ticks = PANEL_LETTERS / len(names)
+    # Labels are centred, so half of each of two adjacent labels and a space lie between two ticks.
+    letters_needed = [(len(left) + len(right)) / 2 + 1 for left, right in pairwise(names)]
+    if any(needed > letters_between_ticks for needed in letters_needed):
         axes.tick_params(axis="x", rotation=20 if len(names) <= 8 else 35)
         for label in axes.get_xticklabels():
             label.set_horizontalalignment("right")
@@ -155,15 +200,18 @@ def _set_numeric_scale(axes: Axes, x: list[float]) -> None:
     """Use a logarithmic scale for numbers that span a wide range or whose labels would overlap."""
     positive = [value for value in x if value > 0]
     gaps = np.diff(np.sort(x))
-    is_crowded = 2 < len(x) <= _MAX_TICKS and gaps.min() < CLOSE * gaps.sum()
+    axis_length = gaps.sum()
+    has_tick_per_value = len(x) <= _MAX_TICKS
+    is_crowded = has_tick_per_value and len(x) > 2 and gaps.min() < CLOSE * axis_length
     if is_wide(pd.Series(positive)) or is_crowded:
         if min(x) > 0:
-            margin = (max(x) / min(x)) ** 0.04  # 4 % of the logarithmic axis
+            # The axis has the length log(max / min), so this factor extends each end by 4 % of it.
+            margin = (max(x) / min(x)) ** 0.04
             axes.set_xlim(min(x) / margin, max(x) * margin)
             axes.set_xscale("log")
-        elif min(x) == 0:
+        elif min(x) == 0:  # To include 0, the axis is linear up to the smallest positive value.
             axes.set_xscale("symlog", linthresh=min(positive))
-    if len(x) <= _MAX_TICKS:
+    if has_tick_per_value:
         axes.set_xticks(x, [f"{value:g}" for value in x])
         axes.xaxis.set_minor_locator(NullLocator())
     else:
@@ -184,8 +232,9 @@ def is_wide(values: pd.Series) -> bool:
 
 def axis_label(key: str) -> str:
     """Return the axis label for a configuration key."""
-    # This differs from `key` if the user has chosen a label for it.
-    name = legends.name(key)
-    if name != key or key in ("case", "method"):
+    name = legends.name(key)  # the user's label for the key, or else the key itself
+    has_user_label = name != key
+    # "case" and "method" are not settings, and need no description.
+    if has_user_label or key in ("case", "method"):
         return plot_text(name)
     return f"{_LABELS[key]} ({key})" if key in _LABELS else key

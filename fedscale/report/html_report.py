@@ -3,11 +3,9 @@
 This module collects the data as JSON and inserts it into `page.html`, whose script draws the tables
 and charts. The keys of the dictionaries here are the names that the script reads.
 
-`rounds` and `runs` are the tables from `fedscale.load`, with one row per round and per run. Their
-dotted columns, such as `local.lr`, hold the run's settings. `clients` has one row per run,
-evaluation and client. Sites are clients that have names, such as hospitals. Stored baselines are
-results that come with a benchmark and were not trained in this sweep. A sweep's objective is a
-metric by which it ranks its runs in place of the task's score.
+The data comes from three tables of `fedscale.load`: `runs` has one row per run, `rounds` one per
+run and round, and `clients` one per run, evaluation and client. In all of them, the dotted columns,
+such as `local.lr`, hold the run's settings.
 """
 
 from __future__ import annotations
@@ -45,15 +43,17 @@ from fedscale.report.titles import describe
 
 TEMPLATE = Path(__file__).with_name("page.html")
 SCORE_SUFFIXES = ("mean", "own_mean", "averaged", "min")
+"""The endings of a score's columns in `rounds`, as in "accuracy_mean"."""
 DIAGNOSTICS = ("consensus_error", "prompt_spread", "disagreement", "loss")
 """Diagnostic columns of `rounds` that the report can plot, besides scores and extra metrics."""
 SECONDS = ["train_seconds", "merge_seconds", "measure_seconds"]
+"""The columns of `rounds` that add up to a round's compute time."""
 MAX_NODES = 200
 """Topologies with more clients than this are not drawn."""
 MAX_CLIENT_SCORES = 1001
 """A run with more evaluated clients than this is summarized by evenly spaced quantiles."""
 _Sites = dict[int, tuple[str, float | None]]
-"""The name and the final local score of a run's clients, by number."""
+"""A run's sites, which are clients with names, such as hospitals: {ID: (name, final score)}."""
 
 
 def write(results: files.Place, names: Sequence[str]) -> str:
@@ -65,6 +65,7 @@ def write(results: files.Place, names: Sequence[str]) -> str:
     sweeps = []
     for name in names:
         place = files.join(results, name)
+        # In this context, `legends.name` returns the display names that were saved with the sweep.
         with legends.use_legend(place, reading.load(place, "runs")):
             sweeps.append(sweep_data(place, name))
     measures = list(dict.fromkeys(measure for sweep in sweeps for measure in sweep["measures"]))
@@ -79,6 +80,8 @@ def write(results: files.Place, names: Sequence[str]) -> str:
     text = json.dumps(content, separators=(",", ":"), allow_nan=False).replace("<", "\\u003c")
     # The data replaces the empty JSON object in a script element of the template.
     page = TEMPLATE.read_text(encoding="utf-8").replace(">{}</script>", f">{text}</script>", 1)
+    # Two optional sections are plain HTML: the answers of language models, and the hyperparameter
+    # searches. Both go to the same placeholder.
     sections = answers_html(results, names) + searches.html(results, names)
     page = page.replace("<!-- searches -->", sections, 1)
     return files.write_bytes(results, "report.html", page.encode())
@@ -90,16 +93,19 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     rounds = _load_shown(place, "rounds")
     # `until_best` drops the evaluations that early stopping has discarded.
     clients = _finals.until_best(_load_shown(place, "clients"))
-    evaluated = rounds[scores.round_scores(rounds).notna()]
+    evaluated = rounds[scores.round_scores(rounds).notna()]  # Only these rounds have a score.
     titles = _metric_titles(runs, evaluated)
-    score = scores.primary_metrics(runs)[0]
-    table = tuning.comparison_table(place, rounds, runs)
-    objective = table.attrs["ranked_by"]
+    score = scores.primary_metrics(runs)[0]  # the task's main metric, such as accuracy
+    # The summary has one row per configuration, with its means over seeds.
+    summary = tuning.comparison_table(place, rounds, runs)
+    # The objective is a metric by which the sweep ranks its runs in place of the score, or None.
+    objective = summary.attrs["ranked_by"]
     measures = list(titles)
     if objective:  # The page selects the first metric, so the objective moves to the front.
         measures.sort(key=lambda column: column != objective.column)
 
-    common_settings, own_settings = _split_settings(runs)
+    common_settings, varying_settings = _split_settings(runs)
+    # Each of the following dicts is indexed by run ID.
     curves = _by_run(evaluated[["run_id", *titles]])
     num_reported = _finals.until_best(evaluated)["run_id"].value_counts().to_dict()
     costs = _by_run(_cumulative_costs(rounds).loc[evaluated.index])
@@ -107,21 +113,23 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     sites = _sites(clients, score.name)
     networks = _topologies(place, runs, sites)
 
-    def run_data(run: Mapping[Any, Any], own: Mapping[Any, Any]) -> dict[str, Any]:
-        """Return the page's data for a row of `runs`, whose unshared settings are `own`."""
+    def run_data(run: Mapping[Any, Any], varying: Mapping[Any, Any]) -> dict[str, Any]:
+        """Return the page's data for a row of `runs`, given the settings that vary by run."""
         run_id = run["run_id"]
         return {
             "id": run_id,
             "name": legends.name(run["name"]),
-            "reference": run["label"] != "",
+            "reference": run["label"] != "",  # Only a baseline has a label.
             "seed": int(run["seed"]),
             "status": run["status"],
-            "reason": _json_value(run["reason"]),
+            "reason": _json_value(run["reason"]),  # why the run did not complete
             "seconds": _json_value(run["seconds"]),
-            "own": {key: _json_value(value) for key, value in own.items() if not _missing(value)},
+            "own": {
+                key: _json_value(value) for key, value in varying.items() if not _missing(value)
+            },
             "rounds": costs.get(run_id, {"round": []}),
             "metrics": curves.get(run_id, {}),
-            # Early stopping discards the evaluations after this many.
+            # The number of evaluations up to the run's result; early stopping discards later ones.
             "reported": num_reported.get(run_id, 0),
             "clients": client_scores.get(run_id, []),
             "sites": sites.get(run_id, {}),
@@ -129,65 +137,85 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
         }
 
     named_runs = runs.assign(name=run_names(runs)).to_dict("records")
-    # `as_grid` resets the tuned settings, so that the tables do not treat them as swept ones.
+    # Tuning gives each method different hyperparameters. `as_grid` resets their columns to the
+    # untuned values, so that the tables do not treat them as swept settings.
     grid_rounds = tuning.as_grid(place, rounds)
     grid_runs = tuning.as_grid(place, runs)
-    trials = tuning.trial_counts(place, grid_runs)
+    trials = tuning.trial_counts(place, grid_runs)  # {run ID: number of tuning trials}
     return {
         "name": name,
         "score": score.mean,
-        "comparison": _comparison(table, name),
+        "comparison": _comparison(summary, name),
         "worst_case": _worst_attacks(grid_rounds, grid_runs, trials),
         "times": _times(grid_rounds, grid_runs, trials),
         "stops_early": bool(_finals.is_after_best(evaluated).any()),
+        # This sentence is "" unless some runs have evaluated only a sample of their clients.
         "sample": scores.client_sample_note(rounds),
         "about": f"{describe(grid_runs)}. Runs: {_count_runs(runs)}",
-        # The swept settings are the columns between these two.
-        "keys": [*table.loc[:, "reference":"runs"].columns[1:-1]],
+        "keys": _swept_settings(summary),
         "measures": measures,
         "titles": titles,
         "common": common_settings,
-        "runs": [run_data(run, own) for run, own in zip(named_runs, own_settings, strict=True)],
+        "runs": [
+            run_data(run, varying)
+            for run, varying in zip(named_runs, varying_settings, strict=True)
+        ],
     }
+
+
+def _swept_settings(summary: pd.DataFrame) -> list[str]:
+    """Return the names of the swept settings.
+
+    In the summary table, these are the columns between the columns "reference" and "runs".
+    """
+    return [*summary.loc[:, "reference":"runs"].columns[1:-1]]
 
 
 def _split_settings(runs: pd.DataFrame) -> tuple[dict[str, Any], list[dict[Any, Any]]]:
     """Return the settings that all runs share, and the remaining settings of each run."""
-    # The columns outside the table's schema are settings. Of those inside, `precision` is one too.
+    # The schema lists the fixed columns of `runs`, such as the status. All other columns are
+    # settings, and so is the fixed column `precision`.
     record_columns = schemas.SCHEMAS["runs"].names
     setting_columns = [column for column in runs.columns if column not in record_columns]
     settings = runs[[*setting_columns, "precision"]]
     constant = [
         key for key in settings if settings[key].notna().all() and settings[key].nunique() == 1
     ]
-    own = settings.drop(columns=constant).to_dict("records")
-    return {str(key): _json_value(settings[key].iloc[0]) for key in constant}, own
+    varying = settings.drop(columns=constant).to_dict("records")
+    return {str(key): _json_value(settings[key].iloc[0]) for key in constant}, varying
 
 
 def _load_shown(place: files.Place, table: str) -> pd.DataFrame:
-    """Load a table without the runs of outdated tuning results, and add any stored baselines."""
-    return _baselines.append_stored(place, tuning.current_winners(place, load(place, table)))
+    """Load one of a sweep's tables with the rows that the report shows."""
+    # If the sweep was tuned more than once, only the runs with the latest choices are kept.
+    current = tuning.current_winners(place, load(place, table))
+    # Stored baselines are results that come with a benchmark. This sweep has not trained them.
+    return _baselines.append_stored(place, current)
 
 
 def _count_runs(runs: pd.DataFrame) -> str:
-    """Return the number of the sweep's own runs with each status, and that of the stored runs."""
-    own = _baselines.own_rows(runs)
-    counts = format_statuses(own)
-    if len(own) < len(runs):
-        counts += f", {len(runs) - len(own)} stored"
+    """Return a text with the number of runs by status, and the number of stored baseline runs."""
+    trained = _baselines.own_rows(runs)  # This leaves out the stored baselines.
+    counts = format_statuses(trained)
+    if len(trained) < len(runs):
+        counts += f", {len(runs) - len(trained)} stored"
     return counts
 
 
 def _comparison(table: pd.DataFrame, name: str) -> dict[str, Any]:
     """Return the formatted cells of the summary table."""
-    rows, note = best_rows(table, name)
-    return _cells(render(rows), f"Comparison{note}")
+    # A long table is cut to its best rows. The suffix then says so, and is otherwise "".
+    rows, title_suffix = best_rows(table, name)
+    return _cells(render(rows), f"Comparison{title_suffix}")  # `render` returns a Rich table.
 
 
 def _worst_attacks(
     rounds: pd.DataFrame, runs: pd.DataFrame, trials: Mapping[str, int]
 ) -> dict[str, Any] | None:
-    """Return the table of each attack's most harmful strength, or None without several."""
+    """Return the table of each attack's most harmful strength.
+
+    Return None unless the sweep has tried an attack at several strengths.
+    """
     table = _worst_case.table(rounds, runs, trials)
     return _cells(render(table), _worst_case.TITLE, runs) if len(table) else None
 
@@ -202,16 +230,21 @@ def _times(
     if not has_clock(runs):
         return None
     table = time_to_target(rounds, runs=runs)
+    # This adds, in place, notes on the rows whose training or tuning effort differs from the
+    # baseline's.
     _footnotes.add_columns(table, rounds, runs, keys=(), trials=trials)
     rendered = render_times(table, runs)
     return _cells(rendered, str(rendered.title), runs)
 
 
 def _cells(rendered: Table, title: str, runs: pd.DataFrame | None = None) -> dict[str, Any]:
-    """Convert a Rich table for the page. Its caption names the data subsets of `runs`."""
+    """Convert a Rich table to the page's format.
+
+    If `runs` is given and some of them use only a subset of their dataset, the caption says so.
+    """
     caption = str(rendered.caption)
     subset_note = "" if runs is None else _subsets.caption(runs)
-    if subset_note not in caption:  # An empty note is part of every caption.
+    if subset_note and subset_note not in caption:
         caption = _subsets.extend_caption(caption, subset_note)
     return {
         "title": title,
@@ -226,16 +259,19 @@ def _cells(rendered: Table, title: str, runs: pd.DataFrame | None = None) -> dic
 
 def _metric_titles(runs: pd.DataFrame, evaluated: pd.DataFrame) -> dict[str, str]:
     """Return the display name of every plottable column that has at least one value."""
-    split = scores.split_name(runs)
+    split = scores.split_name(runs)  # such as "test", "validation" or "per-client test"
     task_scores = scores.primary_metrics(runs)
-    # There is one title pattern for each of `SCORE_SUFFIXES`.
+    # The patterns belong to `SCORE_SUFFIXES`, in the same order. The column "accuracy_own_mean",
+    # for example, gets the title "local test accuracy".
     patterns = ("{}", "local {}", "{} of the averaged model", "{} of the worst client")
     titles = {
         f"{score.name}_{suffix}": pattern.format(f"{split} {score.title}")
         for score in task_scores
         for suffix, pattern in zip(SCORE_SUFFIXES, patterns, strict=True)
     }
-    if "per-client" in split:  # `data.local_test` changes what some of these columns mean.
+    # With `data.local_test`, each client has its own test set. Two of the columns then have another
+    # meaning, and there are two more.
+    if "per-client" in split:
         for score in task_scores:
             titles[f"{score.name}_own_mean"] = f"{score.title}, unweighted mean over clients"
             titles[f"{score.name}_averaged"] = f"{score.title} on the global test set"
@@ -249,6 +285,7 @@ def _metric_titles(runs: pd.DataFrame, evaluated: pd.DataFrame) -> dict[str, str
 
 def _by_run(rows: pd.DataFrame) -> dict[str, dict[str, list[Any]]]:
     """Convert result rows to a JSON-serializable dict of the form {run ID: {column: values}}."""
+    # Each column is converted once, and is then divided by the row positions of each run.
     values = {name: [*map(_json_value, rows[name])] for name in rows.columns if name != "run_id"}
     return {
         str(run_id): {name: [column[i] for i in indices] for name, column in values.items()}
@@ -258,23 +295,34 @@ def _by_run(rows: pd.DataFrame) -> dict[str, dict[str, list[Any]]]:
 
 def _client_scores(clients: pd.DataFrame, metric: str) -> dict[str, list[float]]:
     """Return each run's sorted per-client scores at its last evaluation."""
+    # `load` renames a metric that shares its name with a column of `runs`, as "precision" does.
     column = f"{metric}_metric" if f"{metric}_metric" in clients else metric
-    last = clients[clients["round"] == clients.groupby("run_id")["round"].transform("max")]
+    # If the column does not exist, `reindex` fills it with NaN, so that no rows remain.
+    scored = _last_evaluation(clients).reindex(columns=["run_id", column]).dropna()
     by_run = {}
-    for run_id, rows in last.reindex(columns=["run_id", column]).dropna().groupby("run_id"):
+    for run_id, rows in scored.groupby("run_id"):
         num_kept = min(len(rows), MAX_CLIENT_SCORES)
         ranks = np.linspace(0, len(rows) - 1, num_kept).round().astype(int)
         by_run[str(run_id)] = [*map(_json_value, np.sort(rows[column])[ranks])]
     return by_run
 
 
+def _last_evaluation(clients: pd.DataFrame) -> pd.DataFrame:
+    """Select the rows of each run's last evaluated round."""
+    return clients[clients["round"] == clients.groupby("run_id")["round"].transform("max")]
+
+
 def _sites(clients: pd.DataFrame, metric: str) -> dict[str, _Sites]:
     """Return the named clients of each run that has few enough to draw."""
     named = clients[clients["client_name"].notna() & (clients["data.clients"] <= MAX_NODES)]
-    last = named[named["round"] == named.groupby("run_id")["round"].transform("max")]
-    columns = last.reindex(columns=["run_id", "client", "client_name", f"{metric}_own"])
-    if "data.test_client" in last:  # Such scores describe the held-out client, not the named one.
-        columns.loc[last["data.test_client"].fillna("") != "", f"{metric}_own"] = np.nan
+    last = _last_evaluation(named)
+    local_score = f"{metric}_own"  # the column with the score on a client's local test data
+    columns = last.reindex(columns=["run_id", "client", "client_name", local_score])
+    # `data.test_client` holds out a client, whose samples become the test set. The scores of such a
+    # run say nothing about the data of the named clients, so they are not shown.
+    if "data.test_client" in last:
+        has_held_out_client = last["data.test_client"].fillna("") != ""
+        columns.loc[has_held_out_client, local_score] = np.nan
     sites: dict[str, _Sites] = {}
     for run_id, client, name, score in columns.itertuples(index=False):
         sites.setdefault(run_id, {})[int(client)] = name, _json_value(score)
@@ -283,7 +331,8 @@ def _sites(clients: pd.DataFrame, metric: str) -> dict[str, _Sites]:
 
 def _cumulative_costs(rounds: pd.DataFrame) -> pd.DataFrame:
     """Return each run's cumulative bytes sent, compute time and simulated time at every round."""
-    is_timed = rounds.index.isin(_baselines.own_rows(rounds).index)  # Stored runs have no times.
+    # Stored baselines, which `own_rows` leaves out, have no compute times.
+    is_timed = rounds.index.isin(_baselines.own_rows(rounds).index)
     spent = pd.DataFrame(
         {
             "run_id": rounds["run_id"],
@@ -291,6 +340,7 @@ def _cumulative_costs(rounds: pd.DataFrame) -> pd.DataFrame:
             "seconds": rounds[SECONDS].fillna(0).sum(axis=1).where(is_timed),
         }
     )
+    # The simulated time is already cumulative. `filter` omits its column if there is none.
     return rounds.filter(["run_id", "round", "sim_seconds"]).join(
         spent.groupby("run_id", sort=False).cumsum()
     )
@@ -301,8 +351,8 @@ def _topologies(
 ) -> dict[str, dict[str, Any]]:
     """Return the edges and clusters of each run whose topology is small enough to draw.
 
-    Clustered runs store them. For other runs, the first round's topology is rebuilt from the
-    settings.
+    A run with a clustered protocol, such as SSD-FL, has stored its edges and clusters. For other
+    runs, the first round's topology is rebuilt from the settings.
     """
     networks: dict[str, dict[str, Any]] = {}
     runs = runs[runs["data.clients"] <= MAX_NODES]
@@ -315,7 +365,7 @@ def _topologies(
     rebuilt: dict[tuple[Any, ...], dict[str, Any] | None] = {}
     graph_keys = [name for name in runs.columns if name.startswith("graph.")]
     for row in runs.to_dict("records"):
-        if row["run_id"] in networks or _missing(row.get("graph.name")):
+        if row["run_id"] in networks or _missing(row.get("graph.name")):  # A server has no graph.
             continue
         names = tuple(name for name, _ in sites.get(row["run_id"], {}).values())
         # Runs with the same key have the same graph, which is built only once.
@@ -328,18 +378,24 @@ def _topologies(
 
 
 def _rebuild_topology(config: str, names: tuple[str, ...]) -> dict[str, Any] | None:
-    """Rebuild a run's first-round topology. Return None for a custom topology component."""
+    """Rebuild a run's first-round topology from its configuration in JSON and its clients' names.
+
+    Return None for a custom topology component, which cannot be restored.
+    """
     run = json.loads(config)
     clients = run["data"]["clients"]
     # A built-in topology reads only these two of a run's settings.
     settings = SimpleNamespace(seed=run["seed"], data=SimpleNamespace(clients=clients))
     try:
         graph: Any = restore_component("graph", run["graph"])
-        # The user's list of edges may refer to clients by name.
+        # The user's list of edges may refer to clients by name, including those that are held out
+        # for testing. `data.test_client` joins their names with "+".
         if graph.key == "edge_list":
             held_out = str(run["data"].get("test_client", "")).split("+")
             graph = graph._with_names(names, tuple(held_out))
-        return _topology(graph.network(settings, 1).edges, clusters=[range(clients)])  # round 1
+        first_round = 1
+        edges = graph.network(settings, first_round).edges
+        return _topology(edges, clusters=[range(clients)])  # All clients form one cluster.
     except ValueError:
         return None
 
@@ -356,7 +412,7 @@ def _missing(value: object) -> bool:
 
 
 def _json_value(value: Any) -> Any:
-    """Convert a value for JSON, rounding floats to six significant digits."""
+    """Convert a value for JSON: floats get six significant digits, strings their display name."""
     if _missing(value):
         return None
     if isinstance(value, np.generic):

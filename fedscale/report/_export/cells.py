@@ -4,8 +4,8 @@ A cell reads like "81.2 ± 0.4↗ (n=2) (+1.3 ± 0.6)": the mean and standard de
 mark if the score was still rising, the number of seeds if it is unusual, and the difference from
 the baseline row with half of its confidence interval.
 
-`--until` is the sweep option that adds seeds until a comparison is decided. Such a sweep needs the
-wider intervals of `sequential`.
+The interval is a t-interval, unless the sweep used `--until`, which adds seeds until a comparison
+is decided. Such a sweep needs the wider intervals of the module `sequential`.
 """
 
 from __future__ import annotations
@@ -28,18 +28,21 @@ RISING = "↗"
 
 @dataclass(frozen=True)
 class Sample:
-    """One value of one configuration."""
+    """The data of one cell: the values of one metric in the runs of one configuration."""
 
     by_seed: Mapping[int, float]
     """The values of the completed runs that have one."""
     missing: str = ""
-    """Why some runs have no value, such as "diverged". The others' mean would be too favourable."""
+    """Why some runs have no value, such as "diverged", or "" if all have one.
+
+    The mean of the remaining runs would be too favourable, so such a cell is never bold.
+    """
     rising: bool = False
     """Whether the score was still rising at the last round."""
     note: str = ""
     """A text to show in parentheses if the cell has no difference from the baseline."""
     worst: Sequence[float] = ()
-    """The worst client's value in each run, from which `--until` infers a score's resolution."""
+    """The worst client's value in each run. Only the intervals of `--until` use it."""
 
     @property
     def mean(self) -> float:
@@ -59,15 +62,15 @@ class Style:
     best: str | None = None
     """Whether the "max" or the "min" is best; None leaves the column without bold."""
     decimals: int | None = None
-    """None gives the column's smallest mean about three significant digits."""
+    """The number of decimal places, or None to choose it from the column's means."""
     unit: float = 1.0
-    """The amount that is written as 1, such as 1e6 for megabytes."""
+    """The values are divided by this for display, such as by 1e6 to show bytes as megabytes."""
     zero_spread: bool = True
     """Whether to write a standard deviation of 0."""
     bold_ties: bool = True
     """Whether the best value is bold even if most rows have it."""
     factor: float = 1.0
-    """The factor by which the values were multiplied, such as 100 for percentages."""
+    """The factor that a `Sample`'s values already include, such as 100 for percentages."""
 
 
 def format_column(
@@ -93,33 +96,45 @@ def format_column(
         _number_format([*means.values()]) if style.decimals is None else f".{style.decimals}f"
     )
     # The means are rounded as they are printed, so that those that look equal tie.
-    ranked = {
+    rounded_means = {
         row: float(format(mean, number_format))
         for row, mean in means.items()
         if not samples[row].missing
     }
-    best = _bold_value(list(ranked.values()), style, num_rows=len(samples))
-    reference = None if baseline is None else samples.get(baseline)
+    best = _bold_value(list(rounded_means.values()), style, num_rows=len(samples))
+    baseline_sample = None if baseline is None else samples.get(baseline)
     cells = {}
     for row, sample in samples.items():
         if not sample.by_seed:
             cells[row] = Cell(sample.missing or "–")
             continue
-        text = format(means[row], number_format)
-        suffix = RISING if sample.rising else ""
-        if sample.std > 0 or (sample.std == 0 and style.zero_spread):
-            text += f" ± {sample.std / style.unit:{number_format}}"
-        if len(sample.by_seed) != seeds or sample.missing:
-            suffix += f" (n={len(sample.by_seed)})"
-        note = sample.note
-        if reference and row != baseline:
-            mean, margin = _difference(sample, reference, style, comparisons, is_adaptive)
-            note = _difference_text(mean / style.unit, margin / style.unit, number_format) or note
-        if note:
-            suffix += f" ({note})"
-        is_best = best is not None and ranked.get(row) == best
+        text = format(means[row], number_format) + _spread_text(sample, style, number_format)
+        difference = ""
+        if baseline_sample and row != baseline:
+            mean, margin = _difference(sample, baseline_sample, style, comparisons, is_adaptive)
+            difference = _difference_text(mean / style.unit, margin / style.unit, number_format)
+        suffix = _suffix(sample, seeds, note=difference or sample.note)
+        is_best = best is not None and rounded_means.get(row) == best
         cells[row] = Cell(text, bold=is_best, suffix=suffix)
     return cells
+
+
+def _spread_text(sample: Sample, style: Style, number_format: str) -> str:
+    """Return the standard deviation as in " ± 0.4", or "" if it is not shown."""
+    std = sample.std  # With a single seed, it is NaN and fails both comparisons.
+    if std > 0 or (std == 0 and style.zero_spread):
+        return f" ± {std / style.unit:{number_format}}"
+    return ""
+
+
+def _suffix(sample: Sample, usual_seeds: int, note: str) -> str:
+    """Return the part of a cell that follows its value, as in "↗ (n=2) (+1.3 ± 0.6)"."""
+    suffix = RISING if sample.rising else ""
+    if len(sample.by_seed) != usual_seeds or sample.missing:
+        suffix += f" (n={len(sample.by_seed)})"
+    if note:
+        suffix += f" ({note})"
+    return suffix
 
 
 def _bold_value(means: Sequence[float], style: Style, num_rows: int) -> float | None:
@@ -134,39 +149,55 @@ def _bold_value(means: Sequence[float], style: Style, num_rows: int) -> float | 
 
 
 def _number_format(means: Sequence[float]) -> str:
-    """Return a format that gives the smallest mean three significant digits, or none to counts."""
-    sizes = [abs(mean) for mean in means if mean]
-    if all(size == round(size) for size in sizes) and max(sizes, default=0) < 1e9:
+    """Return a format that gives the smallest nonzero mean three significant digits.
+
+    A column of whole numbers gets no decimal places, and one with very small or very large means
+    gets scientific notation.
+    """
+    magnitudes = [abs(mean) for mean in means if mean]
+    are_whole = all(magnitude == round(magnitude) for magnitude in magnitudes)
+    if are_whole and max(magnitudes, default=0) < 1e9:
         return ".0f"
-    if min(sizes) < 1e-4 or max(sizes) >= 1e9:
+    if min(magnitudes) < 1e-4 or max(magnitudes) >= 1e9:
         return ".2e"
-    return f".{max(0, 2 - math.floor(math.log10(min(sizes))))}f"
+    # For example, 0.0123 has the exponent −2, and needs 2 − (−2) = 4 decimal places.
+    exponent = math.floor(math.log10(min(magnitudes)))
+    return f".{max(0, 2 - exponent)}f"
 
 
 def _difference(
-    sample: Sample, baseline: Sample, style: Style, count: int, is_adaptive: bool
+    sample: Sample, baseline: Sample, style: Style, comparisons: int, is_adaptive: bool
 ) -> tuple[float, float]:
     """Return the mean paired difference and half of its 95 % interval; either may be NaN."""
-    # The resolution of an accuracy is inferred from fractions, so percentages are converted back.
+    # `score_resolution` below needs accuracies as fractions, so percentages are converted back.
     ours = pd.Series(sample.by_seed, dtype=float) / style.factor
     theirs = pd.Series(baseline.by_seed, dtype=float) / style.factor
-    pairs = differences.paired(ours, theirs).dropna()
-    if len(pairs) < differences.MIN_SEEDS:
+    by_seed = differences.paired(ours, theirs).dropna()  # ours − theirs, for the seeds of both
+    if len(by_seed) < differences.MIN_SEEDS:
         return math.nan, math.nan
     if not is_adaptive:
-        margin = differences.half_width(pairs, count)
-    elif sample.missing:  # `--until` gives no verdict if a seed diverged.
+        margin = differences.half_width(by_seed, comparisons)
+    elif sample.missing:  # `--until` gives no interval if a seed diverged.
         margin = math.nan
     else:
+        # The resolution is the change in accuracy from one test sample, which is inferred from the
+        # observed accuracies. It is a lower bound on the standard deviation of the differences,
+        # which could otherwise be 0 by chance.
         worst = pd.Series([*sample.worst, *baseline.worst], dtype=float)
         resolution = sequential.score_resolution(ours, theirs, worst)
-        verdict = sequential.judge([*pairs], within=0, count=count, resolution=resolution)
+        # `judge` computes the interval and decides whether more seeds are needed. Its argument
+        # `within` affects only that decision, which is not used here.
+        verdict = sequential.judge([*by_seed], within=0, count=comparisons, resolution=resolution)
         margin = verdict.half_width
-    return style.factor * pairs.mean(), style.factor * margin
+    return style.factor * by_seed.mean(), style.factor * margin
 
 
-def _difference_text(mean: float, margin: float, spec: str) -> str:
+def _difference_text(mean: float, margin: float, number_format: str) -> str:
+    """Return a text such as "+1.3 ± 0.6", or "" if the mean is NaN.
+
+    A margin of 0 or NaN is left out.
+    """
     if math.isnan(mean):
         return ""
-    text = re.sub("^-", "−", format(mean, f"+{spec}"))
-    return f"{text} ± {margin:{spec}}" if margin > 0 else text
+    text = re.sub("^-", "−", format(mean, f"+{number_format}"))  # a minus sign, not a hyphen
+    return f"{text} ± {margin:{number_format}}" if margin > 0 else text
