@@ -1,12 +1,13 @@
 """The built-in federated learning methods and their dataset and model presets ("scales").
 
 A method sets only what defines the algorithm. A scale, such as "offline" or "paper", supplies the
-dataset, the model and the remaining hyperparameters for a family of related methods. `preset`
-combines a method and a scale into a run configuration.
+dataset, the model and the remaining hyperparameters for a family of related methods.
+`fedscale.preset` builds a run configuration from the scale's settings and then the method's, which
+take precedence.
 
-A component, such as `Gossip()` or `Adam()`, fills the slot of the configuration under whose name it
-is given: `regime` is the communication protocol, `merge` the aggregation rule, `local` the local
-update, `backbone` the model and `head` the classifier.
+A run configuration has one slot for each kind of component. In `regime=Gossip()`, for example,
+`regime` is the slot and `Gossip()` the component. A dotted key, such as "local.lr", changes a
+single setting of the component in a slot.
 
 This file defines constructors with shared defaults, then the methods (`_DEFINITIONS`) and their
 descriptions, and finally the scales. `METHODS` also includes the `Algorithm` classes of
@@ -67,7 +68,7 @@ class Method:
 
     family: str  # a key of `SCALES`
     parts: Mapping[str, Any]  # components by slot, and top-level settings such as `rounds`
-    at: Mapping[str, Mapping[str, Any]]
+    at: Mapping[str, Mapping[str, Any]]  # for example, {"offline": {"rounds": 3}}
     """Additional settings for particular scales."""
     summary: str = ""
     """One-line description, as listed by `fedscale methods`."""
@@ -80,15 +81,20 @@ class Method:
 
     @staticmethod
     def _from_algorithm(kind: type[Algorithm]) -> Method:
-        """Return an algorithm's method: the settings of its protocol, and its own `preset`."""
-        # The class may declare a protocol. Each has a method to start from, such as fedavg.
+        """Return the `Method` of an `Algorithm` class, which is written in ordinary PyTorch."""
+        # The class starts from the built-in method of the protocol that it declares: from fedavg
+        # for "server", which is the default, or from dpsgd for "gossip", for example.
         base_name = PROTOCOLS[protocol(kind) or "server"]
         base = _DEFINITIONS[base_name]
+        # The class's optional attribute `preset` is a dict of settings that apply at every scale.
         settings = _with_components(getattr(kind, "preset", {}), base)
+        parts = base.parts
+        if is_builtin_class(kind):  # For a user's class, `fedscale.preset` fills this slot itself.
+            parts = {**base.parts, "algorithm": kind()}
         return replace(
             base,
-            parts={**base.parts, "algorithm": kind()} if is_builtin_class(kind) else base.parts,
-            at=dict.fromkeys(SCALES["networks"], settings),  # the same at every scale
+            parts=parts,
+            at=dict.fromkeys(SCALES["networks"], settings),  # Every base is of this family.
             summary=(kind.__doc__ or "").partition("\n")[0].removesuffix("."),
             paper=kind.paper,
             mechanism=kind.mechanism,
@@ -129,8 +135,12 @@ def _method(family: str, common: Mapping[str, Any]) -> Callable[..., Method]:
     return make
 
 
-# Constructors for `_DEFINITIONS`, by family. `partial` gives a constructor further defaults, and a
-# method's own arguments replace them.
+# The following constructors build the methods in `_DEFINITIONS`. `partial` gives a constructor
+# further defaults, and a method's own arguments replace them. For example, `with_adam(merge=OT())`
+# takes `regime` and `head` from `gossip`, takes `optimizer` from `with_adam`, and adds `merge`.
+#
+# The slot `regime` is the communication protocol, `merge` the aggregation rule, `local` the local
+# update, `server` the server optimizer, `backbone` the model, and `head` the classifier.
 
 # The family "prompts" tunes prompts on a frozen model, by default without a server.
 gossip = _method("prompts", {"regime": Gossip(), "head": Trained()})
@@ -157,19 +167,19 @@ with_one_epoch = partial(
     offline={"local": Train(lr=0.03, prompt_lr=10.0)},
     pretrained={"local": Train(lr=0.003, prompt_lr=0.03)},
 )
-POOL = Pool(pool=20, count=10)
+POOL = Pool(pool=20, count=10)  # a pool of 20 prompts, of which each input selects 10
 
-# The family "cycles" has the clustered protocols.
+# The family "cycles" has SSD-FL and related protocols, which group the clients into clusters.
 cycles = _method("cycles", {"optimizer": Mixed(), "merge": Mean(), "head": Trained()})
 
-# The family "networks" trains full models for many rounds. `sampling` weights the sampled clients
-# equally on a server, and `mixing` uses gossip instead.
+# The family "networks" trains full models for many rounds. Methods built with `sampling` have a
+# server that weights the sampled clients equally, and those built with `mixing` use gossip.
 full_model = _method("networks", {"optimizer": SGD(), "merge": Mean(), "head": Trained()})
 sampling = partial(full_model, regime=Server(average="uniform"))
 mixing = partial(full_model, regime=Gossip())
 
 # The family "oneshot" adapts a frozen model with a server, by default in one round.
-# `prompt_server` shares its datasets and models, but has several rounds.
+# Methods built with `prompt_server` use the family's datasets and models, but for several rounds.
 one_shot = _method("oneshot", {"rounds": 1, "merge": Mean(), "regime": Server()})
 prompt_server = partial(
     one_shot, rounds=10, eval_every=5, offline={"local": Train(lr=0.02, prompt_lr=0, epochs=1)}
@@ -195,7 +205,7 @@ PFPT_PROMPT_LR = {"local": Train(prompt_lr=1e-4)}
 """PFPT merges only similar prompts. At higher learning rates their number can quadruple per round.
 """
 SHORT_PFPT = {"merge": PFPT(loops=10, limit=160)}
-"""A shorter aggregation for a CPU, of at most 20 prompts from each of 8 clients."""
+"""Fewer iterations of the aggregation, for a CPU. The limit allows for 8 clients × 20 prompts."""
 
 
 def _distilled(kind: type[Dense | Coboosting]) -> Method:
@@ -306,6 +316,7 @@ _DEFINITIONS = {
     "sgp": full_model(regime=PushSum(), graph=Exponential()),
 }
 
+# This table maps each paper to the one-line summaries of its methods; "" means no paper.
 _SUMMARIES_BY_PAPER = {
     "D-FROST, arXiv:2609.01802": {
         "dfrost": "Decentralized prompt tuning with optimal-transport aggregation",
@@ -390,6 +401,8 @@ _SUMMARIES_BY_PAPER = {
 }
 
 
+# This table maps (mechanism, what clients send) to method names, separated by spaces. It lists only
+# the methods that differ from the defaults in `_with_description`.
 _NAMES_BY_MECHANISM = {
     ("averaging", "training data"): "centralized",
     ("update correction", "model, control variate"): "scaffold tracking",
@@ -409,12 +422,12 @@ _NAMES_BY_MECHANISM = {
     ("prompts", "global prompt"): "fedotp",
     ("prompts", "nothing"): "local",
 }
-"""(mechanism, what clients send) → method names. An `Algorithm` declares both itself."""
 
 
 def _with_description(name: str, method: Method) -> Method:
     """Add a method's mechanism, uploads, summary and paper from the two tables above."""
-    if method.family in ("prompts", "oneshot"):  # `_NAMES_BY_MECHANISM` lists the exceptions.
+    # The other families keep the defaults of `Method`, which are "averaging" and "model".
+    if method.family in ("prompts", "oneshot"):
         method = replace(method, mechanism="prompts", sends="prompts, head")
     for (mechanism, sends), names in _NAMES_BY_MECHANISM.items():
         if name in names.split():
@@ -426,43 +439,57 @@ def _with_description(name: str, method: Method) -> Method:
 
 
 def _with_components(preset: Mapping[str, Any], base: Method) -> dict[str, Any]:
-    """Move a preset's dotted keys into the partition, graph and server that `base` starts from.
+    """Return an algorithm's `preset` with some of its dotted keys replaced by components.
 
-    For example, {"data.alpha": 0.5} becomes {"data": Dirichlet(alpha=0.5)}. Unlike a dotted key, a
-    component's setting survives when the user selects another class, as with `data.partition=iid`.
+    For example, {"data.clients": 20} becomes {"data": Dirichlet(clients=20)}. This matters when a
+    user selects another class, as with `data.partition=iid`. The preset's dotted keys for that slot
+    are then dropped, whereas the new component inherits the shared settings of the old one.
+
+    Only the data partition, the graph and the server protocol are converted, and only if the method
+    `base` uses the class `Dirichlet`, `Regular` or `Server` for them.
     """
     settings = dict(preset)
     base_parts = {**SCALES[base.family]["offline"], **base.parts}
-    # Leave out the slots that the preset fills itself, and those that the protocol does not use.
-    skipped = {*preset, *base_parts["regime"].unused_slots(base_parts)}
+    unused_slots = base_parts["regime"].unused_slots(base_parts)  # With a server: "graph".
     for kind in (Dirichlet, Regular, Server):
-        # For `Dirichlet`, the slot is "data" and the selector, which chooses the class, is
-        # "partition".
-        slot = kind.slot
-        selects_class = f"{slot}.{kind.selector}" in preset
-        # If the preset selects a class, only the settings that all classes of the slot have move.
-        movable = (slot_base_class(kind) if selects_class else kind).model_fields
-        names = [name for name in movable if f"{slot}.{name}" in preset]
-        if names and type(base_parts[slot]) is kind and slot not in skipped:
+        slot = kind.slot  # "data", "graph" or "regime"
+        names = _movable_settings(preset, kind)
+        is_slot_free = slot not in preset and slot not in unused_slots
+        if names and type(base_parts[slot]) is kind and is_slot_free:
             settings[slot] = kind(**{name: settings.pop(f"{slot}.{name}") for name in names})
     return settings
 
 
+def _movable_settings(preset: Mapping[str, Any], kind: type[Any]) -> list[str]:
+    """Return the names of the dotted settings in `preset` that a `kind` component can take."""
+    slot = kind.slot
+    # The selector is the key that chooses a slot's class, such as "partition" in "data.partition".
+    selects_class = f"{slot}.{kind.selector}" in preset
+    # If the preset chooses the class itself, the component will be replaced. It may then take only
+    # the settings that its replacement inherits, which are those of the slot's base class.
+    owner = slot_base_class(kind) if selects_class else kind
+    return [name for name in owner.model_fields if f"{slot}.{name}" in preset]
+
+
 class _LazyMethod(Method):
-    """The method of a file in fedscale/algorithms, which loads PyTorch and is imported on use."""
+    """A method of fedscale/algorithms whose file is imported only when a field is first read.
+
+    Those files import PyTorch, which is slow.
+    """
 
     _name: str
 
     def __init__(self, name: str) -> None:
-        vars(self).update(family="networks", _name=name)  # `Method` is a frozen dataclass
+        # `Method` is a frozen dataclass, so ordinary assignments would raise an error.
+        vars(self).update(family="networks", _name=name)
 
     @cached_property
     def _method(self) -> Method:
         return Method._from_algorithm(Algorithm._import(self._name))
 
     def __getattribute__(self, name: str) -> Any:
-        # Reading any field but `family` imports the file. `__getattr__` would miss the fields that
-        # have a default in `Method`.
+        # Every field but `family` is read from the imported method. `__getattr__` cannot do this,
+        # because Python would first find the defaults of fields such as `summary` on the class.
         if name in Method.__dataclass_fields__ and name != "family":
             return getattr(self._method, name)
         return super().__getattribute__(name)

@@ -1,11 +1,11 @@
 """Backbone components for pretrained models named `timm:NAME` or `hf:OWNER/NAME`.
 
-A backbone is the run's model. These classes combine two base classes and delegate to one of them:
+A backbone is the component that defines a run's model. `PretrainedBackbone` has two base classes:
 `Frozen` tunes prompts on fixed weights, and `ModuleBackbone` trains the module itself, its head or
-LoRA adapters. A `Problem` holds the loaded dataset and pretrained weights.
+LoRA adapters. The setting `train` decides which of the two it delegates to.
 
-Each model name gets its own subclass, whose one-element tuple `source` identifies the model. For a
-vision model, the inherited property `network` returns its description, a `VisionModelSpec`.
+The other classes add what vision models and Hugging Face models need. Each model name gets its own
+subclass of one of them, which is created when the name is used.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ class PretrainedBackbone(Frozen, ModuleBackbone):
 
     @property
     def _kind(self) -> type[Backbone]:
-        """The base class whose methods implement the chosen value of `train`."""
+        """The base class whose methods implement the chosen value of `train`.
+
+        `self._kind.method(self)` acts like `super().method()`, but with this base class.
+        """
         return Frozen if self.train == "prompts" else ModuleBackbone
 
     @property
@@ -61,7 +64,8 @@ class PretrainedBackbone(Frozen, ModuleBackbone):
         `found` holds the old settings that this model also accepts. If `old` was used for prompt
         tuning, `train` defaults to "prompts", so that the run still tunes prompts.
         """
-        # A `PretrainedBackbone` is both, and passes on its own `train` in `found`.
+        # If `old` is a `PretrainedBackbone`, it has both base classes, and `found` already has its
+        # value of `train`.
         only_tunes_prompts = isinstance(old, Frozen) and not isinstance(old, ModuleBackbone)
         return {"train": "prompts", **found} if only_tunes_prompts else found
 
@@ -71,6 +75,7 @@ class PretrainedBackbone(Frozen, ModuleBackbone):
 
     def check_data(self, run: RunSettings, problem: Problem) -> Any:
         """Build the model once before training starts, to detect unsupported models or data."""
+        # `problem` holds the loaded dataset and pretrained weights.
         return ModuleBackbone.check_data(self, run, problem)
 
     def initial(self, clients: Clients) -> Payload:
@@ -81,7 +86,11 @@ class PretrainedBackbone(Frozen, ModuleBackbone):
 class PretrainedVisionBackbone(PretrainedBackbone):
     """A pretrained vision model."""
 
-    prompts_begin: ClassVar[Literal["noise", "patches"]] = "patches"  # default `prompts.start`
+    # The inherited property `network` is the model's description, a `VisionModelSpec`: its
+    # constructor, its pretraining image size, its normalization and the location of its weights.
+
+    # This is the default of `prompts.start`: prompts are initialized from image patches.
+    prompts_begin: ClassVar[Literal["noise", "patches"]] = "patches"
 
     image_size: Annotated[int, Field(ge=0, le=4096)] = 0
     """Size in pixels to which images are resized; 0 chooses it from the model and the data."""
@@ -99,7 +108,8 @@ class PretrainedVisionBackbone(PretrainedBackbone):
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
         """Return the key under which workers cache the model and its preprocessed images."""
-        # `correction` is "" unless a subclass labels a bug fix that has changed the preprocessing.
+        # `correction` is "" except in `HuggingFaceVisionBackbone` below, where it tells apart two
+        # normalizations of the same model's images.
         return *self._kind.learner_key(self, run), self.image_size, self.correction
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Learner:
@@ -110,31 +120,38 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         backbone = self.sized(problem)
         sized_run = run.model_copy(update={"backbone": backbone})
         learner = backbone._kind.learner(backbone, sized_run, problem, precision, device)
-        side = backbone.image_size
-        original_size = _longest_side(problem)
-        is_much_smaller = 0 < side <= original_size / 2
         is_automatic = backbone is not self  # `sized` returns a copy only if it chooses a size.
-        if is_much_smaller or is_automatic:
-            text = (
-                f"{self.display_name}: images are resized to {side} × {side} pixels "
-                f"(backbone.image_size={side})"
-            )
-            if is_much_smaller:
-                text += f" from {original_size}; a larger size may be much more accurate"
-            # `notes` holds the run's warnings. Prompt learners keep them on their frozen `model`.
-            model: Any = getattr(learner, "model", learner)
-            model.notes = (*getattr(model, "notes", ()), text)
+        if warning := backbone._resizing_warning(problem, is_automatic):
+            # The run shows the learner's `notes` as warnings. A learner that tunes prompts reads
+            # them from its frozen `model`, so they are added there.
+            owner: Any = getattr(learner, "model", learner)
+            owner.notes = (*getattr(owner, "notes", ()), warning)
         return learner
+
+    def _resizing_warning(self, problem: Problem, is_automatic: bool) -> str:
+        """Return a warning if `image_size` was chosen automatically or is very small, else ""."""
+        side = self.image_size
+        original_size = _longest_side(problem)
+        text = (
+            f"{self.display_name}: images are resized to {side} × {side} pixels "
+            f"(backbone.image_size={side})"
+        )
+        if 0 < side <= original_size / 2:
+            return f"{text} from {original_size}; a larger size may be much more accurate"
+        return text if is_automatic else ""
 
     def sized(self, problem: Problem) -> PretrainedVisionBackbone:
         """Return this backbone with `image_size` chosen automatically if it is not set."""
+        # `default_image_size` is 0, which keeps the model's default, except for a vision
+        # transformer whose pretraining size would be too slow.
         side = self.image_size or sizes.default_image_size(self.network, _longest_side(problem))
         return self.model_copy(update={"image_size": side}) if side != self.image_size else self
 
     def arrays(self) -> Weights:
         """Load the weights, first checking that the model supports prompts if they are used."""
         if self.train == "prompts":
-            # `spec` has a vision transformer's dimensions, and raises an error for other models.
+            # Reading the property `spec` is the check. It returns a vision transformer's
+            # dimensions, and raises an error for any other model.
             assert self.spec
         return super().arrays()
 
@@ -147,17 +164,17 @@ class PretrainedVisionBackbone(PretrainedBackbone):
     def prepare(self) -> dict[str, Any]:
         """Return the image size and normalization that the model expects."""
         network = self.network
+        pretraining_size = network.learned
         side = self.image_size
-        # `learned` is the image size used in pretraining. `fixed` means that any other size would
-        # require resizing the position embeddings.
+        # `fixed` means that any other size would require resizing the position embeddings.
         if not side and network.fixed:
-            side = network.learned
+            side = pretraining_size
         return {
-            "size": (side, side) if side else None,
+            "size": (side, side) if side else None,  # None keeps the size of the dataset's images.
             "mean": network.mean,
             "std": network.std,
-            # A warning is shown for images much smaller than this; 0 means "not pretrained".
-            "learned": 0 if self.weights == "random" else network.learned,
+            # The run warns if its images are at most half this wide. 0 disables that warning.
+            "learned": 0 if self.weights == "random" else pretraining_size,
         }
 
 
@@ -174,7 +191,9 @@ class HuggingFaceBackbone(PretrainedBackbone):
             return values
         if values.get("weights", "pretrained") != "pretrained":  # "random", or a local file
             return values
-        (spec,) = cls.source  # the description of the model that this class was created for
+        # The subclass for a model name has that model's description in the one-element tuple
+        # `source`. It names the Hub repository and the weights file.
+        (spec,) = cls.source
         try:
             return {**values, "sha256": hub.weights_sha256(spec.repo, spec.file)}
         except hub.HubError as error:
@@ -192,6 +211,7 @@ class HuggingFaceVisionBackbone(HuggingFaceBackbone, PretrainedVisionBackbone):
 
         It is "" for models that earlier releases already normalized correctly.
         """
+        # `legacy_normalization` is the wrong (mean, std) that those releases used, or None.
         return "image processor's normalization" if self.network.legacy_normalization else ""
 
     def without_correction(self) -> HuggingFaceVisionBackbone:
@@ -204,12 +224,15 @@ class HuggingFaceVisionBackbone(HuggingFaceBackbone, PretrainedVisionBackbone):
             return self
         mean, std = spec.legacy_normalization
         legacy = replace(spec, mean=mean, std=std, legacy_normalization=None)
-        component = make_component_class(
+        # A model's description belongs to its class, so the changed description needs a new
+        # subclass. Its instance then gets the settings that were given to this backbone.
+        legacy_class = make_component_class(
             HuggingFaceVisionBackbone, legacy, spec.name, __name__, origin=self.origin
         )
-        return component(**self.model_dump(exclude_unset=True))
+        return legacy_class(**self.model_dump(exclude_unset=True))
 
 
 def _longest_side(problem: Problem) -> int:
     """Return the largest height or width among the training images, in pixels."""
+    # `images` is a sequence of arrays, each of shape (images, height, width, …).
     return max(side for array in problem.dataset.train.images for side in array.shape[1:3])

@@ -1,9 +1,10 @@
 """Expand a sweep's methods, grid and seeds into run configurations, and collect warnings.
 
-A `Point` is a method with one combination of settings. It has a label only if it is a named
-baseline. A case is a named group of overrides. `sweep.config` builds a point's configuration; it
-appends the keys that the method lacks to the list `spare`, or raises an error for them if there is
-no list.
+A `Point` is a method with one combination of settings. `resolve_runs` builds a run for each point
+and seed, and the functions whose names end in `_notes` or `_hint` produce its warnings.
+
+Besides a grid of values, a sweep may compare cases and baselines. A case is a named group of
+settings. A baseline is a point with a label, which is its name; all other points have the label "".
 """
 
 from __future__ import annotations
@@ -40,23 +41,30 @@ def resolve_runs(
     # A base is a method's configuration without grid values. A search needs one for every method.
     base_methods = sweep.methods if is_search else sweep.methods[:1]
     base_points = [Point(method, {}) for method in base_methods]
+    # `sweep.config` raises an error for a key that the method does not have, unless it is given a
+    # list `spare`, to which it then appends such keys. Here they are discarded.
     bases = {point.method: sweep.config(request, point, spare=[]) for point in base_points}
     space = None
-    search_points: list[Point] = []
     if is_search:
         space = Space(bases, sweep.axes)
         space.check()
-        search_points = base_points
-        points = [*points, *search_points]
-    runs, ignored_by, duplicate_notes = _expand(sweep, request, points, only_check=search_points)
+    # The trials of a search create their own runs later, so its bases are only checked for the
+    # keys that they ignore.
+    only_check = base_points if is_search else []
+    all_points = [*points, *only_check]
+    runs, ignored_by, duplicate_notes = _expand(sweep, request, all_points, only_check)
 
+    # These keys were set on the command line, in the sweep's definition, or as axes of its grid.
     user_keys = {*request.overrides, *sweep.overrides, *sweep.axes}
     ignored = sorted(user_keys & ignored_by.keys())
     for key in ignored:
-        if len(ignored_by[key]) == len(points):  # No run has this setting.
-            sweep.config(request, points[-1])  # raises the error that explains why
+        is_ignored_by_all = len(ignored_by[key]) == len(all_points)
+        if is_ignored_by_all:
+            # Without `spare`, this call raises the error that explains why the key does not apply.
+            sweep.config(request, all_points[-1])
 
     base = bases[sweep.methods[0]]
+    # These configurations, which exclude the baselines, should all use the same data.
     compared = list(bases.values()) if is_search else [run for run, label in runs if not label]
     notes = []
     if is_search:
@@ -76,7 +84,8 @@ class _Expansion(NamedTuple):
 
     Attributes:
         runs: The distinct runs, each with its point's label.
-        ignored_by: For each ignored key, one component's or method's name per point that lacks it.
+        ignored_by: For each key that some points ignore, a list with one entry per such point: the
+            name of the component or method that does not have the setting.
         duplicate_notes: Warnings about cases or baselines that are the same run.
     """
 
@@ -88,9 +97,9 @@ class _Expansion(NamedTuple):
 def _expand(
     sweep: SweepSpec, request: Request, points: Sequence[Point], only_check: Sequence[Point]
 ) -> _Expansion:
-    """Build one run per point and seed. If two names give the same run, the first one is kept.
+    """Build one run per point and seed. If two points give the same run, the first one is kept.
 
-    The points in `only_check` get no runs, because the trials of a search choose their own.
+    The points in `only_check` get no runs, but the keys that they ignore are recorded.
     """
     by_run_id: dict[str, tuple[RunConfig, str]] = {}
     ignored_by: dict[str, list[str]] = {}
@@ -104,6 +113,8 @@ def _expand(
             continue
         for seed in counted(request.seeds, "planning", "seeds"):
             run = config.replace({"seed": seed})
+            # The run ID is a hash of the settings. If an earlier point has given the same ID, its
+            # run is the listed one. Otherwise this run is, and the two names below are equal.
             listed_run, listed_label = by_run_id.setdefault(run.run_id, (run, point.label))
             name = point.label or config.case
             listed_name = listed_label or listed_run.case
@@ -121,20 +132,22 @@ def _duplicate_note(name: str, listed_name: str) -> str:
 
 def _ignored_by(config: RunConfig, key: str) -> str:
     """Return the name of the component or method that ignores the setting `key`, for messages."""
-    part = getattr(config, key.partition(".")[0])
-    if part and key not in config.ignored_settings:
-        return part.as_setting
-    return config.method
+    # For the key "merge.epsilon", this is the aggregation rule, or None if the method has none.
+    component = getattr(config, key.partition(".")[0])
+    # `ignored_settings` has the keys that a component accepts but that have no effect in this run.
+    if not component or key in config.ignored_settings:
+        return config.method
+    return component.as_setting  # for example, "merge.name=mean"
 
 
 def _ignored_case_notes(sweep: SweepSpec, base: RunConfig, explicit: Collection[str]) -> list[str]:
     """Return a warning if the sweep defines `cases`, which a hyperparameter search ignores.
 
-    Cases are named groups of settings that a grid compares. Without cases, the list is empty. The
-    warning lists the values that the search uses instead.
+    The warning lists the values that the search uses for the settings that the cases would vary. It
+    leaves out the keys in `explicit`, which the user has set, and is omitted if none remain.
     """
-    cases = sweep.cases_at(base.scale)
-    settings = base.flat()
+    cases = sweep.cases_at(base.scale)  # {case name: {key: value}}
+    settings = base.flat()  # {dotted key: value}
     keys = dict.fromkeys(key for case in cases.values() for key in case if key in settings)
     defaults = ", ".join(f"{key}={settings[key]}" for key in keys if key not in explicit)
     if not defaults:
@@ -148,7 +161,9 @@ def _seed_count_hint(request: Request) -> list[str]:
     The list is empty unless the user typed a single small seed greater than 1.
     """
     first, *further = request.seeds
-    if further or not request.typed or not 1 < first <= MAX_HINTED_SEED:
+    is_from_command_line = request.typed
+    looks_like_count = not further and 1 < first <= MAX_HINTED_SEED
+    if not (is_from_command_line and looks_like_count):
         return []
     return [f"--seeds {first} runs only seed {first}; for {first} seeds use --seeds 0-{first - 1}"]
 
@@ -159,6 +174,8 @@ def _replaced_component_notes(runs: Sequence[tuple[RunConfig, str]]) -> list[str
     This happens when a sweep of several methods replaces a method's local training algorithm
     (`local`) or aggregation rule (`merge`).
     """
+    # A slot is the place of a component in a configuration. This maps (method, slot) to the classes
+    # that the method's runs have there.
     used_classes: dict[tuple[str, str], set[type]] = {}
     for run, label in runs:
         if label:  # A baseline has a name of its own.
@@ -184,8 +201,12 @@ def _replaced_component_notes(runs: Sequence[tuple[RunConfig, str]]) -> list[str
 def _published_component(method: str, slot: str) -> Part | None:
     """Return the component that a method declares. A custom method has those of FedAvg."""
     declared = METHODS.get(method, METHODS["fedavg"]).parts
-    default = Train() if slot == "local" else None
+    default = Train() if slot == "local" else None  # `Train` is ordinary local training.
     return declared.get(slot, default)
+
+
+_DataValues = dict[str, set[object]]
+"""For each `data.*` setting, the values that it takes in the runs of one method."""
 
 
 def _data_mismatch_notes(runs: Sequence[RunConfig], axes: Collection[str]) -> list[str]:
@@ -195,14 +216,11 @@ def _data_mismatch_notes(runs: Sequence[RunConfig], axes: Collection[str]) -> li
     """
     if len({run.method for run in runs}) < 2:
         return []
-    values_by_method: dict[str, dict[str, set[object]]] = {}
-    for run in counted(runs, "comparing data settings"):
-        for key, value in run.flat().items():
-            if key.startswith("data.") and key not in ("data.eval_size", *axes):
-                values_by_method.setdefault(run.method, {}).setdefault(key, set()).add(value)
+    values_by_method = _data_values_by_method(runs, axes)
     if not values_by_method:
         return []
 
+    # Every other method is compared with the first one.
     first, *other_methods = values_by_method
     differing_keys = []
     differing_methods = []
@@ -218,19 +236,38 @@ def _data_mismatch_notes(runs: Sequence[RunConfig], axes: Collection[str]) -> li
     if not differing_keys:
         return []
 
-    def common_values(key: str) -> set[object]:
-        """Return the first method's values, or another's if it has none, as for `data.public`."""
-        for settings in values_by_method.values():
-            values = settings.get(key, {""})
-            if values != {""}:
-                return values
-        return {""}
-
     arguments = []
     for key in dict.fromkeys(differing_keys):
-        texts = sorted(map(str, common_values(key)))
+        texts = sorted(map(str, _suggested_values(values_by_method, key)))
         arguments.append(f"{key}={','.join(texts)}")
     return [
         f"{', '.join(differing_methods)}: not comparable with {first}, which uses different data; "
         f"add {' '.join(arguments)}"
     ]
+
+
+def _data_values_by_method(
+    runs: Sequence[RunConfig], axes: Collection[str]
+) -> dict[str, _DataValues]:
+    """Collect the `data.*` settings of each method, except `data.eval_size` and the swept ones."""
+    values_by_method: dict[str, _DataValues] = {}
+    for run in counted(runs, "comparing data settings"):
+        for key, value in run.flat().items():
+            if key.startswith("data.") and key not in ("data.eval_size", *axes):
+                method_values = values_by_method.setdefault(run.method, {})
+                method_values.setdefault(key, set()).add(value)
+    return values_by_method
+
+
+def _suggested_values(values_by_method: dict[str, _DataValues], key: str) -> set[object]:
+    """Return the values of `key` in the first method that does not leave the setting empty.
+
+    For example, `data.public` is "" in FedAvg, but a method that distils on public data needs a
+    value. Only that method's value suits both.
+    """
+    empty: set[object] = {""}
+    for method_values in values_by_method.values():
+        values = method_values.get(key, empty)
+        if values != empty:
+            return values
+    return empty

@@ -1,13 +1,12 @@
 """Read a folder of tables: training and test files, shards, or one file per client.
 
-A file's roles are the split and the client that its path names, and an `Assignment` has those of
-all files. They come from a `Layout`, the user's pattern such as {client}/{split}.csv, or else are
-guessed. The argument `client` names a column, or a level of the path (`LEVELS`, "1" or "2");
-`label` and `text` name columns too. Each is "" by default, which detects it.
+`read_folder` works in four steps. It finds each file's roles, which are the split and the client
+that its path names. It reads the files and makes their columns agree. If the paths name clients, it
+adds a column of client IDs. Finally, it concatenates the files of each split.
 
-Each split is returned as a `RawSplit`. Its `revision` is the number of the latest fix to the
-readers that changes how these files are read, or 0; it keeps the results of earlier releases from
-being reused.
+The arguments `label`, `text` and `client` are the user's settings `data.label`, `data.text` and
+`data.client`. Each names a column, or is "" if that column is to be detected. `client` may also be
+`NO_CLIENTS`, which reads no column as client IDs.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ class _Shard:
     file: File
     split: str
     client: str
-    rows: pa.Table = None
+    rows: pa.Table = None  # `_read_shards` fills this in.
 
 
 def read_folder(
@@ -63,34 +62,44 @@ def read_folder(
     Raises:
         BadDataError: the role of a file is unclear, or the files have different columns.
     """
+    # The user can state that the paths name the clients in two ways: with a `layout`, which is a
+    # pattern such as {client}/{split}.csv, or by setting `client` to a level of the path.
     level = 0 if layout else _client_level(files, label, text, client)
+    # `roles.entries` has each file with its split, its client and the pattern of its path. They
+    # come from `layout` if there is one, and are guessed otherwise.
     roles = assign_roles(files, "tables", layout, lambda: _guess(files, level))
-    # The user may have stated that the paths name the clients. No column is then read as a client.
-    paths_name_clients = level > 0 or bool(layout and layout.has(CLIENT))
-    client_column = NO_CLIENTS if paths_name_clients else client
+    clients_are_stated = level > 0 or bool(layout and layout.has(CLIENT))
+    client_column = NO_CLIENTS if clients_are_stated else client
 
     # Read the files of the training and test splits, and make their columns agree.
     shards, notes = _read_shards(to_shards(roles), label, text, client_column)
+    # Of the splits "train", "val" and "test", for example, "val" is left out with a note.
     train_name, test_name, unused_note = choose_splits({shard.split for shard in shards})
     shards = [shard for shard in shards if shard.split in (train_name, test_name)]
     _unify_types(shards, label)
+    # The revision is the number of the latest fix to the readers that affects these files, or 0. It
+    # is part of the dataset's hash, so that results from before that fix are not reused.
     revision, class_notes = _align_classes(shards)
     notes += _drop_extra_columns(shards)
 
-    if paths_name_clients:
+    if clients_are_stated:
         client_note = _add_stated_clients(shards)
         client_column = _FROM_NAMES
     else:
-        client_note = _add_guessed_clients(shards, label, client)
-        has_added_clients = client_note.startswith("the file names")
-        # The guessed pattern is reported to the user, so it keeps {client} only if that was used.
-        if not roles.stated and not has_added_clients:
+        has_added_clients, client_note = _add_guessed_clients(shards, label, client)
+        # A guessed pattern is reported to the user. If the paths did not supply the clients after
+        # all, its {client} is replaced by *.
+        is_guessed = not roles.stated
+        if is_guessed and not has_added_clients:
             roles = without_clients(roles)
 
     train, test = _join_shards(shards, train_name, test_name, label, client_column)
-    # Since revision 1, texts without labels (`lacks`) are held out client by client.
-    if client_note and train.lacks and not test:
+    # Unlabelled texts without test files get a test set that is held out from each client's texts.
+    # That is one of the fixes of revision 1. `client_note` is "" unless the paths name clients.
+    is_unlabelled = bool(train.lacks)
+    if client_note and is_unlabelled and not test:
         revision = max(revision, 1)
+    # `join_first` lists the first six notes, and only counts any others.
     train = train.with_notes(client_note, join_first(notes, 6), *class_notes, unused_note)
     read_paths = paths_of(entry.file for entry in roles.entries)
     # `describe` records the files' pattern in the training split.
@@ -98,8 +107,11 @@ def read_folder(
 
 
 def _client_level(files: Sequence[File], label: str, text: str, client: str) -> int:
-    """Return the level of the paths that `client` names, or 0 if it names none."""
-    if client not in LEVELS:
+    """Return the level of the paths that `client` names, or 0 if it names none.
+
+    In north/a.csv, the client is "north" at level 1 and "a" at level 2.
+    """
+    if client not in LEVELS:  # These are "1" and "2".
         return 0
     # The columns of a table without a header are called 1, 2, … and take precedence.
     first_table, _ = table_files.read_table(files[0].path, label, text)
@@ -107,14 +119,18 @@ def _client_level(files: Sequence[File], label: str, text: str, client: str) -> 
 
 
 def _align_classes(shards: Sequence[_Shard]) -> tuple[int, list[str]]:
-    """Number the classes alike in all files, in place; return the files' revision and notes."""
+    """Give each class the same integer label in all files, in place.
+
+    Return the files' revision, and notes for the user.
+    """
+    # A Hugging Face file stores the names of its integer labels, whose order may differ by file.
     tables, _, notes = columns.align_class_columns(
         [shard.rows for shard in shards],
         [columns.stored_class_names(shard.rows) for shard in shards],
     )
     revision = max(parsing.FileFormat.of(rows).revision for rows in tables)
     for shard, rows in zip(shards, tables, strict=True):
-        if rows is not shard.rows:  # Its classes were renumbered.
+        if rows is not shard.rows:  # Its classes were renumbered, which is a fix of revision 1.
             revision = max(revision, 1)
         shard.rows = rows
     return revision, notes
@@ -132,19 +148,19 @@ def _join_shards(
 
 
 def _guess(files: Sequence[File], level: int) -> Assignment:
-    """Guess the tables' roles. With a `level`, that folder or name is the client."""
+    """Guess the tables' roles. With a `level` above 0, only that level of a path is the client."""
+    # This guess takes every part of a path that is not a split as the client: north/a.csv gets the
+    # client "north/a" and the pattern {client}/{client}.csv.
     guess = guess_tables(files)
     if not level:
         return guess
-    entries = []
-    for entry in guess.entries:
-        # At level 2, the guess "north/a" with the pattern {client}/{client}.csv becomes "a" with
-        # */{client}.csv. A path with too few levels gives the client "".
-        client = "".join(entry.client.split("/")[level - 1 : level])
-        without_upper_levels = entry.pattern.replace(CLIENT, "*", level - 1)
-        before, field, after = without_upper_levels.partition(CLIENT)
-        pattern = before + field + after.replace(CLIENT, "*")
-        entries.append(entry._replace(client=client, pattern=pattern))
+    entries = [
+        entry._replace(
+            client=_name_at_level(entry.client, level),
+            pattern=_pattern_at_level(entry.pattern, level),
+        )
+        for entry in guess.entries
+    ]
     clients = {entry.client for entry in entries if entry.split in TRAINS}
     if len(clients) < 2 or "" in clients:
         raise LayoutError(
@@ -152,6 +168,22 @@ def _guess(files: Sequence[File], level: int) -> Assignment:
             "setting"
         )
     return replace(guess, entries=entries)
+
+
+def _name_at_level(path: str, level: int) -> str:
+    """Return "north" for the path "north/a" at level 1, "a" at level 2, and "" at deeper levels."""
+    names = path.split("/")
+    return names[level - 1] if level <= len(names) else ""
+
+
+def _pattern_at_level(pattern: str, level: int) -> str:
+    """Keep the {client} at `level` in a pattern, and replace every other one by *.
+
+    At level 2, for example, {client}/{client}.csv becomes */{client}.csv.
+    """
+    without_upper_levels = pattern.replace(CLIENT, "*", level - 1)
+    before, kept, after = without_upper_levels.partition(CLIENT)
+    return before + kept + after.replace(CLIENT, "*")
 
 
 def to_shards(roles: Assignment) -> list[_Shard]:
@@ -170,25 +202,28 @@ def _read_shards(
 ) -> tuple[list[_Shard], list[str]]:
     """Read each table file; return the loaded files and warnings about how they were read.
 
-    Unusable test files are skipped with a warning.
+    The training files must come first. Unusable test files are skipped with a warning.
     """
     usable = list[_Shard]()
     notes = []
     training_has_labels = True
-    spellings: dict[str, str] = {}
+    spellings: dict[str, str] = {}  # the first spelling of each column name, by its `name_key`
     for shard in shards:
         name = shard.file.name
         is_training = shard.split in TRAINS
         try:
             rows, file_notes = table_files.read_table(shard.file.path, label, text, client)
-            columns.check_client(rows.column_names, client if is_training else "")
-            # For a table of texts without labels, this is an error message, and otherwise "".
-            _, _, no_labels_error = columns.find_optional_label(rows, label, client)
-            if no_labels_error and not is_training:
-                # A test file may lack labels only if the training files, which come first, do too.
+            if is_training:  # Only a training file must have the column that `client` names.
+                columns.check_client(rows.column_names, client)
+            # A table needs labels unless it holds texts. For texts without labels, this call
+            # returns an error message instead of raising it. With labels, the message is "".
+            _, _, no_labels_message = columns.find_optional_label(rows, label, client)
+            has_labels = not no_labels_message
+            if not is_training and not has_labels:
+                # A test file may lack labels only if the training files do too.
                 if training_has_labels:
-                    raise BadDataError(no_labels_error)
-                _check_has_columns(rows, usable[0].rows, client)
+                    raise BadDataError(no_labels_message)
+                _check_has_columns(test=rows, train=usable[0].rows, client=client)
         except BadDataError as error:
             if is_training:
                 raise BadDataError(f"{name}: {error}") from None
@@ -196,8 +231,9 @@ def _read_shards(
             notes.append(f"{name} is ignored: {str(error).partition(';')[0]}")
             continue
         if is_training:
-            training_has_labels = not no_labels_error
-        # Columns whose names differ only in case or spacing get the first file's spelling.
+            training_has_labels = has_labels
+        # Columns whose names differ only in case or spacing get the first file's spelling, unless
+        # two columns of this file would then have the same name.
         names = [spellings.setdefault(name_key(column), column) for column in rows.column_names]
         if len(set(names)) == len(names):
             rows = rows.rename_columns(names).replace_schema_metadata(rows.schema.metadata)
@@ -206,15 +242,21 @@ def _read_shards(
     return usable, notes
 
 
+def _without_index(rows: pa.Table) -> pa.Table:
+    """Return a table without the columns in which pandas has stored its row index."""
+    return columns.select_features(rows).columns
+
+
 def _check_has_columns(test: pa.Table, train: pa.Table, client: str) -> None:
     """Raise `BadDataError` if a test table lacks columns of the training table.
 
-    This detects test files without labels, such as GLUE's. Test tables without the client ID column
-    are always accepted.
+    If no label column was recognized in either table, a missing column may hold the labels, as in
+    GLUE's test files. A test table that lacks the client ID column is accepted, even if it lacks
+    other columns too.
     """
     present = set(map(name_key, test.column_names))
-    names = columns.select_features(train).columns.column_names
-    missing = [name for name in names if name_key(name) not in present]
+    missing = [name for name in _without_index(train).column_names if name_key(name) not in present]
+    # `client_keys` has the names that the client ID column may have.
     if missing and columns.find_column(missing, client_keys(client)) is None:
         raise BadDataError(
             f"the test table lacks column {join_first(missing)}, which the training table has; use "
@@ -240,7 +282,8 @@ def _unify_types(shards: Sequence[_Shard], label: str) -> None:
             if field.name in textual and field.type not in (*strings, pa.null())
         ]
         if to_reread and delimited.file_extension(shard.file.path) in table_files.DELIMITED:
-            cells = delimited.read_cells(shard.file.path, label)[0]
+            # `cells` is the same table, with every cell as a string.
+            cells, _, _ = delimited.read_cells(shard.file.path, label)
             for index, name in to_reread:
                 shard.rows = shard.rows.set_column(index, name, cells[index])
 
@@ -248,51 +291,63 @@ def _unify_types(shards: Sequence[_Shard], label: str) -> None:
 def _drop_extra_columns(shards: Sequence[_Shard]) -> list[str]:
     """Remove the columns that only a few training files have, in place; return a warning each."""
     training = [shard for shard in shards if shard.split in TRAINS]
-    tables = {shard.file.name: columns.select_features(shard.rows).columns for shard in training}
-    extra = extra_columns(tables)
+    tables = {shard.file.name: _without_index(shard.rows) for shard in training}
+    extra = extra_columns(tables)  # {column name: warning}
     for shard in shards:
         shard.rows = shard.rows.drop_columns([n for n in extra if n in shard.rows.column_names])
     return list(extra.values())
 
 
 def _add_stated_clients(shards: Sequence[_Shard]) -> str:
-    """Add each file's client as a column, in place; a shared test set gets none."""
+    """Add each file's client as a column, in place, and return a message for the user.
+
+    A file whose path names no client, such as a shared test set, gets no such column.
+    """
     import pyarrow as pa
 
     owned = [shard for shard in shards if shard.client]
     names = [shard.client for shard in owned]
+    # `client_ids` converts the names to integers if all of them are, so that 2 sorts before 10.
     for shard, name in zip(owned, client_ids(names).tolist(), strict=True):
         shard.rows = shard.rows.append_column(_FROM_NAMES, pa.repeat(name, len(shard.rows)))
     clients = sorted({shard.client for shard in owned if shard.split in TRAINS})
+    # An `Info` is a string that is printed as information, not as a warning.
     return Info(f"the file names define {len(clients):,} clients: {join_first(clients, 4)}")
 
 
-def _add_guessed_clients(shards: Sequence[_Shard], label: str, client: str) -> str:
+def _add_guessed_clients(shards: Sequence[_Shard], label: str, client: str) -> tuple[bool, str]:
     """Add a client ID column, derived from the file path, to each table in a dataset folder.
 
     Nothing is added if the tables already have client IDs or the paths name fewer than two clients.
-    Return a message for the user about where the IDs came from, or "".
+    Return whether the column was added, and a message about where the IDs came from, or "".
     """
     import pyarrow as pa
 
     clients = sorted({shard.client for shard in shards if shard.split in TRAINS})
     if len(clients) < 2 or client == NO_CLIENTS:
-        return ""
-    # The second result of `find_optional_label` is the table's client column, if it has one.
-    if column := columns.find_optional_label(shards[0].rows, label, client)[1]:
-        return Info(f"the clients come from column {column}, not from the file names")
+        return False, ""
+    if column := _client_column(shards[0].rows, label, client):
+        return False, Info(f"the clients come from column {column}, not from the file names")
     # The new column must not take the name of the label column.
     name = "client_id" if name_key(label) == "client" else "client"
     for shard in shards:
-        if column := columns.find_optional_label(shard.rows, label)[1]:
+        if column := _client_column(shard.rows, label, client=""):
             raise BadDataError(
                 f"{shard.file.name} has the client column {column} but {shards[0].file.name} does "
                 "not; use the same columns in every file"
             )
-        shard.rows = shard.rows.append_column(name, pa.repeat(shard.client or ".", len(shard.rows)))
+        client_id = shard.client or "."  # "." stands for a path that names no client.
+        shard.rows = shard.rows.append_column(name, pa.repeat(client_id, len(shard.rows)))
     testing = [shard.file.name for shard in shards if shard.split in TESTS]
     suffix = f"; the test set is {join_first(testing)}" if testing else ""
-    return Info(f"the file names define {len(clients):,} clients: {join_first(clients, 4)}{suffix}")
+    note = f"the file names define {len(clients):,} clients: {join_first(clients, 4)}{suffix}"
+    return True, Info(note)
+
+
+def _client_column(rows: pa.Table, label: str, client: str) -> str | None:
+    """Return the name of a table's client ID column, or None if it has none."""
+    _, column, _ = columns.find_optional_label(rows, label, client)
+    return column
 
 
 def _concatenate(shards: Sequence[_Shard]) -> pa.Table:
@@ -300,9 +355,9 @@ def _concatenate(shards: Sequence[_Shard]) -> pa.Table:
     import pyarrow as pa
 
     first = shards[0]
-    expected = set(columns.select_features(first.rows).columns.column_names)
+    expected = set(_without_index(first.rows).column_names)
     for shard in shards[1:]:
-        found = set(columns.select_features(shard.rows).columns.column_names)
+        found = set(_without_index(shard.rows).column_names)
         # An unnamed column is a row index, which only some files may have and is never a feature.
         if different := (found ^ expected) - {""}:
             raise BadDataError(

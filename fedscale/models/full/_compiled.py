@@ -3,10 +3,10 @@
 PyTorch caches compiled code by the model's structure and the batch shape, so a worker reuses it for
 other seeds, learning rates and optimizers. Smaller last batches run without compilation.
 
-`learner` is the `Stacked` object that trains many clients' copies of a model, and its `network`
-holds the shared module. `CompiledPasses` inherits the training step from `DirectPasses`, which
-trains without vmap, and replaces only the forward pass. `keys` has the client's dropout seed, or is
-empty for a model without dropout.
+`CompiledPasses` inherits the training step from `DirectPasses`, which trains without vmap, and
+replaces only the forward pass. It runs the model through the wrapper `_Compiled`, which calls the
+compiled function `_call`. Dropout noise is drawn beforehand and passed in (`_DrawnDropout`), so
+that compiled and uncompiled passes use the same masks.
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ class _DrawnDropout(ClientDropout):
     """
 
     def __init__(self, noise: list[Tensor]) -> None:
+        # `ClientDropout` is a context that replaces PyTorch's dropout functions, and gets the
+        # random numbers of each call from `_noise`. It needs no seeds (`keys`) here.
         super().__init__(keys=(), place=None)
         self.noise = list(noise)
 
@@ -56,6 +58,7 @@ def _call(
 
 @cache
 def _compiled_call() -> Callable[..., Any]:
+    """Return the compiled version of `_call`, which all models of a process share."""
     config = torch.compiler.config
     if hasattr(config, "recompile_limit"):
         config.recompile_limit = max(config.recompile_limit, MAX_VARIANTS)
@@ -79,9 +82,12 @@ class CompiledPasses(DirectPasses):
     """Computes the gradients of batches of `batch_size` samples with compiled kernels."""
 
     def __init__(self, learner: Any, batch_size: int) -> None:
-        super().__init__(learner, together=False)
+        # The learner is the object that trains all clients' copies of a model. The base class keeps
+        # it as `learner`, and its `network`, which holds the module that all clients share.
+        super().__init__(learner, together=False)  # Each forward pass has a single client.
         self.batch_size = batch_size
         self.wrapper = _Compiled(self.network.module)
+        # The shape of the noise in each dropout call of a forward pass, once it has been observed
         self.dropout_shapes: list[tuple[int, ...]] | None = None
 
     def _logits(
@@ -89,49 +95,62 @@ class CompiledPasses(DirectPasses):
     ) -> tuple[Tensor, list[Factors]]:
         """Return one client's logits for the batch `x`, and an empty list.
 
-        In `DirectPasses`, that list names the layers whose weight gradients are computed without
-        autograd. There are none here.
+        `keys` has the client's dropout seed, or is empty for a model without dropout. In
+        `DirectPasses`, the second result lists the layers whose weight gradients are computed
+        without autograd. There are none here.
         """
         # This context seeds the dropout masks with `keys`. `place` is only needed under vmap.
         dropout = ClientDropout(keys, place=None)
-        if len(x) != self.batch_size:  # Another shape would have to be compiled again.
+        if len(x) != self.batch_size:  # Another shape would be compiled again, so it runs eagerly.
             with dropout if keys else nullcontext():
+                # `network.call` runs the shared module with this client's parameters and buffers.
                 return self.network.call(params, buffers, x).logits, []
+
         if keys and self.dropout_shapes is None:
-            # One uncompiled pass shows which random numbers the model needs.
-            trial = ClientDropout(keys, place=None)
-            with trial, torch.no_grad():
-                scratch_buffers = {path: value.clone() for path, value in buffers.items()}
-                self.network.call(params, scratch_buffers, x)
-            self.dropout_shapes = trial.shapes
+            self.dropout_shapes = self._observe_dropout_shapes(params, buffers, x, keys)
         shapes = self.dropout_shapes or []
         # Draw the numbers that `dropout` would draw during an uncompiled pass, in the same order.
         self.wrapper.noise = [dropout._noise(shape, x.device) for shape in shapes]
+        # With `wrapper`, the module is called through `_Compiled.forward`.
         return self.network.call(params, buffers, x, wrapper=self.wrapper).logits, []
+
+    def _observe_dropout_shapes(
+        self, params: dict[str, Tensor], buffers: dict[str, Tensor], x: Tensor, keys: list[int]
+    ) -> list[tuple[int, ...]]:
+        """Run one uncompiled pass, and return the shape of the noise in each dropout call."""
+        dropout = ClientDropout(keys, place=None)
+        with dropout, torch.no_grad():
+            # The pass must not update the client's buffers, such as BatchNorm's statistics.
+            scratch_buffers = {path: value.clone() for path, value in buffers.items()}
+            self.network.call(params, scratch_buffers, x)
+        return dropout.shapes
 
     def obstacle(self) -> str:
         """Compile the model in a trial step, and return why it cannot be used, or "" if it can."""
         learner = self.learner
         network = self.network
-        # `_direct` is the learner's uncompiled `DirectPasses`, if it has any. With `together`, they
-        # run several clients in one forward pass.
-        if learner._direct and learner._direct.together:
+        # The learner's uncompiled `DirectPasses` may run several clients in one forward pass. They
+        # do so (`together`) only for a model of linear layers on a CPU.
+        uncompiled = learner._direct
+        if uncompiled and uncompiled.together:
             return "a model of linear layers trains faster on a CPU without it"
-        has_lora = bool(network.low)
+        has_lora = bool(network.low)  # `low` lists the weights that have low-rank adapters.
         trains_on_cached_features = bool(network.deep)
         if has_lora or trains_on_cached_features:
             return f"backbone.train={network.train} does not support it"
         log.warning("compile=true: preparing the compiled model; the first time can take minutes")
-        # The probe supplies dummy clients with the initial weights, and dummy labels. The trial
-        # uses its first client, with an arbitrary dropout seed (`DRAWS`).
-        probe = ModelProbe(learner, learner.examples, learner.examples)
+        # The probe supplies two dummy clients with the initial weights, and dummy labels. It takes
+        # example samples before and after preprocessing, but only counts the latter.
+        probe = ModelProbe(learner, cached=learner.examples, x=learner.examples)
+        # The trial uses the first dummy client. The entry `DRAWS` is an arbitrary dropout seed.
         payload = probe.payload.at(slice(1)) | {DRAWS: torch.tensor([1])}
         # The learner's few example samples are repeated to fill a batch.
         rows = torch.arange(self.batch_size, device=learner.device) % len(learner.examples)
         inputs = learner.examples[rows]
         labels = probe._trial_labels()[rows]
         try:
-            # Without `totals`, the gradients are computed and then discarded.
+            # `add_gradients` adds the gradients, times `scales`, to the tensors in `totals`. Both
+            # are empty here, so the gradients are computed and then discarded.
             self.add_gradients(
                 totals={},
                 scales={},
@@ -142,5 +161,6 @@ class CompiledPasses(DirectPasses):
                 chunk=self.batch_size,
             )
         except Exception as error:  # The compiler raises many kinds of errors.
+            # PyTorch wraps the error of a compiler backend, and keeps it as `inner_exception`.
             return _first_sentence(getattr(error, "inner_exception", error))
         return ""
