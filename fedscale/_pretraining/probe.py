@@ -5,10 +5,8 @@ the accuracy with and without prompts on the `offline` and `scenes` datasets:
 
     python -m fedscale._pretraining.probe
 
-Both datasets are bundled. A dataset consists of one or more source datasets, called domains; its
-`images` have one array per domain. `nano` and `skills` are the two small bundled ViTs.
-`FastPrompted` runs a frozen ViT: `tokens` embeds images, and `features` returns their CLS features
-under given prompts.
+Both datasets are bundled, as are the two small ViTs `nano` and `skills`. A dataset consists of one
+or more source datasets, which are called domains.
 """
 
 from __future__ import annotations
@@ -85,14 +83,16 @@ def probe(
     for number, domain in enumerate(data.domains):
         if domains and domain not in domains:
             continue
+        # A split has one array of `images` per domain, but a single array of `labels`. Its
+        # `domains` give the number of each label's domain.
         fit_y = data.train.labels[data.train.domains == number]
         test_y = data.test.labels[data.test.domains == number]
         accuracy: dict[str, float] = {}
         strength: dict[str, float] = {}
-        for key, model in models.items():
+        for model_name, model in models.items():
             fit_x = features(name, model, data.train.images[number])
             test_x = features(name, model, data.test.images[number])
-            accuracy[key], strength[key] = linear_probe(fit_x, fit_y, test_x, test_y)
+            accuracy[model_name], strength[model_name] = linear_probe(fit_x, fit_y, test_x, test_y)
         rows.append(ProbeResult(domain, len(fit_y), len(test_y), accuracy, strength))
     return rows
 
@@ -103,7 +103,9 @@ def features(name: str, model: BundledViT, images: np.ndarray) -> np.ndarray:
 
     The images are resized and normalized as for the backbone called `name`.
     """
-    tokens = FastPrompted(model, FROZEN_BACKBONES[name]().spec).tokens(images)
+    spec = FROZEN_BACKBONES[name]().spec  # It includes the input size and the normalization.
+    # `FastPrompted` runs a frozen ViT. Its `tokens` embeds images as (N, tokens, width), CLS first.
+    tokens = FastPrompted(model, spec).tokens(images)
     batches = [model.norm(model.blocks(x))[:, 0].clone() for x in tokens.split(512)]
     return torch.cat(batches).numpy()
 
@@ -169,7 +171,8 @@ def tune_prompts(
         seed: seeds the prompt initialization and the batch order.
         first: initial prompts (count, d); None initializes them randomly.
     """
-    # The initial tensors have one row per client. Here, client 0 is the only one.
+    # `initial` returns a dict with random prompts, a zero head weight and a zero head bias, in that
+    # order. Each tensor has one row per client, and client 0 is the only one here.
     start = PromptLearner(model).initial(
         [0], count=count, patch=model.spec.patch, num_classes=data.num_classes, seed=seed
     )
@@ -198,17 +201,20 @@ def tune_prompts(
             scheduler.step()
     x = _features_without_gradients(model, _tokens(model, data.test), prompts)
     hits = (F.linear(x, weight, bias).argmax(1).numpy() == data.test.labels).astype(float)
-    per_domain = np.bincount(data.test.domains, hits) / np.bincount(data.test.domains)
+    hits_per_domain = np.bincount(data.test.domains, weights=hits)
+    per_domain = hits_per_domain / np.bincount(data.test.domains)
     return np.array([hits.mean(), *per_domain])
 
 
 def _tokens(model: FastPrompted, split: catalogue.Split) -> Tensor:
+    """Embed the images of all domains of a split, in the order of its labels."""
     return torch.cat([model.tokens(images) for images in split.images])
 
 
 def _prompted_features(model: FastPrompted, tokens: Tensor, prompts: Tensor) -> Tensor:
-    # All images belong to one client, and so get the same prompts.
-    return model.features(tokens, prompts[None], [len(tokens)])
+    """Return the CLS features (N, width) of embedded images, given `prompts` (count, width)."""
+    # `features` takes each client's prompts and number of images. One client has all images here.
+    return model.features(tokens, prompts[None], counts=[len(tokens)])
 
 
 @torch.no_grad()
@@ -233,6 +239,16 @@ class Gain:
     prompted: np.ndarray
 
 
+@dataclass(frozen=True)
+class _Job:
+    """One call of `tune_prompts`, for the dataset and the model with these names."""
+
+    data: str
+    model: str
+    has_prompts: bool
+    seed: int = 0
+
+
 def measure_gains(
     models: Mapping[str, BundledViT],
     datasets: Mapping[str, catalogue.Dataset],
@@ -242,25 +258,34 @@ def measure_gains(
     seeds: int = 3,
     threads: int = 2,
 ) -> list[Gain]:
-    """Evaluate each backbone on each dataset, with and without prompts."""
+    """Evaluate each backbone on each dataset, with and without prompts.
 
+    The head alone is trained once. The head with `count` prompts is trained once for each of the
+    seeds 0, …, `seeds` − 1. These jobs share a pool of `threads` threads.
+    """
     precision = "bfloat16" if has_native_bfloat16() else "float32"
 
-    def measure(job: tuple[str, str, int | None]) -> np.ndarray:
-        data, model, seed = job
-        backbone = FastPrompted(models[model], Nano().spec, precision=precision)
-        if seed is None:  # the head alone, whose epochs are cheap
-            return tune_prompts(backbone, datasets[data], 0, epochs=10 * epochs)
-        return tune_prompts(backbone, datasets[data], count, epochs=epochs, seed=seed)
+    def measure(job: _Job) -> np.ndarray:
+        # All models have the architecture and preprocessing of `nano`, which its `spec` describes.
+        backbone = FastPrompted(models[job.model], Nano().spec, precision=precision)
+        data = datasets[job.data]
+        if job.has_prompts:
+            return tune_prompts(backbone, data, count, epochs=epochs, seed=job.seed)
+        # Without prompts, the features are cached, so many more epochs are affordable.
+        return tune_prompts(backbone, data, count=0, epochs=10 * epochs)
 
     pairs = [(data, model) for data in datasets for model in models]
-    jobs = [(data, model, seed) for data, model in pairs for seed in (None, *range(seeds))]
+    jobs = []
+    for data, model in pairs:
+        jobs.append(_Job(data, model, has_prompts=False))
+        jobs += [_Job(data, model, has_prompts=True, seed=seed) for seed in range(seeds)]
     with ThreadPoolExecutor(threads, initializer=torch.set_num_threads, initargs=(1,)) as pool:
         accuracies = dict(zip(jobs, pool.map(measure, jobs), strict=True))
     gains = []
     for data, model in pairs:
-        prompted = np.stack([accuracies[data, model, seed] for seed in range(seeds)])
-        gains.append(Gain(data, model, head=accuracies[data, model, None], prompted=prompted))
+        head = accuracies[_Job(data, model, has_prompts=False)]
+        prompted = [accuracies[_Job(data, model, has_prompts=True, seed=s)] for s in range(seeds)]
+        gains.append(Gain(data, model, head=head, prompted=np.stack(prompted)))
     return gains
 
 

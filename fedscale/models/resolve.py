@@ -1,10 +1,7 @@
 """Maps values of `backbone` and `backbone.name` to component classes.
 
-Importing this module registers the mapping with `Backbone.class_for`.
-
 A component class is a Pydantic model that holds the `backbone.*` settings. Each pretrained model
-gets its own class, which `make_component_class(base, source, name, module)` creates on demand; the
-`source` is the model's name or its description.
+and each model of the user's gets its own class, which is created on demand.
 """
 
 from __future__ import annotations
@@ -34,18 +31,23 @@ def resolve_name(name: str) -> type[Backbone] | None:
     from fedscale.models import named
     from fedscale.models.language.component import Language
 
-    # `installed` keeps the class's code from being hashed into run IDs.
+    # `make_component_class` returns a new subclass of its first argument. The subclass stores
+    # `source`, from which it later builds the model. Its `origin` gives the name that results show,
+    # and `installed=True` keeps the class's code from being hashed into run IDs.
     origin = Origin(name, installed=True)
+    module = named.__name__
     if name.startswith(registry.TIMM_PREFIX):
         return make_component_class(
-            named.PretrainedVisionBackbone, name, name, named.__name__, origin=origin
+            named.PretrainedVisionBackbone, source=name, name=name, module=module, origin=origin
         )
+    # A Hugging Face model may be for images or for text. Its `spec`, which describes how to build
+    # it, tells which.
     try:
         spec = registry.find(name)
     except UnknownModelError as error:
         raise ConfigError(str(error)) from None
     base = named.HuggingFaceVisionBackbone if isinstance(spec, VisionModelSpec) else Language
-    return make_component_class(base, spec, name, named.__name__, origin=origin)
+    return make_component_class(base, source=spec, name=name, module=module, origin=origin)
 
 
 def _resolve(value: Any) -> type[Backbone] | None:
@@ -53,4 +55,5 @@ def _resolve(value: Any) -> type[Backbone] | None:
     return resolve_name(value) if isinstance(value, str) else custom.backbone_class_for(value)
 
 
+# `Backbone.class_for` tries the functions in this list for any value that is not a built-in name.
 RESOLVERS.append(_resolve)

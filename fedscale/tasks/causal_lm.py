@@ -1,8 +1,8 @@
 """Causal language modelling: `task.name=causal_lm`.
 
-`data` is the run's `Dataset`. Its splits store samples of any kind in `images`, with one array per
-source dataset. Here, `images[0]` holds the token IDs, with one sequence per row and negative values
-as padding.
+A sample is a sequence of token IDs, and its labels are the same tokens shifted by one position.
+For a batch of B sequences of T tokens and a vocabulary of size V, the `labels` have the shape
+(B, T − 1), and the model's `outputs` are flat logits of shape (B, (T − 1)·V).
 """
 
 from __future__ import annotations
@@ -19,7 +19,11 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 TOKEN_FLAG = 1 << 32
-"""Added to a token ID to mark a prompt token without loss, or an encoder's second segment."""
+"""An offset, larger than any token ID, that is added to a stored token to mark it.
+
+In this task, the marked tokens belong to a prompt, which the model reads but is not trained to
+predict. Text classification uses the same mark for the second text of a sentence pair.
+"""
 
 
 class Tokens(Task):
@@ -29,10 +33,11 @@ class Tokens(Task):
     Padding and flagged prompt tokens are ignored. Both metrics are means over tokens.
     """
 
-    # The name under which results store `task.name=causal_lm`
+    # Users select this task as `causal_lm`, but stored configurations call it "tokens".
     key: ClassVar[str] = "tokens"
 
-    # The names of the metrics in the results; "right_tokens" is the token accuracy.
+    # This fixed setting lists the task's metrics, separated by a space. The first, "right_tokens",
+    # is the token accuracy from `scores`. The second comes from `extra_measures`.
     measures: Literal["right_tokens perplexity"] = "right_tokens perplexity"
 
     def check(self, run: RunSettings) -> None:
@@ -43,7 +48,8 @@ class Tokens(Task):
                 f"{self.as_setting}: {run.backbone.as_setting} does not take text as input; use "
                 "backbone.name=lstm, or hf:OWNER/NAME with a causal language model"
             )
-        # The head is the output layer; `from_statistics` means that it is fitted in closed form.
+        # The head is the output layer. `from_statistics` means that it is fitted in closed form,
+        # and `normalise` that its input features are normalized.
         if run.head.from_statistics or run.head.normalise:
             raise ValueError(
                 f"{run.head.as_setting}: this head supports classification only; for next-token "
@@ -56,18 +62,23 @@ class Tokens(Task):
             )
 
     def _accepts_labels(self, kind: str) -> bool:
-        return kind in ("classes", "numbers")  # Labels only determine the partition.
+        # The dataset's own labels, such as a text's topic, only serve to partition it.
+        return kind in ("classes", "numbers")
 
     def outputs(self, data: Any) -> int:
         """Return the number of logits per sequence: (sequence length − 1) × vocabulary size."""
-        return (data.train.images[0].shape[1] - 1) * data.vocabulary
+        # Despite its name, `images[0]` holds the token IDs, with one sequence per row.
+        sequence_length = data.train.images[0].shape[1]
+        return (sequence_length - 1) * data.vocabulary
 
     def targets(self, split: Any, data: Any) -> np.ndarray:
         """Return each sequence's next-token targets, with `NO_LABEL` for prompts and padding."""
         # Splits can share one array, in which `rows` then selects each split's samples.
         tokens = split.images[0] if split.rows is None else split.images[0][split.rows]
         targets = tokens[:, 1:]
-        return np.where((targets < 0) | (targets >= TOKEN_FLAG), NO_LABEL, targets)
+        is_padding = targets < 0
+        is_prompt = targets >= TOKEN_FLAG
+        return np.where(is_padding | is_prompt, NO_LABEL, targets)
 
     def targets_per_sample(self, labels: Tensor) -> Tensor:
         """Return the number of predicted tokens of each sequence."""
@@ -85,6 +96,8 @@ class Tokens(Task):
 
     def padded(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return the per-sequence losses, which already ignore padding."""
+        # Training calls this method for batches that are filled up with dummy samples, whose loss
+        # must be 0. All labels of such a sample are `NO_LABEL`, so `losses` already returns 0.
         return self.losses(outputs, labels)
 
     def scores(self, outputs: Tensor, labels: Tensor) -> Tensor:
@@ -96,6 +109,7 @@ class Tokens(Task):
         self, scores: np.ndarray, losses: np.ndarray, data: Any
     ) -> dict[str, np.ndarray]:
         """Return the perplexity."""
+        # `losses` has each client's mean cross-entropy per test token.
         return {"perplexity": np.exp(losses)}
 
 

@@ -1,19 +1,17 @@
 """Decide from a model's code whether the fast paths compute the same as its plain module.
 
-The `forward` methods are interpreted with stand-ins for `self`, for global names and for tensors.
-A stand-in allows only the operations in `_operations`. It reveals neither the values of a tensor
-nor the batch size, so the interpretation covers every batch. Anything else makes the model unknown.
-
 The plain path runs one client at a time on an ordinary module. The fast paths batch clients and may
 split or pad their batches, which is right only for a stateless model that treats its samples
 separately. For example, `self.fc(x.view(x.size(0), -1))` is accepted. `x - x.mean(0)` mixes samples
 and `if x.sum(1) > 0` reads values, so both raise an `UnknownModelError`.
 
-`inspect_model` is the entry point. `_Tracer.interpret` runs a copy of a Python function whose
-globals are stand-ins, and the stand-ins report each layer call to `_Tracer.call_method` and each
-tensor operation to `_Tracer.call_function`. These look up the operation's rule in `known.LAYERS` or
-`known.FUNCTIONS`. A rule takes the real arguments and returns whether the call is allowed. If it
-is, the operation runs on the real tensors, which gives the shape of its result.
+`inspect_model` runs the model's `forward` methods with stand-ins for `self` (`_Layer`), for tensors
+(`_Value`) and for global names. The stand-ins reveal neither the values of a tensor nor the batch
+size, so what holds for one batch holds for every batch.
+
+The stand-ins pass each layer call and tensor operation to a `_Tracer`, which looks up its rule in
+`known.LAYERS` or `known.FUNCTIONS`. A rule takes the real arguments and returns whether the call is
+allowed. If it is, the operation runs on the real tensors, which gives the shape of its result.
 """
 
 from __future__ import annotations
@@ -43,7 +41,7 @@ _CONSTANTS = type(None), type(...), bool, int, float, str, slice, range
 _OPTIONS = torch.dtype, torch.device, torch.memory_format
 """The model's code gets values of these types and of `_CONSTANTS` as they are."""
 _BUILTINS = range, zip, enumerate, reversed, list, tuple, dict, int, float, sum, min, max, getattr
-"""The built-in functions that it may call, besides the tracer's versions of `len` and `super`."""
+"""The built-in functions that the model's code may call, besides `len` and `super`."""
 _CONTAINERS = nn.Sequential, nn.ModuleList, nn.ModuleDict, nn.ParameterList, nn.ParameterDict
 _HARMLESS = {"forward", "extra_repr", "__init__", "__repr__"}
 """The methods of a PyTorch layer that a subclass may override."""
@@ -87,10 +85,11 @@ def inspect_model(network: Network, module: nn.Module, inputs: Any) -> Findings:
     # The real layers only supply shapes, so they stay in eval mode. The model's code reads
     # `self.training` from the stand-ins.
     network.set_mode(training=False, batch=batch_size)
-    # The paths of the parameters that clients train, and of the weights with LoRA adapters.
+    # `entries` has the paths of the parameters that clients train, such as "fc.weight", and `low`
+    # those of the weights with LoRA adapters. Both kinds count as trained.
     paths = *network.entries.values(), *network.low
     trained = {id(network.module.get_parameter(path)): path for path in paths}
-    head = network._head_module if network.head else None
+    head = network._head_module if network.head else None  # the output layer
     # If only the head is trained, the model never leaves eval mode.
     modes = [False] if network.train == "head" else [False, True]
     for training in modes:
@@ -98,8 +97,10 @@ def inspect_model(network: Network, module: nn.Module, inputs: Any) -> Findings:
         prediction = _trace_prediction(tracer, module, inputs, network.shape)
         head_outputs = [output for layer, output in tracer.calls if layer is head]
         is_head_output = len(head_outputs) == 1 and head_outputs[0] is prediction
+        # `_modified` means that an in-place operation has changed the head's output afterwards.
         findings.ends_with_head = is_head_output and not prediction._modified
-    # `prediction` is that of the last mode: training, unless only the head is trained.
+    # `prediction` is now that of the last mode, which is the one in which clients train. Its
+    # `_sources` are the IDs of the trained parameters that would get a gradient from it.
     unused = [path for weight_id, path in trained.items() if weight_id not in prediction._sources]
     if unused:
         raise UnknownModelError(f"the prediction does not use {min(unused)}")
@@ -109,13 +110,18 @@ def inspect_model(network: Network, module: nn.Module, inputs: Any) -> Findings:
 def _trace_prediction(
     tracer: _Tracer, module: nn.Module, inputs: Any, shape: tuple[int, ...]
 ) -> _Value:
-    """Interpret one forward pass, and return the stand-in for its prediction."""
+    """Interpret one forward pass, and return the stand-in for its prediction.
+
+    `shape` is the shape of the prediction for one sample.
+    """
     values = tree_map_only(Tensor, lambda x: _Value(tracer, x.clone(), batched=True), inputs)
+    # Several inputs become positional or keyword arguments, depending on what `forward` takes.
     args, kwargs = arguments_for(module, values)
     try:
         with torch.no_grad():
             returned = tracer.call_layer(module, *args, **kwargs)
-        # The model may return several tensors. Choose among the real ones, and find its stand-in.
+        # The model may return several tensors. `select_prediction` picks one by its name or its
+        # shape, for which it needs the real tensors. The stand-in of that tensor is the result.
         prediction = select_prediction(_real(returned), shape)
         batched = (value for value in _values(returned) if value._batched)
         return next(value for value in batched if value._tensor is prediction)
@@ -130,13 +136,17 @@ def _check_hooks(root: nn.Module) -> None:
     if has_global_hooks():
         raise UnknownModelError("global hooks are registered")
     for path, module in root.named_modules(prefix="self"):
-        if any(value for name, value in vars(module).items() if name.endswith("_hooks")):
+        # PyTorch keeps a module's hooks in dicts such as `_forward_hooks`.
+        if any(hooks for name, hooks in vars(module).items() if name.endswith("_hooks")):
             raise UnknownModelError(f"{path} has a hook")
-        for name, value in (module._parameters | module._buffers).items():
-            if value is not None and any(tensor_hooks(value)):
+        for name, tensor in (module._parameters | module._buffers).items():
+            if tensor is None:  # as for the bias of `nn.Linear(..., bias=False)`
+                continue
+            if any(tensor_hooks(tensor)):
                 raise UnknownModelError(f"{path}.{name} has a gradient hook")
-            if type(value) not in (nn.Parameter, type(None), Tensor) and value.is_cpu:
-                raise UnknownModelError(f"{path}.{name} is a {type(value).__name__}")
+            is_subclass = type(tensor) not in (nn.Parameter, Tensor)
+            if is_subclass and tensor.is_cpu:
+                raise UnknownModelError(f"{path}.{name} is a {type(tensor).__name__}")
         if nn.utils.parametrize.is_parametrized(module):
             raise UnknownModelError(f"{path} has a parametrization")
         if replaced := _replaced_method(module):
@@ -145,11 +155,12 @@ def _check_hooks(root: nn.Module) -> None:
 
 def _replaced_method(module: nn.Module) -> str:
     """Return the name of a PyTorch method that a subclass or the instance replaces, or ""."""
+    # For `class MyConv(nn.Conv2d)`, `torch_class` is `nn.Conv2d` and `custom_classes` is (MyConv,).
     bases = type(module).__mro__
     torch_class = next(base for base in bases if base.__module__.startswith("torch.nn."))
     custom_classes = bases[: bases.index(torch_class)]
-    defined = {name for base in custom_classes for name in vars(base)} - _HARMLESS
-    for name in sorted(defined | vars(module).keys()):
+    class_attributes = {name for base in custom_classes for name in vars(base)} - _HARMLESS
+    for name in sorted(class_attributes | vars(module).keys()):
         if isinstance(getattr(torch_class, name, None), FunctionType):
             return name
     return ""
@@ -172,7 +183,11 @@ def _check_loss(loss: object) -> None:
 
 
 class _StandIn:
-    """An object about which the model's code can find out nothing."""
+    """An object about which the model's code can find out nothing.
+
+    Every use of it raises an `UnknownModelError` that mentions `name`. Each subclass allows a few
+    uses by overriding the corresponding methods.
+    """
 
     def __init__(self, tracer: _Tracer, name: str) -> None:
         self._tracer = tracer
@@ -186,11 +201,15 @@ class _StandIn:
 
 
 class _BatchSize(_StandIn):
-    """The size of dimension 0, which may only be the first size of a new shape."""
+    """The batch size. Its only allowed use is as the first size in `x.view(batch_size, …)` or
+    `x.reshape(batch_size, …)`."""
 
 
 class _Namespace(_StandIn):
-    """A Python module such as `torch`, or what `super()` returns."""
+    """A Python module such as `torch`, or what `super()` returns.
+
+    `find` returns a real attribute by name, and `_Tracer.wrap` turns that into its stand-in.
+    """
 
     def __init__(self, tracer: _Tracer, name: str, find: Callable[[str], object]) -> None:
         super().__init__(tracer, name)
@@ -216,7 +235,8 @@ class _Layer(_StandIn):
             raise tracer.unknown(f"the property {name}")
         value = getattr(module, name)
         if isinstance(value, Tensor) and name in module._parameters | module._buffers:
-            sources = frozenset({id(value)} & tracer.trained.keys())  # empty unless it is trained
+            is_trained = id(value) in tracer.trained
+            sources = frozenset([id(value)] if is_trained else [])
             return _Value(tracer, value, batched=False, sources=sources)
         return tracer.wrap(value, f"self.{name}")
 
@@ -236,16 +256,20 @@ class _Layer(_StandIn):
         return self._tracer.wrap(self._container()[index], self._name)
 
     def _container(self) -> Any:
+        """Return the real module, which must be a container such as `nn.ModuleList`."""
         if type(self._module) not in _CONTAINERS:
             self._refuse()
         return self._module
 
 
 class _Value(_StandIn):
-    """A tensor with the batch along dimension 0, or a weight or constant without the batch.
+    """The stand-in for a tensor.
 
-    `_sources` has the IDs of the trained parameters that get a gradient through it. `_modified`
-    says whether an in-place operation has changed it.
+    Attributes:
+        _tensor: the real tensor.
+        _batched: whether its dimension 0 is the batch. This is False for weights and constants.
+        _sources: the IDs of the trained parameters that get a gradient through it.
+        _modified: whether an in-place operation has changed it.
     """
 
     def __init__(
@@ -264,6 +288,7 @@ class _Value(_StandIn):
             return self.transpose(-2, -1)
         if name not in known.FUNCTIONS:
             raise self._tracer.unknown(f"Tensor.{name}")
+        # For example, `x.mean(1)` becomes `call_function("mean", Tensor.mean, x, 1)`.
         return partial(self._tracer.call_function, name, getattr(Tensor, name), self)
 
     @property
@@ -284,6 +309,7 @@ def _define_operators() -> None:
         function = getattr(operator, name)
 
         def apply(value: _Value, *others: object) -> _Value:
+            # Python evaluates `2 - x` as `x.__rsub__(2)`, so a reflected method swaps the operands.
             operands = (*others, value) if reflected else (value, *others)
             return value._tracer.call_function(name, function, *operands)
 
@@ -291,7 +317,9 @@ def _define_operators() -> None:
 
     for name in ("add", "sub", "mul", "truediv", "pow", "matmul"):
         setattr(_Value, f"__r{name}__", method(name, reflected=True))
-    operators = vars(operator).keys() - {"concat"}  # `operator.concat` is not `torch.concat`.
+    # Each known function that is also a Python operator, such as "add" or "getitem", gets its
+    # method. "concat" is left out, because `operator.concat` is unrelated to `torch.concat`.
+    operators = vars(operator).keys() - {"concat"}
     for name in operators & known.FUNCTIONS.keys():
         setattr(_Value, f"__{name}__", method(name, reflected=False))
 
@@ -334,32 +362,45 @@ class _Tracer:
         self.place = "the model"
 
     def unknown(self, what: str) -> UnknownModelError:
+        """Return the error that says that the current function uses something unsupported."""
         return UnknownModelError(f"{self.place} uses {what}")
 
     def wrap(self, value: Any, name: str) -> Any:
         """Return what the model's code gets instead of `value`, which it knows as `name`."""
         kind = type(value)
+        # Constants are passed as they are, and sequences item by item.
         if kind in _CONSTANTS or kind in _OPTIONS or isinstance(value, _StandIn):
             return value
         if kind in (tuple, list, torch.Size):
             return tuple(self.wrap(item, name) for item in value)
+
+        # Submodules have their stand-ins already. A slice such as `self.layers[:2]` does not,
+        # because it is a new `nn.Sequential` of existing submodules.
         if id(value) in self.layers:
             return self.layers[id(value)]
         if kind is nn.Sequential and all(id(layer) in self.layers for layer in value):
-            return _Layer(self, value)  # A slice of a container
+            return _Layer(self, value)
+
+        # A tensor is a constant if it needs no gradient and is not a view of a weight or buffer.
         if kind is Tensor and not value.requires_grad and _address(value) not in self.storages:
-            return _Value(self, value, batched=False)  # A constant
+            return _Value(self, value, batched=False)
+
+        # The code may use PyTorch and `math`. `known.NAMES` maps the ID of each known function,
+        # such as `F.relu`, to the name of its rule. The functions of `math` need no rule.
         if any(value is library for library in (torch, nn, F, math)):
             return _Namespace(self, value.__name__, partial(getattr, value))
         if id(value) in known.NAMES:
             return partial(self.call_function, known.NAMES[id(value)], value)
         if getattr(value, "__module__", None) == "math":
             return value
+
+        # A submodule's methods and the user's own functions are traced when they are called.
         if kind is MethodType and id(value.__self__) in self.layers:
             return partial(self.call_method, value.__self__, value.__func__)
         if kind is FunctionType and not (value.__module__ or "").startswith("torch."):
             return partial(self.interpret, value)
-        return _StandIn(self, name)
+
+        return _StandIn(self, name)  # Anything else raises an error as soon as it is used.
 
     def call_layer(self, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         """Run a layer's `forward`, and record its result in `calls`."""
@@ -368,7 +409,7 @@ class _Tracer:
         return result
 
     def call_method(self, module: Any, function: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Run a method of a layer: PyTorch's `forward` by its rule, and others line by line."""
+        """Run the method `function` of a layer, checking PyTorch's and interpreting the user's."""
         if function is nn.Sequential.forward:
             (x,) = args
             for layer in module:
@@ -393,21 +434,21 @@ class _Tracer:
         if any(isinstance(attribute, Tensor) for attribute in vars(module).values()):
             raise self.unknown(f"an nn.{kind.__name__} with an unregistered tensor")
 
-        trained = {id(parameter) for parameter in module.parameters()} & self.trained.keys()
-        is_trained_linear = kind is nn.Linear and id(module.weight) in trained
-        if trained and not is_trained_linear:
+        own_trained = {id(parameter) for parameter in module.parameters()} & self.trained.keys()
+        is_trained_linear = kind is nn.Linear and id(module.weight) in own_trained
+        if own_trained and not is_trained_linear:
             self.findings.only_linear = False
         if kind in known.DROPOUT_LAYERS and self.training and module.p > 0:
             self.findings.dropout = True
         in_place = getattr(module, "inplace", False)
         output = function(module, x._tensor)
-        return self._wrap_result(output, [x], trained=trained, in_place=in_place)
+        return self._wrap_result(output, [x], own_trained=own_trained, in_place=in_place)
 
     def call_function(
         self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> _Value:
         """Apply one of the known functions, if its rule allows these arguments."""
-        if name in known.RESHAPES:
+        if name in known.RESHAPES:  # `view` and `reshape`
             args = self._without_batch_size(args)
         leaves = tree_leaves((args, kwargs))
         for leaf in leaves:
@@ -418,12 +459,14 @@ class _Tracer:
         real_args, real_kwargs = _real((args, kwargs))
         has_batch = any(value._batched for value in values)
         rule = known.FUNCTIONS[name]
+        # Operations on weights and constants alone cannot mix samples, so no rule applies to them.
         if has_batch and ("out" in kwargs or not rule(*real_args, **real_kwargs)):
             raise self.unknown(f"{name} across samples")
         if any(value._sources for value in values if not value._batched):
             self.findings.only_linear = False  # A trained weight is used outside its layer.
 
         if name in known.DROPOUTS:
+            # Name the positional arguments as in `F.dropout(x, p, training, inplace)`.
             options = dict(zip(("x", "p", "training", "inplace"), args, strict=False)) | kwargs
             return self._call_dropout(values, options, has_batch)
 
@@ -433,7 +476,7 @@ class _Tracer:
         result = function(*real_args, **real_kwargs)
         if has_batch and not _keeps_samples_apart(name, values, result):
             raise self.unknown(f"{name} across samples")
-        return self._wrap_result(result, values, trained=set(), in_place=in_place)
+        return self._wrap_result(result, values, own_trained=set(), in_place=in_place)
 
     def _call_dropout(
         self, values: list[_Value], options: dict[str, Any], has_batch: bool
@@ -444,55 +487,71 @@ class _Tracer:
             raise self.unknown("dropout on weights")
         result = values[0]._tensor.clone()  # Only its shape matters.
         in_place = options.get("inplace", False)
-        return self._wrap_result(result, values, trained=set(), in_place=in_place)
+        return self._wrap_result(result, values, own_trained=set(), in_place=in_place)
 
     def _without_batch_size(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Rewrite the arguments of `x.view(batch_size, …)` as those of `x.view(-1, …)`."""
+        """Rewrite the arguments of `x.view(batch_size, …)` as those of `x.view(-1, …)`.
+
+        A shape may contain only one -1, so the other sizes are made explicit. For `x` of shape
+        (B, 3, 4), `x.view(batch_size, -1)` becomes `x.view(-1, 12)`.
+        """
         x, *shape = args
-        first, *rest = known.unpacked(shape)
+        first, *rest = known.unpacked(shape)  # This accepts `view(2, 3)` and `view((2, 3))`.
         if first is not self.batch_size:
             return args
-        sizes = x._tensor.reshape(len(x._tensor), *rest).shape[1:]  # `rest` may contain a -1.
+        sizes = x._tensor.reshape(len(x._tensor), *rest).shape[1:]
         return x, (-1, *sizes)
 
     def _wrap_result(
-        self, result: object, inputs: list[_Value], trained: set[int], in_place: bool
+        self, result: object, inputs: list[_Value], own_trained: set[int], in_place: bool
     ) -> _Value:
         """Return the stand-in for an operation's result, and record an in-place change.
 
-        `trained` has the IDs of the trained parameters that the operation itself owns, as a layer
-        does. An in-place operation overwrites `inputs[0]`.
+        `own_trained` has the IDs of a layer's trained parameters, and is empty for a function. An
+        in-place operation overwrites `inputs[0]`.
         """
         batched = [value._tensor for value in inputs if value._batched]
         if not isinstance(result, Tensor) or (batched and result.shape[:1] != batched[0].shape[:1]):
             raise self.unknown("an operation that changes dimension 0")
-        sources = frozenset(trained).union(*(value._sources for value in inputs))
-        target = inputs[0]
+        # The result depends on the layer's own parameters and on all those behind its inputs.
+        sources = frozenset(own_trained).union(*(value._sources for value in inputs))
+        first_input = inputs[0]
         if in_place:
-            # A tensor that depends on no trained parameter may be the input, or a view of it.
-            may_be_model_input = not target._sources
-            if may_be_model_input:
-                if sources:  # vmap cannot write each client's result into a tensor that they share.
-                    raise self.unknown("an in-place operation on its input")
-                self.findings.modifies_input = True
-            target._modified = True
+            self._record_in_place(first_input, result_is_trained=bool(sources))
         if not result.is_floating_point():  # No gradient passes through integers.
             sources = frozenset()
         return _Value(self, result, batched=bool(batched), sources=sources)
+
+    def _record_in_place(self, target: _Value, result_is_trained: bool) -> None:
+        """Record that an operation overwrites `target`.
+
+        `result_is_trained` says whether the new values depend on a trained parameter.
+        """
+        # A tensor that depends on no trained parameter may be the model's input, or a view of it.
+        may_be_model_input = not target._sources
+        if may_be_model_input and result_is_trained:
+            # An example is `x += self.fc(x)`. The result differs by client, and vmap cannot write
+            # it into an input that the clients share.
+            raise self.unknown("an in-place operation on its input")
+        if may_be_model_input:
+            self.findings.modifies_input = True
+        target._modified = True
 
     def interpret(self, function: FunctionType, /, *args: Any, **kwargs: Any) -> Any:
         """Run a Python function in which every outside name is a stand-in."""
         code = function.__code__
         caller = self.place
+        # A nested function `make.<locals>.block` is called `block` in messages.
         self.place = function.__qualname__.rpartition("<locals>.")[2]
         self._check_code(code, outside=set(code.co_freevars))
         free_variables: dict[str, Any] = {}  # the variables of enclosing functions
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-            is_assigned = bool(contents(cell))  # An empty cell gives [].
+            is_assigned = bool(contents(cell))  # `contents` returns [] for an empty cell.
             free_variables[name] = cell.cell_contents if is_assigned else None
 
         def traced_super(*given: Any) -> _Namespace:
-            # `super(Class, self)` names its class; for `super()`, Python provides `__class__`.
+            # In `super(Class, self)`, `Class` is a stand-in, on which `_wrap_variable` has stored
+            # the real class as `_class`. For `super()`, Python provides the variable `__class__`.
             owner = given[0]._class if given else free_variables["__class__"]
             parent = super(owner, args[0]._module)  # `args[0]` is the stand-in for `self`.
             return _Namespace(self, "super()", partial(getattr, parent))
@@ -512,6 +571,8 @@ class _Tracer:
     ) -> FunctionType:
         """Return a copy of `function` whose globals, closure and defaults are stand-ins."""
         code = function.__code__
+        # `names` becomes the globals of the copy, with an entry for every name that its code uses.
+        # The empty `__builtins__` hides Python's own built-in functions.
         names: dict[str, Any] = {"__builtins__": {}}
         for name in referenced_names(code):
             if name in function.__globals__:
@@ -531,7 +592,7 @@ class _Tracer:
         """Wrap the value of a global or enclosing variable."""
         wrapped = self.wrap(value, name)
         if isinstance(value, type):
-            wrapped._class = value  # For `super(Class, self)`
+            wrapped._class = value  # `traced_super` reads this for `super(Class, self)`.
         return wrapped
 
     def _check_code(self, code: CodeType, outside: set[str]) -> None:
@@ -544,10 +605,11 @@ class _Tracer:
             nonlocal_store = opname == "STORE_DEREF" and instruction.argval in outside
             if opname in _ASSIGNMENTS or nonlocal_store:
                 raise UnknownModelError(f"{self.place} assigns {instruction.argval}")
+            # Depending on the Python version, one of these instructions marks an exception handler.
             if opname in ("PUSH_EXC_INFO", "SETUP_FINALLY", "SETUP_WITH"):
                 raise self.unknown("a `with` or `try` statement")
         for inner in code.co_consts:
-            if isinstance(inner, CodeType):
+            if isinstance(inner, CodeType):  # a nested function, lambda or comprehension
                 self._check_code(inner, outside)
 
 
@@ -565,12 +627,20 @@ def _keeps_samples_apart(name: str, operands: list[_Value], result: Tensor) -> b
         return all(_broadcasts_per_sample(operand, result) for operand in operands)
     if name in known.JOINS:  # `cat` and `stack`
         return all(operand._batched for operand in operands)
-    first, *others = operands  # as in `F.linear(x, weight, bias)`
+    # For all other functions, only the first operand may have the batch, as in `F.linear(x, w, b)`.
+    first, *others = operands
     return first._batched and not any(operand._batched for operand in others)
 
 
 def _broadcasts_per_sample(operand: _Value, result: Tensor) -> bool:
-    """Return whether a batch stays on dimension 0, or a weight is the same for all samples."""
+    """Return whether broadcasting `operand` to the shape of `result` keeps the samples apart.
+
+    Broadcasting aligns the last dimensions, so an operand's dimension 0 is the result's only if
+    both have the same number of dimensions. For a result of shape (B, D):
+
+    - A batched operand may be (B, D) or (B, 1). With (B,), its samples would spread along D.
+    - A weight may be (D,) or (1, D). With (B, D), each sample would get a different row of it.
+    """
     reaches_dimension_0 = operand._tensor.ndim == result.ndim
     if operand._batched:
         return reaches_dimension_0

@@ -1,17 +1,11 @@
 """Single-client modules for the built-in CNN and for every model that `Stacked` trains.
 
-A learner trains many clients at once. Its `ModuleFactory` builds ordinary modules for methods that
-are written in plain PyTorch. `Stacked` is the learner of any `nn.Module`: its `part` is the
-backbone component, which builds the model, and its `network` describes the model with these
-attributes:
+A learner trains many clients at once. Methods that are written in plain PyTorch need an ordinary
+module for one client instead, which the learner's `ModuleFactory` builds.
 
-- `module`: the model that holds the shared, frozen tensors.
-- `train`: the setting `backbone.train`, which is "all", "head" or "lora".
-- `entries` and `buffers`: their values are the paths of each client's own parameters and buffers.
-- `head`: the path of the output layer, or None.
-- `deep`: whether the inputs are cached features, so that only the output layer runs.
-- `loss`: the model's custom loss, or None.
-- `half`: whether to use bfloat16 autocast.
+`StackedModules` is the factory of `Stacked`, the learner for any `nn.Module`. That learner's `part`
+is the backbone component, which constructs the model, and its `network` records what the learner
+has found out about the model. `CNNModules` is the factory of the built-in CNN, `ConvNet`.
 """
 
 from __future__ import annotations
@@ -42,11 +36,15 @@ from fedscale.models.full.network import Network
 from fedscale.models.full.unwrapping import copy_module
 
 MIN_POOLED_SIDE = 4
-"""The built-in CNN pools feature maps from this size, which leaves at least 2 × 2 pixels."""
+"""The built-in CNN pools only feature maps of at least this height, so that 2 × 2 pixels remain."""
 
 
 class _Call(NamedTuple):
-    """A forward pass of a model that has a custom loss."""
+    """A forward pass of a model that has a custom loss.
+
+    A custom loss is a method of the model, but `StackedModules.loss` gets only the outputs. These
+    records let it find the model that returned them, without keeping either alive.
+    """
 
     module: weakref.ref[nn.Module]
     outputs: list[weakref.ref[Tensor]]
@@ -54,7 +52,7 @@ class _Call(NamedTuple):
 
 
 _recent_calls = deque[_Call](maxlen=16)
-"""A custom loss is a method of the model, but `StackedModules.loss` gets only the outputs."""
+"""The latest forward passes of all such models, oldest first."""
 
 
 def _record_call(module: nn.Module, _: object, outputs: object) -> None:
@@ -69,17 +67,16 @@ def _record_call(module: nn.Module, _: object, outputs: object) -> None:
 
 
 def _caller_of(outputs: object, logits: Tensor) -> nn.Module | None:
-    """Return the model that returned `outputs`.
-
-    If no model returned these very tensors, because the caller has computed them from its outputs,
-    choose the last model that matches `logits` in `requires_grad`, or else the last one of all.
-    """
+    """Return the model that returned `outputs`, or None if no recorded model still exists."""
     # None is left out, because that is also what a dead weak reference gives.
-    given = {id(leaf) for leaf in tree_leaves(outputs) if leaf is not None}
-    calls = [call for call in reversed(_recent_calls) if call.module() is not None]
+    output_ids = {id(leaf) for leaf in tree_leaves(outputs) if leaf is not None}
+    calls = [call for call in reversed(_recent_calls) if call.module() is not None]  # newest first
     for call in calls:
-        if any(id(reference()) in given for reference in call.outputs):
+        if any(id(reference()) in output_ids for reference in call.outputs):
             return call.module()
+    # No model returned these very tensors, so they were computed from a model's outputs, as in
+    # `model(x) / 2`. Prefer the newest call that agrees with them in `requires_grad`, which tells a
+    # trained model from a teacher under `no_grad`. Otherwise, take the newest call of all.
     for call in calls:
         if call.differentiable == logits.requires_grad:
             return call.module()
@@ -91,7 +88,8 @@ class StackedModules(ModuleFactory):
 
     def __init__(self, learner: Any) -> None:
         network: Network = learner.network
-        self.channels_last = False
+        self.channels_last = False  # The base class's constructor calls `build`, which reads this.
+        # `tensor_paths` maps the learner's name of each per-client tensor to its state dict key.
         super().__init__(learner, tensor_paths(network))
         if network.convolutions and learner.device.type == "cpu" and not self._must_stay_as_built:
             self.channels_last = self._supports_channels_last()
@@ -99,29 +97,36 @@ class StackedModules(ModuleFactory):
     @property
     def _must_stay_as_built(self) -> bool:
         """Whether nothing may be assumed about the model, so that no optimization is safe."""
-        # `plain_reason` says why the learner runs one real module per client. It is "" if the
-        # learner knows the model well enough to batch the clients, which is called a fast path.
+        # `plain_reason` says why the learner must run one client at a time on an ordinary module.
         reason = self.learner.plain_reason
+        if not reason:  # The learner knows the model well enough to batch the clients.
+            return False
         if reason == "fast_paths=false":  # The user has turned the optimizations off.
             return True
-        return bool(reason) and not self.learner.part.pure  # `pure` declares a stateless model.
+        is_declared_stateless = self.learner.part.pure
+        return not is_declared_stateless
 
     @property
     def copyable(self) -> bool:
-        """Whether a deep copy of a template equals a new one."""
+        """Whether a deep copy of the result of `template` equals a newly built one."""
         return bool(self.learner.copyable)
 
     def template(self) -> nn.Module:
-        """Return the run's initial model, with the same closures and constants."""
+        """Return the run's initial model, into which a client's weights can be loaded.
+
+        Unlike `build`, this method repeats the random draws that created the learner's model, so
+        that values outside the state dict, such as random constants, are the same.
+        """
         network: Network = self.learner.network
-        if network.deep:
+        if network.deep:  # The inputs are cached features, so only the output layer runs.
             return self._build_head()
         module: nn.Module = self.learner._new_module()  # It already has the run's frozen weights.
+        # Each client has its own copy of the tensors at these paths. All others are frozen.
         per_client = network._client_paths
         frozen = {
             id(value): value for path, value in module.named_parameters() if path not in per_client
         }
-        for path in network.entries.values():
+        for path in network.entries.values():  # These are the parameters that clients train.
             module.get_parameter(path).requires_grad_()
         # A `FrozenParameter` cannot be unfrozen, and deep copies of the model share its memory.
         for layer in module.modules():
@@ -138,7 +143,7 @@ class StackedModules(ModuleFactory):
             _use_channels_last(model)
             try:
                 for training in (False, True):
-                    inputs = self.inputs(self.learner.examples)
+                    inputs = self.inputs(self.learner.examples)  # a few training samples
                     with RejectFaultyKernel():  # It raises if a convolution needs channels-first.
                         outputs = self.call(model.train(training), inputs)
                     self.logits(outputs).sum().backward()
@@ -147,7 +152,11 @@ class StackedModules(ModuleFactory):
         return True
 
     def build(self, **factory_arguments: Any) -> nn.Module:
-        """Call the model's factory; the arguments override the backbone's settings."""
+        """Return a model with new random values for the weights that clients train.
+
+        This implements `client.new_model()`. The arguments, such as `width=8`, override the
+        backbone's settings.
+        """
         learner = self.learner
         network: Network = learner.network
         part = learner.part.with_arguments(factory_arguments)
@@ -156,50 +165,68 @@ class StackedModules(ModuleFactory):
                 f"new_model({next(iter(factory_arguments))}=...): with backbone.train="
                 f"{network.train}, all models share one frozen network; set backbone.train=all"
             )
-        if network.deep:
+        if network.deep:  # The inputs are cached features, so only the output layer runs.
             return self._build_head()
         # `few` is a small batch, from which the model takes its input shape.
         module: nn.Module = part.new_module(learner.few, learner.classes, learner.weights)
-        # `source` holds what the user passed as the backbone. A module, unlike a function or a
-        # class, is only copied, so the copy needs new initial weights.
+        # `source[0]` is what the user passed as the backbone. If that is a module, and not a
+        # function or a class, `new_module` has only copied it, so the copy needs new weights.
         if part.source and isinstance(part.source[0], nn.Module):
             for layer in module.modules():
                 _reset_parameters(layer)
         module.to(learner.device)
         head = network.head
-        trainable = network._client_paths
-        if factory_arguments:  # The architecture may differ from the one that `network` describes.
-            trainable |= {name for name, value in module.named_parameters() if value.requires_grad}
-            trainable |= dict(module.named_buffers()).keys()
+        per_client = network._client_paths  # the paths of the tensors that are not shared
+        if factory_arguments:
+            # The architecture may differ from the one that `network` describes, so the module
+            # itself must tell which tensors are its own, and which layer is its output layer.
+            per_client |= {name for name, value in module.named_parameters() if value.requires_grad}
+            per_client |= dict(module.named_buffers()).keys()
             head = self._find_head(module)
-        # All other tensors use the memory of the run's frozen ones.
-        _modules.share_tensors(module, network.module, trainable, copy=self._must_stay_as_built)
+        # All other tensors are replaced by the frozen ones of the learner's model. With `copy`,
+        # those in plain attributes are cloned instead of shared, because the model may change them.
+        _modules.share_tensors(module, network.module, per_client, copy=self._must_stay_as_built)
         return self._prepared(module, head, persist_buffers=not factory_arguments)
 
     def _prepared(self, module: nn.Module, head: str | None, persist_buffers: bool) -> nn.Module:
-        """Apply the run's settings, such as LoRA and the precision, to a new module."""
+        """Apply the run's settings, such as LoRA and the precision, to a new module.
+
+        `head` is the path of the module's output layer, or None if it has none. With
+        `persist_buffers`, the buffers that training changes are included in the state dict, even if
+        the model registered them as non-persistent.
+        """
         learner = self.learner
         network: Network = learner.network
-        if persist_buffers:  # A buffer that training changes belongs in the state dict.
-            for buffer in network.buffers.values():
-                path, _, name = buffer.rpartition(".")
-                module.get_submodule(path)._non_persistent_buffers_set.discard(name)
-        # Mark the output layer with True or, if there is none, the model itself with False.
-        setattr(module.get_submodule(head or ""), OUTPUT_LAYER, head is not None)
-        add_adapters(module, network)
+        if persist_buffers:
+            for buffer_path in network.buffers.values():
+                layer_path, _, name = buffer_path.rpartition(".")
+                module.get_submodule(layer_path)._non_persistent_buffers_set.discard(name)
+        # `fs.output_layer` and `fs.features` look for the attribute `OUTPUT_LAYER`. It is True on
+        # the output layer. False on the whole model tells them that there is no such layer.
+        if head is None:
+            setattr(module, OUTPUT_LAYER, False)
+        else:
+            setattr(module.get_submodule(head), OUTPUT_LAYER, True)
+        add_adapters(module, network)  # This does nothing unless the run uses LoRA.
         self._control_modes(module)
-        if network.half:
+        if network.half:  # The run uses bfloat16.
             _modules.use_autocast(module, learner.device)
         if self.channels_last:
             _use_channels_last(module)
-        if learner.part.predicts_tokens:  # Flat logits become (batch, length − 1, vocabulary).
-            module.register_forward_hook(lambda _, x, y: y.unflatten(1, (x[0].shape[1] - 1, -1)))
-        if network.loss is not None:
+        if learner.part.predicts_tokens:
+            # A language model maps token IDs (batch, length) to flat logits. This hook reshapes
+            # them to (batch, length − 1, vocabulary).
+            module.register_forward_hook(
+                lambda _, args, logits: logits.unflatten(1, (args[0].shape[1] - 1, -1))
+            )
+        if network.loss is not None:  # The model has a custom loss.
             module.register_forward_hook(_record_call)
-            # `_caller_of` can then return this module even before its first forward pass.
-            _record_call(module, (), ())
+            # An empty record lets `_caller_of` return this module before its first forward pass.
+            _record_call(module, (), outputs=())
         if self._must_stay_as_built or not self.copyable:
-            copy_faithfully(module)  # This copies nothing yet; it sets the module's `__deepcopy__`.
+            # An ordinary deep copy may differ from the module, for example if a closure refers to
+            # its layers. This call copies nothing yet, but gives the module its own `__deepcopy__`.
+            copy_faithfully(module)
         module.train()
         return module
 
@@ -210,7 +237,9 @@ class StackedModules(ModuleFactory):
         _reset_parameters(module)
         module.requires_grad_()
         setattr(module, OUTPUT_LAYER, True)
-        # Wrap the layer from the inside out: the path `a.b` needs a parent `a` with a child `b`.
+        # The state dict keys must be those of the whole model. For the path `classifier.fc`, the
+        # layer becomes the child `fc` of a container, which becomes the child `classifier` of a
+        # second container.
         for name in reversed((network.head or "").split(".")):
             parent = nn.Sequential()
             parent.add_module(name, module)
@@ -221,8 +250,8 @@ class StackedModules(ModuleFactory):
 
     @torch.no_grad()
     def _find_head(self, module: nn.Module) -> str | None:
-        """Return the name of the layer that computes the prediction."""
-        calls: list[tuple[str, Any]] = []
+        """Return the path of the layer that computes the prediction, or None if there is none."""
+        calls: list[tuple[str, Any]] = []  # the path and the output of each layer that has run
 
         def record(name: str, layer: nn.Module, inputs: object, output: object) -> None:
             calls.append((name, output))
@@ -230,39 +259,49 @@ class StackedModules(ModuleFactory):
         hooks = [
             layer.register_forward_hook(partial(record, name))
             for name, layer in module.named_modules()
-            if name and _modules.is_layer(layer)
+            if name and _modules.is_layer(layer)  # It has parameters, and its children have none.
         ]
         with preserve_rng_state(self.learner.device):
             outputs = self.call(module.eval(), self.inputs(self.learner.examples))
         for hook in hooks:
             hook.remove()
+        # Among several outputs, the prediction is found by its name or by its shape per sample.
         logits = select_prediction(outputs, self.learner.network.shape)
+        # If the learner's model has no output layer, its variants are treated as having none too.
         if not self.learner.network.head:
             return None
         return output_layer_name(calls, outputs, logits)
 
     def _control_modes(self, module: nn.Module) -> None:
-        """Make parts of a module ignore the mode that a method selects, as `Network.set_mode` does.
+        """Add hooks that keep parts of a module in eval mode, even after `module.train()`.
 
-        Frozen BatchNorm layers stay in eval mode, and so does a model that trains only its head.
-        `ForwardContext` registers hooks that run each forward pass inside a context manager.
+        The module then follows the same rules as the learner's own model: a model that trains only
+        its head never leaves eval mode, and neither does a frozen BatchNorm layer.
         """
         network: Network = self.learner.network
-        if network.train == "head":
+        if network.train == "head":  # The setting `backbone.train` is "all", "head" or "lora".
             _modules.keep_in_eval_mode(module)
         for layer in module.modules():
-            if isinstance(layer, _BatchNorm):
-                if network.train != "all" or (layer.affine and not layer.weight.requires_grad):
-                    _modules.keep_in_eval_mode(layer)
-                else:
-                    ForwardContext(layer, _running_statistics_for_one_sample)
-        if network.dropout_in_eval:  # The model applies dropout even in eval mode.
+            if not isinstance(layer, _BatchNorm):
+                continue
+            is_frozen = network.train != "all" or (layer.affine and not layer.weight.requires_grad)
+            if is_frozen:
+                _modules.keep_in_eval_mode(layer)
+            else:
+                # `ForwardContext` registers hooks that run each forward pass inside the context
+                # manager that its second argument returns.
+                ForwardContext(layer, _running_statistics_for_one_sample)
+        # Some models apply dropout even in eval mode, as `F.dropout(x)` does. `NoDropout` turns it
+        # off for those forward passes.
+        if network.dropout_in_eval:
             ForwardContext(
                 module, lambda model, _: nullcontext() if model.training else NoDropout()
             )
 
     def inputs(self, stored: Tensor) -> Any:
         """Resize and normalize images, and unpack several inputs into a tuple or dictionary."""
+        # The base class moves the batch to the device, `ready` resizes and normalizes it, and
+        # `network.inputs` unpacks it.
         return self.learner.network.inputs(self.learner.ready(super().inputs(stored)))
 
     def logits(self, outputs: Any) -> Tensor:
@@ -276,6 +315,8 @@ class StackedModules(ModuleFactory):
         if network.loss is None:
             return super().loss(outputs, y)
         logits = self.logits(outputs)
+        # Use the loss of the model that returned the outputs. The learner's own model stands in if
+        # that one is unknown, or if it is only an output layer, which has no `loss` method.
         module = None if network.deep else _caller_of(outputs, logits)
         if module is None:
             module = network.module
@@ -299,7 +340,9 @@ def _use_channels_last(module: nn.Module) -> None:
             return (to_channels_last(args[0]),), kwargs
         return None
 
-    vars(convert)["_keeps_values"] = True  # Tells the search for fixed layers to ignore this hook.
+    # `algorithms/_runtime/fixed_layers.py` optimizes only modules without hooks. This mark tells it
+    # that the hook changes no values and can be ignored.
+    vars(convert)["_keeps_values"] = True
     module.register_forward_pre_hook(convert, with_kwargs=True)
     for parameter in module.parameters():
         if parameter.requires_grad and parameter.ndim == 4:
@@ -322,7 +365,12 @@ class ConvNet(nn.Module):
     """The built-in CNN: the layers `conv1`, `conv2`, … with ReLU and pooling, and `head`."""
 
     def __init__(self, shapes: dict[str, tuple[int, ...]], half: bool, fast: bool = True) -> None:
+        """Create the layers from `shapes`, which has each parameter's shape in layer order.
+
+        `half` enables bfloat16 autocast, and `fast` the channels-last memory format.
+        """
         super().__init__()
+        # A convolution's weight is (outputs, inputs, 3, 3), and the head's is (classes, width).
         *convolutions, head = (shape for name, shape in shapes.items() if name.endswith("weight"))
         for index, (outputs, inputs, *_) in enumerate(convolutions, 1):
             self.add_module(f"conv{index}", nn.Conv2d(inputs, outputs, kernel_size=3, padding=1))
@@ -349,10 +397,15 @@ class CNNModules(ModuleFactory):
     """Builds the built-in CNN."""
 
     def __init__(self, learner: Any) -> None:
+        # The learner's names of the parameters are also their state dict keys.
         super().__init__(learner, {name: name for name in learner.shapes})
 
     def build(self, **factory_arguments: Any) -> nn.Module:
-        """Build the CNN; `channels` replaces the setting, and `width` limits each layer to it."""
+        """Build the CNN, optionally with other numbers of channels.
+
+        `channels="16-32"` gives the layers' output channels, and replaces `backbone.channels`.
+        `width=24` is an upper limit for each layer, which would turn 16-32 into 16-24.
+        """
         _modules.check_arguments(factory_arguments, ("width", "channels"), "the model cnn")
         learner = self.learner
         channels = factory_arguments.get("channels", "-".join(map(str, learner.widths)))

@@ -1,11 +1,12 @@
 """Backbone components for custom models, given as a factory function, a class or an instance.
 
-Clients train the full model, only its head, or LoRA adapters; `stacked` implements the training.
+A backbone is the component that describes the model, and its fields are the settings `backbone.*`.
+`ModuleBackbone` is the base class. `FactoryBackbone` builds its model by calling a function or a
+class, and `InstanceBackbone` copies a given module.
 
-A backbone is the component that describes the model; its fields are the settings `backbone.*`. It
-creates the learner, `Stacked`, which trains many clients' copies of the model. The learner takes
-the plain path (one client at a time on an ordinary module) unless a faster one is known to give the
-same result. `problem` holds the dataset and the pretrained weights.
+A backbone also creates the learner, which trains many clients' copies of the model. The learner
+takes the plain path, one client at a time on an ordinary module, unless a faster path is known to
+give the same result.
 """
 
 from __future__ import annotations
@@ -73,6 +74,7 @@ class ModuleBackbone(Backbone):
 
     @property
     def _has_plain_path(self) -> bool:
+        """Whether the learner can run one client at a time on an ordinary module."""
         return True
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
@@ -94,7 +96,8 @@ class ModuleBackbone(Backbone):
             shape: the shape of one input sample; (channels, height, width) for images. With several
                 inputs, it is a tuple or dictionary of shapes.
             classes: the number of outputs.
-            weights: pretrained weights from `arrays`; empty if only the architecture is needed.
+            weights: the pretrained weights that the method `arrays` has loaded; empty if only the
+                architecture is needed.
         """
         raise NotImplementedError
 
@@ -123,7 +126,7 @@ class ModuleBackbone(Backbone):
             raise UnsupportedModelError(
                 f"the model factory returns {_describe(module)}; it must return a torch.nn.Module"
             )
-        module = unwrap_module(module).float()
+        module = unwrap_module(module).float()  # This removes wrappers such as `DataParallel`.
         module = initialize_lazy_layers(module, x)
         if not any(value.requires_grad for value in module.parameters()):
             raise UnsupportedModelError(
@@ -139,7 +142,8 @@ class ModuleBackbone(Backbone):
         """
         from fedscale.models._modules import check_arguments
 
-        check_arguments(arguments, (), self.display_name)
+        # The model of this base class takes no arguments, so any argument is an error.
+        check_arguments(arguments, known=(), model=self.display_name)
         return self
 
     def prepare(self) -> dict[str, Any]:
@@ -157,10 +161,10 @@ class ModuleBackbone(Backbone):
         # Runs share a learner only if they agree on everything that it was built from.
         settings = tuple(self.model_dump().items())
         algorithm = getattr(run, "algorithm", None)
-        # A run without an algorithm may cache features, so None is a third case.
-        has_own_update = None
-        if algorithm is not None:
-            has_own_update = overrides_hook(algorithm, "client_update")
+        # The learner differs between three kinds of run. One without an `Algorithm` (None) may
+        # cache the features of frozen layers. An algorithm either keeps the default `client_update`
+        # (False) or defines its own (True), whose loss may train otherwise unused layers.
+        has_own_update = None if algorithm is None else overrides_hook(algorithm, "client_update")
         return (
             self.origin,  # where a custom model was loaded from
             settings,
@@ -180,8 +184,8 @@ class ModuleBackbone(Backbone):
             part=self,
             run=run,
             dataset=problem.dataset,
-            grey=problem.grey,
-            weights=problem.weights,
+            grey=problem.grey,  # whether all images are grayscale
+            weights=problem.weights,  # the pretrained weights, if any
             device=device,
             half=precision == "bfloat16",
         )
@@ -194,6 +198,7 @@ class ModuleBackbone(Backbone):
         torch.set_num_threads(1)  # As in workers; more threads would compete with other runs.
         try:
             with explain_out_of_memory(self, problem):
+                # A learner tests its model while it is being constructed.
                 learner = self.learner(run, problem, run.precision, "cpu")
             # Check that the LoRA settings fit the layers of the learner's model, its `network`.
             if run.lora is not None and hasattr(learner, "network"):
@@ -204,13 +209,17 @@ class ModuleBackbone(Backbone):
 
     def initial(self, clients: Clients) -> Payload:
         """Return the clients' initial weights."""
+        # Only some subclasses, such as `FactoryBackbone`, have the setting `init`.
         init: Literal["shared", "per_client"] = getattr(self, "init", "shared")
-        # `clients.model` is the learner.
-        return Payload(clients.model.initial(list(clients.ids), init=init))
+        learner = clients.model
+        return Payload(learner.initial(list(clients.ids), init=init))
 
 
 class FactoryBackbone(CallableComponent, ModuleBackbone):
     """A model built by calling a factory function or a torch.nn.Module subclass."""
+
+    # For a user's model, `source[0]` is the factory. Built-in models such as `MLP` also derive from
+    # this class, but they have an empty `source` and override `build` instead.
 
     _centers_images: ClassVar[bool] = True  # It supports `data.scale=center`.
 
@@ -232,7 +241,8 @@ class FactoryBackbone(CallableComponent, ModuleBackbone):
 
         # A user's model is a factory (`source`) or a backbone class from their code (`origin`).
         is_built_in = not (self.source or self.origin)
-        if is_built_in:  # This check allocates no weights, but a user's model may need real ones.
+        # `check_weights` builds the model on the meta device, which a user's code may not support.
+        if is_built_in:
             check_weights(self, self.build, run, problem)
         return super().check_data(run, problem)
 
@@ -245,12 +255,13 @@ class FactoryBackbone(CallableComponent, ModuleBackbone):
             known = [name for name in type(self).model_fields if name not in inherited]
             check_arguments(arguments, known, f"the model {self.display_name}")
             return self.model_copy(update=arguments)
-        declared = parameters(self.source[0])
+        declared = parameters(self.source[0])  # the factory's `inspect.Parameter`s, by name
         takes_kwargs = any(each.kind is each.VAR_KEYWORD for each in declared.values())
         if not takes_kwargs:
             check_arguments(arguments, declared, self.display_name)
         backbone = self.model_copy()
-        # `build` passes these on. They are not settings, so `vars` bypasses pydantic.
+        # `build` passes `_arguments` to the factory. The attribute is not a setting, so it is
+        # written to `vars` directly, which bypasses pydantic.
         vars(backbone)["_arguments"] = arguments
         return backbone
 
@@ -263,17 +274,17 @@ class FactoryBackbone(CallableComponent, ModuleBackbone):
             UnsupportedModelError: the factory has another required argument.
         """
         factory = self.source[0]
-        arguments = self.options  # the factory's optional parameters, which are settings
-        known = {"shape": shape, "num_classes": classes}
+        # The factory's optional parameters are settings. `options` is a new dict of their values.
+        arguments = self.options
+        supplied = {"shape": shape, "num_classes": classes}
         for name, parameter in parameters(factory).items():
-            if name in known:
-                arguments[name] = known[name]
-            elif parameter.kind is parameter.VAR_KEYWORD:
-                arguments["num_classes"] = classes  # torchvision's functions pass it on
-            elif (
-                parameter.default is parameter.empty
-                and parameter.kind is not parameter.VAR_POSITIONAL
-            ):
+            is_var_keyword = parameter.kind is parameter.VAR_KEYWORD  # **kwargs
+            is_var_positional = parameter.kind is parameter.VAR_POSITIONAL  # *args
+            if name in supplied:
+                arguments[name] = supplied[name]
+            elif is_var_keyword:  # torchvision's functions take `num_classes` in this way.
+                arguments["num_classes"] = classes
+            elif parameter.default is parameter.empty and not is_var_positional:
                 raise UnsupportedModelError(
                     f"the model requires the argument {name}, but fedscale supplies only "
                     "num_classes and shape; give it a default value"
@@ -300,11 +311,13 @@ def backbone_class_for(found: object) -> type[ModuleBackbone] | None:
         return _factory_component(found)
     # No module can exist before PyTorch is imported, and `torch.nn` would import it.
     if "torch" in sys.modules and isinstance(found, torch.nn.Module):
-        # Copy the module so that later changes by the user do not affect this run.
         from fedscale.models.full._copies import make_portable
         from fedscale.models.full.unwrapping import copy_module, unwrap_module
 
+        # The module is copied so that later changes by the user do not affect this run.
+        # `make_portable` lets the hooks of its parameters survive pickling.
         module = make_portable(unwrap_module(copy_module(found)))
+        # The result is a new subclass of `InstanceBackbone` whose `source[0]` is the module.
         return make_component_class(
             InstanceBackbone, module, type(module).__qualname__, type(module).__module__
         )
@@ -319,7 +332,8 @@ def _factory_component(factory: Any) -> type[ModuleBackbone] | None:
         "torch" in sys.modules and isinstance(inner, type) and issubclass(inner, torch.nn.Module)
     )
     if isinstance(inner, FunctionType) or is_module_class:
-        # The optional parameters become settings, except for these two, which `build` supplies.
+        # The result is a new subclass of `FactoryBackbone`. The factory's optional parameters
+        # become its settings, except for these two, which `build` supplies.
         return component_from_callable(FactoryBackbone, factory, ("num_classes", "shape"))
     return None
 
