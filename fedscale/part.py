@@ -1,13 +1,14 @@
 """The base class of a run's components, such as the aggregation rule, and their argument types.
 
-A component's fields are its settings, and its methods (hooks) implement its algorithm. A hook takes
-a group of clients and returns a dict of tensors with one row per client. State that must last
-between rounds belongs in these tensors, never in `self`. docs/components.md has examples.
+A run's configuration has one field, called a slot, for each kind of component. Examples are `merge`
+(the aggregation rule) and `regime` (the communication protocol).
 
-That dict is a `Payload`. A slot is a field of the run's configuration that holds one component,
-such as `merge` (the aggregation rule) or `regime` (the communication protocol). A run ID contains a
-hash of the configuration, by which stored results are reused. This module first defines what hooks
-receive (`RunSettings`, `Clients` and `Near`), and then the base class `Part`.
+A component's fields are its settings, and its methods (hooks) implement its algorithm. A hook takes
+a group of clients and returns a `Payload`, a dict of tensors with one row per client. State that
+must last between rounds belongs in these tensors, never in `self`. docs/components.md has examples.
+
+This module first defines what hooks receive (`RunSettings`, `Clients` and `Near`), and then the
+base class `Part`.
 """
 
 from __future__ import annotations
@@ -31,7 +32,13 @@ if TYPE_CHECKING:  # These names only appear in annotations, so that editors can
     from fedscale import _component_types as types
 
 CORRECTION_PREFIX = "corrected: "
-"""The prefix of a corrected built-in component's code version; custom ones have a hash instead."""
+"""Precedes the label of a bug fix, `Part.correction`, in a stored configuration.
+
+A run's ID is a hash of its configuration, and stored results are reused if the ID matches. The
+configuration therefore has entries such as `merge.code` that change with a component's behaviour.
+A custom component stores the hash of its code there. A built-in component whose results a bug fix
+has changed stores this prefix and the label, so that the two cases can be told apart.
+"""
 
 
 def _unsigned(value: float) -> float:
@@ -80,8 +87,9 @@ class RunSettings(Protocol):
     diagnostics: bool
     compile: bool
     fast_paths: bool
-    # `| Any` lets `RunConfig`, whose fields have the real classes, satisfy this protocol. Type
-    # checkers still check each use against the class before it.
+    # The real component classes import this module, so `types` declares outlines of them. `| Any`
+    # lets `RunConfig`, whose fields have the real classes, satisfy this protocol. Type checkers
+    # still check an expression such as `run.data.clients` against the outline `types.Data`.
     data: types.Data | Any
     task: types.Task | Any
     backbone: types.Backbone | Any
@@ -109,7 +117,10 @@ class RunSettings(Protocol):
 
     @property
     def _depends_on_length(self) -> bool:
-        """Whether the server takes a final step, or an algorithm reads the number of rounds."""
+        """Whether a round's result can depend on the total number of rounds.
+
+        This is the case if the server takes a final step, or if an algorithm reads that number.
+        """
         ...
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None) -> Any:
@@ -171,7 +182,11 @@ class Clients(Protocol):
 
     @property
     def _unrestricted(self) -> Clients:
-        """The view in which built-in code reads the training set that privacy hides from hooks."""
+        """The same group of clients, with access to the whole training set.
+
+        A run with differential privacy hides that data from custom hooks, but built-in code still
+        needs it, for example to load batches.
+        """
         ...
 
     @property
@@ -197,6 +212,8 @@ class Clients(Protocol):
         all M clients. The factor is 1 / (the client's column sum in the mixing matrix): k/M with
         uniform server averaging, 1 in gossip, and 0 if the update is not used.
         """
+        # With a server, each of the M rows of the mixing matrix gives a sampled client the weight
+        # 1/k. That client's column therefore sums to M/k, and its factor is k/M.
         ...
 
     def fit(
@@ -259,6 +276,7 @@ class Clients(Protocol):
         ...
 
 
+# `Near` is short for neighbourhood. It extends `Clients` by the messages that the group received.
 class Near(Clients, Protocol):
     """The `neighbourhood` of aggregation hooks: C receiving clients and the models of S senders.
 
@@ -351,6 +369,8 @@ class Part(BaseModel):
     """Where a custom class was loaded from; None for built-in classes."""
     columns: ClassVar[tuple[str, ...]] = ()
     """The result columns that the component adds through `clients.log` or a metric's `measure`."""
+    # Some slots also accept plain objects through `class_for`, such as a function that builds a
+    # model. The error for an unsuitable value lists these alternatives, using this text.
     others: ClassVar[str] = ""
     """A description, for error messages, of what the slot accepts besides a subclass."""
     needs: ClassVar[Set[str]] = frozenset()
@@ -362,6 +382,10 @@ class Part(BaseModel):
 
     A custom `eval_parameters` or `not_sent` hook implies it, unless the class sets it to False.
     """
+    # The engine saves memory by calling hooks on groups of clients, called chunks. A custom hook
+    # might assume that it sees all clients, for example by indexing `received` with a client ID. If
+    # the engine detects that, it switches to the dense layout, in which all clients are stored and
+    # processed together in every round.
     cohort_aware: ClassVar[bool] = False
     """Declares that the hooks work on any chunk, which turns off the fallback to the dense layout.
 
@@ -419,7 +443,7 @@ class Part(BaseModel):
             ValueError: this kind of component cannot be created from the object.
         """
         if wrapper := cls.class_for(value):
-            return {"name": wrapper}
+            return {"name": wrapper}  # A setting such as `backbone.name` may be a class itself.
         type_name = value.__name__ if isinstance(value, type) else type(value).__name__
         raise ValueError(
             f"{cls.slot}={type_name}: this value cannot be used as a component; pass an instance "
@@ -511,13 +535,14 @@ class Part(BaseModel):
         return self  # Components are immutable.
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if name.startswith("_"):
+        if name.startswith("_"):  # Private attributes are not settings, and may be assigned.
             return super().__setattr__(name, value)
         if name in type(self).model_fields:
             raise TypeError(
                 f"{name}={value}: components are frozen, so their settings cannot be assigned; "
                 "create a new one with this value instead"
             )
+        # A payload entry whose name starts with "kept." is state that stays on its client.
         raise TypeError(
             f"self.{name} cannot be changed: components are frozen; to keep state between rounds, "
             f"include it as kept.{name} in the dict of tensors that initial() and later methods "
@@ -530,6 +555,7 @@ def slot_base_class(kind: type[Part]) -> type[Part]:
 
     For example, every aggregation rule has the base class `Merge`.
     """
+    # That class is the one that sets `slot` in its own body.
     return next(base for base in kind.__mro__ if issubclass(base, Part) and "slot" in vars(base))
 
 
@@ -542,7 +568,9 @@ def declaring_class(kind: type[Part], setting: str) -> type | None:
 
 def get_hook(part: Part | type[Part], name: str) -> Any:
     """Return a component's hook, even if its class uses `name` for a field or a helper."""
-    # `lookup_name` returns the attribute that holds the hook, whichever name the class used.
+    # Some hooks have two names, such as `finalize` and its earlier name `serve`. A user's class may
+    # use the newer name for something else, so `lookup_name` translates it to the earlier one,
+    # under which the hook is always found. Other names are returned unchanged.
     return getattr(part, lookup_name(name))
 
 

@@ -2,8 +2,7 @@
 
 The metrics that users add to the evaluation of each client are in the submodule `_component`.
 
-A `payload` maps names to arrays with one row per client. Names that start with `SENT` or `KEPT` are
-state, such as buffers or control variates; all others are trainable parameters.
+A `payload` holds the clients' models. It maps names to arrays with one row per client.
 """
 
 from __future__ import annotations
@@ -19,6 +18,9 @@ from fedscale.payload import KEPT, PROMPT_COUNTS, SENT
 
 MAX_ALTERNATIONS = 100
 """The most iterations of matching and averaging in `consensus_error`."""
+_STATE_PREFIXES = (SENT, KEPT)
+"""A payload's names with these prefixes are state, such as buffers or control variates. All other
+names are trainable parameters."""
 
 
 def preload_scipy() -> None:
@@ -37,6 +39,11 @@ def _match_atoms(atoms: np.ndarray, prompts: np.ndarray) -> np.ndarray:
     from scipy.spatial.distance import cdist
 
     return linear_sum_assignment(cdist(atoms, prompts, "sqeuclidean"))[1]
+
+
+def _matched_prompts(prompt_sets: np.ndarray, matching: np.ndarray) -> np.ndarray:
+    """Reorder each client's prompts, so that `result[c, a]` is `prompt_sets[c, matching[c, a]]`."""
+    return np.take_along_axis(prompt_sets, matching[:, :, None], axis=1)
 
 
 def consensus_error(prompts: Any, start: int = 0) -> float:
@@ -61,9 +68,9 @@ def consensus_error(prompts: Any, start: int = 0) -> float:
         matching = np.stack([_match_atoms(atoms, prompt_set) for prompt_set in prompt_sets])
         if previous_matching is not None and np.array_equal(matching, previous_matching):
             break
-        atoms = np.take_along_axis(prompt_sets, matching[:, :, None], axis=1).mean(axis=0)
+        atoms = _matched_prompts(prompt_sets, matching).mean(axis=0)
         previous_matching = matching
-    matched = np.take_along_axis(prompt_sets, matching[:, :, None], axis=1)
+    matched = _matched_prompts(prompt_sets, matching)
     return float(np.square(matched - atoms).sum(axis=2).mean())
 
 
@@ -73,7 +80,9 @@ def count_receivers(weights: np.ndarray) -> np.ndarray:
     Args:
         weights: the mixing matrix, in which row i holds the aggregation weights of client i.
     """
-    return np.count_nonzero(weights, axis=0) - (np.diagonal(weights) != 0)
+    # Column j is nonzero for the clients that use the model of client j, which may include j.
+    uses_own_model = np.diagonal(weights) != 0
+    return np.count_nonzero(weights, axis=0) - uses_own_model
 
 
 def confidence_half_width(values: np.ndarray, total: int) -> float:
@@ -108,7 +117,7 @@ def disagreement(payload: Mapping[str, np.ndarray]) -> float:
     parameters = (
         np.ascontiguousarray(array)
         for name, array in payload.items()
-        if not name.startswith((SENT, KEPT))
+        if not name.startswith(_STATE_PREFIXES)
     )
     # Each parameter contributes its variance over the clients, summed over its elements.
     variances = (
@@ -140,12 +149,12 @@ class Moments:
 
         `block` maps names to arrays with one row per client, or one row that all clients share.
         """
-        # The last factor is `count` for a shared row, which stands for all clients, or else 1.
-        sums = {
-            name: value.sum(axis=0, keepdims=True, dtype=np.float64) * (count // len(value))
-            for name, value in block.items()
-        }
-        return cls(count, sums, {k: v.dtype for k, v in block.items()}, disagreement(block))
+        sums = {}
+        for name, rows in block.items():
+            clients_per_row = count // len(rows)  # This is 1, or `count` for a shared row.
+            sums[name] = rows.sum(axis=0, keepdims=True, dtype=np.float64) * clients_per_row
+        dtypes = {name: rows.dtype for name, rows in block.items()}
+        return cls(count, sums, dtypes, disagreement(block))
 
     def combine(self, other: Moments) -> Moments:
         """Return the mean and variance statistics of two groups of clients' models taken together.
@@ -153,17 +162,20 @@ class Moments:
         The variances are combined by the law of total variance.
         """
         count = self.count + other.count
+        # If the groups have the shares p and 1 − p of the clients, the variances v₁ and v₂, and the
+        # means m₁ and m₂, then the total variance is p·v₁ + (1 − p)·v₂ + p·(1 − p)·‖m₁ − m₂‖².
         share = self.count / count
         squared_distance_of_means = math.fsum(
             float(np.square(total / self.count - other.sums[name] / other.count).sum())
             for name, total in self.sums.items()
-            if not name.startswith((SENT, KEPT))
+            if not name.startswith(_STATE_PREFIXES)
         )
         within_groups = share * self.disagreement + (1 - share) * other.disagreement
-        # A state array may exist in only one of the groups.
-        sums = other.sums | {k: total + other.sums.get(k, 0) for k, total in self.sums.items()}
-        variance = within_groups + share * (1 - share) * squared_distance_of_means
-        return Moments(count, sums, self.dtypes | other.dtypes, variance)
+        between_groups = share * (1 - share) * squared_distance_of_means
+        # A state array may exist in only one of the groups, and then keeps its sum from that group.
+        added = {name: total + other.sums.get(name, 0) for name, total in self.sums.items()}
+        sums = other.sums | added
+        return Moments(count, sums, self.dtypes | other.dtypes, within_groups + between_groups)
 
     def mean(self) -> dict[str, np.ndarray]:
         """Return the average model: each parameter and state array averaged over the clients.
@@ -182,9 +194,9 @@ def prompt_spread(prompts: np.ndarray, counts: np.ndarray) -> float:
         prompts: (clients, prompts per client, embedding width), padded with zeros.
         counts: how many prompts each client has.
     """
-    count = np.maximum(counts, 1)[:, None]
-    centre = prompts.sum(axis=1, dtype=np.float64) / count
-    is_prompt = np.arange(prompts.shape[1]) < count  # False for the padding
+    count = np.maximum(counts, 1)[:, None]  # (clients, 1)
+    centre = prompts.sum(axis=1, dtype=np.float64) / count  # (clients, width)
+    is_prompt = np.arange(prompts.shape[1]) < count  # (clients, prompts); False for the padding
     squared_distances = np.square(prompts - centre[:, None]).sum(axis=2) * is_prompt
     return float(np.sqrt(squared_distances.sum(axis=1) / count[:, 0]).mean())
 
@@ -205,7 +217,8 @@ def consensus_metrics(payload: Mapping[str, np.ndarray]) -> dict[str, float | No
     prompts = payload.get("prompts")
     if prompts is None or not prompts.shape[1]:
         return measures | {"disagreement": disagreement(payload)}
-    # This entry exists if prompt sets can differ in size, and so are padded with zeros.
+    # If clients can have different numbers of prompts, the entry `PROMPT_COUNTS` holds them, and
+    # `prompts` is padded with zeros. Otherwise, every client has `prompts.shape[1]` prompts.
     counts = payload.get(PROMPT_COUNTS, np.full(len(prompts), prompts.shape[1]))
     lengths = np.linalg.norm(prompts, axis=-1)
     measures["prompt_norm"] = float(lengths.sum() / counts.sum())

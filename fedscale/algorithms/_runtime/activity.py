@@ -2,7 +2,7 @@
 
 A hook is a method that fedscale calls, such as `client_update`. The `client` or `server` that a
 call receives records its losses, samples and optimizer steps in an `Activity`, which the engine
-reads afterwards for the results, the simulated time and the warnings. `train` is `client.train`.
+reads afterwards for the results, the simulated time and the warnings.
 
 Reading a number from a GPU waits for all queued work. Losses and logged values therefore remain
 tensors until `fetch_numbers` reads them all at once.
@@ -25,54 +25,60 @@ from fedscale.algorithms._runtime.effort import Effort
 
 @dataclass
 class Activity:
-    """What a hook has done besides returning a value.
-
-    Attributes:
-        logs: the logged values by column.
-        losses: the mean loss of each call of `train`.
-        has_pending_numbers: whether `logs` or `losses` still hold GPU tensors.
-        samples: the number of samples that were drawn from loaders.
-        batches: the number of batches that were drawn while autograd was enabled.
-        steps, train_steps: the number of optimizer steps, and of those in `train`.
-        has_new_moments: whether an optimizer of the user's has started from an empty state.
-        sent, received: the bytes that the hook has declared with `count_bytes`.
-        optimizers: the optimizers that were created, by the key of their stored state.
-        operations: a counter with the FLOPs so far in `total`; None unless time is simulated.
-        meter: measures the backward passes, and has the call's `effort`.
-        is_watched: whether the more expensive checks apply to this call.
-        left_out: the parameters that a loss used but `train` did not update, each with its
-            `Tensor._version`, which reveals a later update in place.
-        new_models: the initial state dicts of the models that `eval_model` has created.
-    """
+    """What a hook has done besides returning a value."""
 
     logs: dict[str, list[Any]] = field(default_factory=dict)
+    """The values that the hook has logged, by the name of their result column."""
     losses: list[Any] = field(default_factory=list)
+    """The mean loss of each call of `client.train`."""
     has_pending_numbers: bool = False
+    """Whether `logs` or `losses` still hold GPU tensors."""
     samples: int = 0
+    """The number of samples that were drawn from loaders."""
     batches: int = 0
+    """The number of batches that were drawn while autograd was enabled."""
     steps: int = 0
+    """The number of optimizer steps."""
     train_steps: int = 0
+    """The number of optimizer steps that `client.train` has taken."""
     has_new_moments: bool = False
+    """Whether an optimizer that the hook created itself has built up a state, such as momentum,
+    from nothing. The engine uses this to warn about momentum that is lost between calls."""
     sent: float = 0
+    """The bytes that the hook has declared as sent, by calling `count_bytes`."""
     received: float = 0
+    """The bytes that the hook has declared as received, by calling `count_bytes`."""
     optimizers: dict[Any, torch.optim.Optimizer] = field(default_factory=dict)
+    """The optimizers that were created from the run's settings, by the key of their saved state."""
     operations: Any = None
+    """A counter whose `total` is the number of FLOPs so far, or None if time is not simulated."""
     meter: BackwardMeter = field(default_factory=lambda: BackwardMeter(Effort()))
+    """Counts the call's backward passes, and records their samples and weights in an `Effort`."""
     is_watched: bool = False
+    """Whether the engine runs its more expensive checks for mistakes on this call. The next two
+    fields are filled only for those checks."""
     left_out: list[tuple[Tensor, int]] = field(default_factory=list)
+    """The parameters that a loss used but `client.train` did not update. Each comes with its
+    `Tensor._version`, which changes if the hook later updates the parameter in place."""
     new_models: list[dict[str, Tensor]] = field(default_factory=list)
+    """The initial state dicts of the models that the hook `eval_model` has created."""
 
     def number(self, value: Any) -> Any:
-        """Return a tensor's or an array's only value for `logs` or `losses`, without waiting."""
-        if not getattr(value, "is_cuda", False):
-            return float(value.item())
-        self.has_pending_numbers = True
-        return value.reshape(()).to(torch.float64, copy=True)
+        """Convert a tensor or an array with one element to an item for `logs` or `losses`.
+
+        The item is a float, unless reading the value would wait for a GPU. It is then a 0-d tensor,
+        which is a copy because the hook may later change `value` in place.
+        """
+        if getattr(value, "is_cuda", False):
+            self.has_pending_numbers = True
+            return value.reshape(()).to(torch.float64, copy=True)
+        return float(value.item())
 
     def count(self, samples: int) -> None:
         """Record that samples were read from a dataset."""
         self.samples += samples
-        # The meter assumes this batch size if it cannot observe which samples enter the model.
+        # The meter normally takes a backward pass's batch size from the model's inputs. If it
+        # cannot observe them, it uses `unclaimed`, the size of the batch that was loaded last.
         self.meter.unclaimed = samples
 
     def count_batch(self, samples: int) -> None:
@@ -81,29 +87,38 @@ class Activity:
         self.batches += torch.is_grad_enabled()
 
     def record_step(self, conditions: Iterable[str], optimizer: torch.optim.Optimizer) -> None:
-        """Record which of the `conditions` a step of the run's optimizer has applied."""
-        # A condition is an enabled setting that every method should honour, and is given by its
-        # key, such as "optimizer.weight_decay". Keys of other components are skipped here.
+        """Record which of the `conditions` a step of the run's optimizer has applied.
+
+        A condition is the key of an enabled setting, such as "optimizer.weight_decay", that every
+        method should honour for a fair comparison.
+        """
         for key in conditions:
             component, _, option = key.partition(".")
-            # Parameter groups can turn an option off, as with {"weight_decay": 0}.
-            values = (group.get(option, True) for group in optimizer.param_groups)
-            if component == "optimizer" and any(values):
+            if component != "optimizer":
+                continue
+            # A parameter group can turn an option off, as with {"weight_decay": 0}.
+            if any(group.get(option, True) for group in optimizer.param_groups):
                 self.effort.applied.add(key)
 
     @property
     def effort(self) -> Effort:
-        """The call's counts of backpropagated samples and trained weights, and its conditions."""
+        """The call's counts of trained samples and weights, and the conditions that it applied."""
         return self.meter.effort
 
     @property
     def gradient_steps(self) -> int:
-        """The optimizer steps or, for manual updates, the batches from which gradients came."""
-        # A count of 0 means that nothing was observed, so the other count is used alone.
+        """The number of times that the hook has updated its weights with new gradients."""
         backward_passes = self.meter.passes
-        if self.steps:  # Several optimizers that share one backward pass take one step together.
-            return min(self.steps, backward_passes or self.steps)
-        return min(backward_passes, self.batches or backward_passes)
+        if self.steps and backward_passes:
+            # Several optimizers that share one backward pass take one step together.
+            return min(self.steps, backward_passes)
+        if self.steps:  # The meter has observed no backward pass.
+            return self.steps
+        if self.batches:
+            # The hook updates its weights without an optimizer. Several backward passes on one
+            # batch count as one step.
+            return min(backward_passes, self.batches)
+        return backward_passes
 
     @contextmanager
     def uncounted(self) -> Iterator[None]:
@@ -121,9 +136,11 @@ class Activity:
     def loss_and_logs(self) -> tuple[float | None, dict[str, float]]:
         """Return a client's training loss, if it has one, and the means of its other logs."""
         logs = self.logged()
-        # A value logged as "loss" takes priority over the loss of the last call of `train`.
-        losses = [logs.pop("loss")] if "loss" in logs else self.losses
-        return losses[-1] if losses else None, logs
+        if "loss" in logs:  # A logged loss takes priority over the losses of `client.train`.
+            logged_loss = logs.pop("loss")
+            return logged_loss, logs
+        last_loss = self.losses[-1] if self.losses else None
+        return last_loss, logs
 
     def latest(self) -> dict[str, float]:
         """Return the last value that was logged under each name."""
@@ -134,7 +151,9 @@ def fetch_numbers(activities: Iterable[Activity]) -> None:
     """Replace the losses and logged values that are on a GPU by numbers, with a single wait."""
     # Each place is a list and the index at which it holds a tensor.
     places = []
-    for activity in (activity for activity in activities if activity.has_pending_numbers):
+    for activity in activities:
+        if not activity.has_pending_numbers:
+            continue
         activity.has_pending_numbers = False
         for values in activity.losses, *activity.logs.values():
             places += [(values, i) for i, value in enumerate(values) if isinstance(value, Tensor)]

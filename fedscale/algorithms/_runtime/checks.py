@@ -2,12 +2,8 @@
 
 `check_hooks` finds misspelled hooks (the methods that fedscale calls) and wrong signatures.
 `check_run` and `check_upload` find conflicts with the rest of a run's configuration.
-`unread_settings` and `AttributeWatcher` find settings without effect and state kept in `self`.
-
-In a configuration (`run`), `regime` is the communication protocol, `merge` the aggregation rule,
-and the transforms are privacy, compression and attacks. A component's `key` is its name,
-`as_setting` is the text that selects it, such as `merge.name=mean`, `offers` is a set of capability
-tags, and `origin` is None unless the user wrote it.
+`unread_settings` finds settings that have no effect, and `AttributeWatcher` finds state that an
+algorithm keeps in `self`, where it would not be checkpointed.
 """
 
 from __future__ import annotations
@@ -40,11 +36,13 @@ OTHER_NAMES = {
     **dict.fromkeys(("evaluate", "deploy"), "eval_model"),
     **dict.fromkeys(("init", "initial", "setup"), "initialize"),
 }
-"""What other frameworks and the batched components call the hooks."""
+"""Maps method names from other frameworks, and from fedscale's other components, to the hooks."""
 INTERNAL = "__", "model_", "_abc"
 """The prefixes of the class attributes that Python and pydantic add."""
 _INDIRECT_READS = {"algorithm", "model_dump", "model_copy", "dict", "flat", "__dict__"}
 """Names through which a method can read any setting without naming it."""
+_WHOLE_MODEL = "model"
+"""Stands for the names of a model's tensors before the run starts, when they are still unknown."""
 STATE_ADVICE = (
     "an algorithm is shared by all clients and is not checkpointed; keep values in client.state or "
     "server.state"
@@ -59,13 +57,17 @@ def source_line(function: Callable[..., Any]) -> str:
 
 
 def check_hooks(kind: type[Part], base: type[Part]) -> None:
-    """Raise a ConfigError for a method that is meant as a hook of `base` but would not work."""
+    """Raise a ConfigError for a method that is meant as a hook but would not work.
+
+    `kind` is the user's class, and `base` is `Algorithm`, which defines the default hooks.
+    """
+    # A class may declare its communication protocol, as in `protocol = "gossip"`.
     protocol = declarations.protocol(kind)
     if protocol and protocol not in PROTOCOLS:
         raise ConfigError(
             f"{kind.__name__}.protocol={protocol!r} is unknown; choose from {', '.join(PROTOCOLS)}"
         )
-    used_names = declarations.names(kind)  # all attribute and global names in the class's methods
+    # `own_classes` returns the class and its bases, without `Algorithm` and the bases of that.
     methods = {
         name: member
         for cls in reversed(own_classes(kind))  # Subclasses come last, and override their bases.
@@ -78,13 +80,21 @@ def check_hooks(kind: type[Part], base: type[Part]) -> None:
             _check_signature(name, method, base, where)
         elif not name.startswith("_"):
             _check_later_hook(kind, name, method, where)
-            # A public method is a helper if the class calls it. Calls such as `model.train()` also
-            # use the name `train`, so that method counts as a helper only next to `client_update`.
-            is_helper = name in used_names and (name != "train" or "client_update" in methods)
-            intended = _intended_hook(name, base)
-            # A name that `base` inherits, such as `initial`, is a hook of other components only.
-            if intended and (not is_helper or hasattr(base, name)):
-                raise ConfigError(f"{where} is never called; did you mean {intended}()?")
+            _check_hook_name(name, base, where, is_helper=_is_helper(kind, name, methods))
+
+
+def _mentions(kind: type, name: str) -> bool:
+    """Return whether the code of an algorithm's methods uses `name` as an attribute or a global."""
+    return name in declarations.names(kind)
+
+
+def _is_helper(kind: type, name: str, methods: Mapping[str, Any]) -> bool:
+    """Return whether the class, which has these `methods`, appears to call its method `name`."""
+    if name == "train" and "client_update" not in methods:
+        # Calls such as `model.train()` mention this name too, so a mention proves nothing. Without
+        # a `client_update`, the method was probably meant to be that hook.
+        return False
+    return _mentions(kind, name)
 
 
 def _check_signature(name: str, method: Callable[..., Any], base: type[Part], where: str) -> None:
@@ -98,11 +108,23 @@ def _check_signature(name: str, method: Callable[..., Any], base: type[Part], wh
         ) from None
 
 
+def _check_hook_name(name: str, base: type[Part], where: str, is_helper: bool) -> None:
+    """Reject a public method that is meant as a hook but has another name."""
+    intended = _intended_hook(name, base)
+    if not intended:
+        return
+    # A helper may have a name that resembles a hook's. However, it must not override a method such
+    # as `initial`, which `base` inherits from `Part` and which is a hook of other components only.
+    if is_helper and not hasattr(base, name):
+        return
+    raise ConfigError(f"{where} is never called; did you mean {intended}()?")
+
+
 def _intended_hook(name: str, base: type[Part]) -> str:
     """Return the hook of which `name` is another name or a misspelling, or ""."""
     if name in OTHER_NAMES:
         return OTHER_NAMES[name]
-    if hasattr(base, name):
+    if hasattr(base, name):  # The method overrides one that exists, so it is not misspelled.
         return ""
     # `HOOKS[0]`, `check_model`, is left out, because helpers are often called `check_...`.
     hooks = [*HOOKS[1:], "search_space"]
@@ -113,61 +135,164 @@ def _intended_hook(name: str, base: type[Part]) -> str:
 def _check_later_hook(kind: type, name: str, method: Callable[..., Any], where: str) -> None:
     """Reject a method that is meant as `select` or `metrics` but has the wrong name or arguments.
 
-    These two hooks (`LATER_HOOKS`) were added after classes could use their names for helpers.
+    These two are not in `HOOKS`, because a class may also use their names for its own helpers.
+    `LATER_HOOKS` maps each of them to the names of its arguments.
     """
-    if name in declarations.names(kind):  # The class calls the method itself, so it is a helper.
+    if _mentions(kind, name):  # The class calls the method itself, so it is a helper.
         return
     arguments = tuple(inspect.signature(method).parameters)[1:]  # without `self`
     for hook, expected in LATER_HOOKS.items():
+        # For `select(self, server, candidates)`, the first test finds a wrong name, as in
+        # `choose(self, server, candidates)`, and the second finds `select(self, server)`.
+        has_same_arguments = arguments == expected
         has_name_and_first_argument = name == hook and arguments[:1] == expected[:1]
-        is_meant = arguments == expected or has_name_and_first_argument
-        if is_meant and not declarations.has_hook(kind, hook):
+        is_meant_as_hook = has_same_arguments or has_name_and_first_argument
+        # `has_hook` is true if the class defines the hook in a form that fedscale will call.
+        if is_meant_as_hook and not declarations.has_hook(kind, hook):
             signature = f"{hook}(self, {', '.join(expected)})"
             raise ConfigError(f"{where} is never called; define it as {signature}")
 
 
 def check_run(algorithm: Any, run: RunSettings) -> None:
     """Raise a ValueError that names a component with which the algorithm cannot run."""
-    regime = run.regime
-    merge = run.merge
-    # `refuse` takes error messages, each with the condition under which it is raised.
-    refuse(
-        algorithm,
-        {
-            f"{run.head.as_setting} computes the classifier itself; use head.name=trained": (
-                run.head.from_statistics
-            ),
-            f"{merge.as_setting} does its own training; use merge.name=mean": (
-                not run.trains or merge.key == "ntk"
-            ),
-            f"{regime.as_setting} has no clients; use regime.name=server or gossip": (
-                "pooled data" in regime.offers
-            ),
-        },
-    )
+    # Each `_..._conflicts` function returns {error message: whether the conflict exists}, and
+    # `refuse` raises the first message whose conflict exists. In these messages, a component's
+    # `as_setting` is the text that selects it, such as "merge.name=mean".
+    refuse(algorithm, _general_conflicts(run))
+    # This checks that the run supports the optional features in the code, such as `fs.To`.
     features.check_features(algorithm, run)
-
-    calls_train = "train" in declarations.names(type(algorithm))
-    own_loop = overrides_hook(algorithm, "client_update") and not calls_train
-    has_other_local_training = run.local.key != "train" or run.local.origin
-    conflicts: dict[str, object] = {
-        f"client_update() replaces {run.local.as_setting}; use a method with local.name=train, "
-        "such as fedavg or dpsgd": has_other_local_training,
-        "only client.train() can stop after a given number of steps, which devices.late=partial "
-        "needs; use devices.late=drop": own_loop and getattr(run.devices, "late", "") == "partial",
-    }
-    refuse(algorithm, conflicts)
-
-    if algorithm._has_server_hooks:
+    refuse(algorithm, _local_training_conflicts(algorithm, run))
+    if algorithm._has_server_hooks:  # The class defines `select`, `broadcast` or `aggregate`.
         refuse(algorithm, _server_conflicts(algorithm, run))
     if overrides_hook(algorithm, "aggregate"):
         refuse(algorithm, _aggregate_conflicts(algorithm, run))
+    # An algorithm that evaluates separately scores each client with a model of its own. Unseen
+    # clients never train, so they need a server's message to build that model from.
     if algorithm._evaluates_separately and run.data.client_splits.unseen_clients:
         cause = "without a server, unseen clients receive no message; remove data.unseen_clients"
-        refuse(algorithm, {cause: not regime.server})
+        refuse(algorithm, {cause: not run.regime.server})
     if algorithm.uploads is not None:  # The class declares the keys of its updates.
-        model_tensors = ["model"] if "model" in algorithm.uploads else []
+        model_tensors = [_WHOLE_MODEL] if "model" in algorithm.uploads else []
         check_upload(run, algorithm.uploads, model_tensors)
+
+
+def _general_conflicts(run: RunSettings) -> dict[str, object]:
+    """Return the conflicts with components that no algorithm can work with."""
+    head = run.head  # the model's classifier
+    merge = run.merge  # the aggregation rule
+    regime = run.regime  # the communication protocol
+    has_closed_form_head = head.from_statistics
+    # The rule "ntk" trains the model during aggregation, with the neural tangent kernel.
+    merge_replaces_training = not run.trains or merge.key == "ntk"
+    is_centralized = "pooled data" in regime.offers  # `offers` is a set of capability tags.
+    return {
+        f"{head.as_setting} computes the classifier itself; use head.name=trained": (
+            has_closed_form_head
+        ),
+        f"{merge.as_setting} does its own training; use merge.name=mean": merge_replaces_training,
+        f"{regime.as_setting} has no clients; use regime.name=server or gossip": is_centralized,
+    }
+
+
+def _local_training_conflicts(algorithm: Part, run: RunSettings) -> dict[str, object]:
+    """Return the conflicts with settings that change how clients train."""
+    calls_train = _mentions(type(algorithm), "train")
+    has_own_loop = overrides_hook(algorithm, "client_update") and not calls_train
+    # The built-in component "train" is ordinary local training. A user's component has an `origin`.
+    has_other_local_training = run.local.key != "train" or run.local.origin
+    # With `devices.late=partial`, a slow client must stop training at the round's deadline.
+    must_stop_own_loop = has_own_loop and getattr(run.devices, "late", "") == "partial"
+    return {
+        f"client_update() replaces {run.local.as_setting}; use a method with local.name=train, "
+        "such as fedavg or dpsgd": has_other_local_training,
+        "only client.train() can stop after a given number of steps, which devices.late=partial "
+        "needs; use devices.late=drop": must_stop_own_loop,
+    }
+
+
+def _server_conflicts(algorithm: Part, run: RunSettings) -> dict[str, object]:
+    """Return the conflicts of a custom `select`, `broadcast` or `aggregate`."""
+    overridden = [name for name in ("broadcast", "aggregate") if overrides_hook(algorithm, name)]
+    hook = f"{overridden[0]}()" if overridden else "select()"  # The messages name one hook.
+
+    # The trained parameters are the prompts, if the run has any, and otherwise the backbone's.
+    initializer = run.prompts or run.backbone
+    has_per_client_init = getattr(initializer, "init", "") == "per_client"
+    lacks_shared_model = has_per_client_init and (run.regime.server or "broadcast" in overridden)
+
+    sends_no_updates = getattr(run.regime, "average", "") == "none"
+
+    # A state dict cannot describe the clients' models if the aggregation rule keeps layers on the
+    # clients, changes their number of prompts ("pfpt"), or builds a final model on the server
+    # ("serve" is an alias of the hook `finalize`).
+    merge = run.merge
+    private_layers = merge.not_sent(Step(round=1, weights=[1.0]))  # A dummy round suffices here.
+    exceeds_state_dict = private_layers or merge.key == "pfpt" or overrides_hook(merge, "serve")
+    return {
+        f"{hook} needs one initial model; set {initializer.slot}.init=shared": lacks_shared_model,
+        f"{hook} needs clients that send updates; remove regime.average=none": sends_no_updates,
+        f"with {merge.as_setting}, the clients' models are more than a state dict that {hook} "
+        "could see; use merge.name=mean and merge.head=mixed": exceeds_state_dict,
+    }
+
+
+def _aggregate_conflicts(algorithm: Part, run: RunSettings) -> dict[str, object]:
+    """Return the conflicts of a custom `aggregate`."""
+    regime = run.regime
+    calls_default = _mentions(type(algorithm), "aggregate")  # as in `super().aggregate(...)`
+    # `_delivers_updates` says whether the protocol passes new updates to each aggregation.
+    is_unsupported_protocol = not regime._delivers_updates(run)
+    skips_training = "training in every round" not in regime.offers
+    conflicts: dict[str, object] = {
+        f"a custom aggregate() does not work with {regime.as_setting}; use regime.name=server, "
+        "fedbuff, gossip or push_sum": is_unsupported_protocol,
+        "a custom aggregate() needs new updates in every round; remove regime.train_rounds": (
+            skips_training
+        ),
+    }
+    for part in default_aggregation(run):
+        cause = f"aggregate() replaces {part.as_setting}"
+        conflicts[f"{cause}; call super().aggregate(server, updates) in it"] = not calls_default
+    # Transforms are the components that change updates: privacy, compression and attacks.
+    for transform in transforms(run):
+        # `_needs_average` returns why a transform needs the default aggregation, or "".
+        if cause := transform._needs_average(run):
+            message = f"a custom aggregate() does not work with {transform.as_setting}: {cause}"
+            conflicts[message] = True
+    return conflicts
+
+
+def default_aggregation(run: RunSettings) -> list[Part]:
+    """Return the run's components that only the default `aggregate` applies."""
+    parts: list[Part] = []
+    if overrides_hook(run.merge, "merge"):  # The aggregation rule is not the weighted mean.
+        parts.append(run.merge)
+    if run.server:  # The run has a server optimizer.
+        parts.append(run.server)
+    return parts
+
+
+def check_upload(run: RunSettings, keys: Any, model: list[str]) -> None:
+    """Raise a ConfigError if privacy, compression or an attack cannot handle the updates.
+
+    Args:
+        run: the run's configuration.
+        keys: the keys of the dict that `client_update` returns, such as "model" and "control".
+        model: the names of the model's tensors in that update. `check_run` does not know them yet,
+            and passes `[_WHOLE_MODEL]` instead.
+    """
+    for transform in transforms(run):
+        # Some transforms, such as privacy, must act on everything that a client sends.
+        if transform._covers_message and (others := [key for key in keys if key != "model"]):
+            raise ConfigError(
+                f"{transform.as_setting}: the update's {others[0]!r} would leave the clients "
+                'unprotected; upload only "model", and record numbers with client.log()'
+            )
+        # `_check_message` raises if the tensors lack what the transform acts on, as when an attack
+        # on prompts finds none. A model whose tensors are still unknown may include prompts.
+        are_tensors_unknown = model == [_WHOLE_MODEL]
+        tensors = [_WHOLE_MODEL, "prompts"] if are_tensors_unknown else list(model)
+        transform._check_message(run, tensors)
 
 
 def unread_settings(algorithm: Part) -> list[str]:
@@ -176,9 +301,10 @@ def unread_settings(algorithm: Part) -> list[str]:
     The result is empty if a method passes `self` on, or may read it in another indirect way.
     """
     classes = own_classes(type(algorithm))
-    # Leave out Pydantic's generated `__hash__`, which reads all settings.
-    codes = [code for cls in classes for code in code_objects(cls, "__hash__")]
-    names = {name for code in codes for name in code.co_names}
+    # `code_objects` yields the compiled code of a class's methods. Pydantic's generated `__hash__`
+    # is skipped, because it reads all settings.
+    codes = [code for cls in classes for code in code_objects(cls, skip="__hash__")]
+    names = {name for code in codes for name in code.co_names}  # the attributes and globals used
     names.add("exchanges")  # The engine reads this setting.
     unread = [
         name
@@ -208,7 +334,8 @@ def _passes_self_on(code: CodeType) -> bool:
     """Return whether a function uses `self` other than to access one of its attributes."""
     # In bytecode, `self.x` loads `self` and then looks up an attribute; `f(self)` has no lookup.
     for first, second in pairwise(dis.get_instructions(code)):
-        # From Python 3.13, one instruction may load two names.
+        # From Python 3.13, one instruction may load two variables, as for `f(x, self.y)`. The
+        # lookup that follows applies only to the last of them.
         loaded = first.argval if isinstance(first.argval, tuple) else (first.argval,)
         loads_self = first.opname.startswith(("LOAD_FAST", "LOAD_DEREF")) and "self" in loaded
         is_access = loaded[-1:] == ("self",) and second.opname.endswith(("_ATTR", "_METHOD"))
@@ -225,83 +352,14 @@ def _is_plain_method(member: Any) -> bool:
     return variables[:1] == ("self",)
 
 
-def _server_conflicts(algorithm: Part, run: RunSettings) -> dict[str, object]:
-    """Return the possible conflicts of a custom server hook, each with whether it applies."""
-    hooks = [name for name in ("broadcast", "aggregate") if overrides_hook(algorithm, name)]
-    hook = f"{hooks[0]}()" if hooks else "select()"
-    initializer = run.prompts or run.backbone  # the component that sets the initial parameters
-    merge = run.merge
-    # A placeholder for round 1 suffices to ask which layers the rule keeps on the clients.
-    private_layers = merge.not_sent(Step(round=1, weights=[1.0]))
-    return {
-        f"{hook} needs one initial model; set {initializer.slot}.init=shared": (
-            getattr(initializer, "init", "") == "per_client"
-            and (run.regime.server or "broadcast" in hooks)
-        ),
-        f"{hook} needs clients that send updates; remove regime.average=none": (
-            getattr(run.regime, "average", "") == "none"
-        ),
-        f"with {merge.as_setting}, the clients' models are more than a state dict that {hook} "
-        "could see; use merge.name=mean and merge.head=mixed": (
-            private_layers or merge.key == "pfpt" or overrides_hook(merge, "serve")
-        ),
-    }
-
-
-def _aggregate_conflicts(algorithm: Part, run: RunSettings) -> dict[str, object]:
-    """Return the possible conflicts of a custom `aggregate`, each with whether it applies."""
-    regime = run.regime
-    calls_default = "aggregate" in declarations.names(type(algorithm))
-    conflicts: dict[str, object] = {
-        f"a custom aggregate() does not work with {regime.as_setting}; use regime.name=server, "
-        "fedbuff, gossip or push_sum": not regime._delivers_updates(run),
-        "a custom aggregate() needs new updates in every round; remove regime.train_rounds": (
-            "training in every round" not in regime.offers
-        ),
-    }
-    for part in default_aggregation(run):
-        cause = f"aggregate() replaces {part.as_setting}"
-        conflicts[f"{cause}; call super().aggregate(server, updates) in it"] = not calls_default
-    for transform in transforms(run):
-        if cause := transform._needs_average(run):  # why it needs the default aggregation, or ""
-            message = f"a custom aggregate() does not work with {transform.as_setting}: {cause}"
-            conflicts[message] = True
-    return conflicts
-
-
-def default_aggregation(run: RunSettings) -> list[Part]:
-    """Return the run's components that only the default `aggregate` applies."""
-    # These are a rule other than the weighted mean, and the server optimizer (`run.server`).
-    parts: list[Part] = [run.merge] if overrides_hook(run.merge, "merge") else []
-    return [*parts, run.server] if run.server else parts
-
-
-def check_upload(run: RunSettings, keys: Any, model: list[str]) -> None:
-    """Raise a ConfigError if a transform cannot handle a round's updates.
-
-    `keys` are the update's own keys, and `model` has the engine's names of its model tensors.
-    """
-    for transform in transforms(run):
-        # Some transforms, such as privacy, must act on everything that a client sends.
-        if transform._covers_message and (others := [key for key in keys if key != "model"]):
-            raise ConfigError(
-                f"{transform.as_setting}: the update's {others[0]!r} would leave the clients "
-                'unprotected; upload only "model", and record numbers with client.log()'
-            )
-        # The tensors' names are unknown before the run, so `check_run` passes a placeholder. The
-        # model that it stands for may include prompts.
-        is_placeholder = model == ["model"]
-        tensors = ["model", "prompts"] if is_placeholder else list(model)
-        transform._check_message(run, tensors)
-
-
 class AttributeWatcher:
     """Detects changes to the attributes of an algorithm and of its class."""
 
     def __init__(self, algorithm: Part) -> None:
         self.algorithm = algorithm
         self.classes = own_classes(type(algorithm))
-        self._constant = {  # Methods, and what Python and pydantic add
+        # Methods, and the class attributes that Python and pydantic add, need not be watched.
+        self._constant = {
             name
             for cls in self.classes
             for name, value in vars(cls).items()

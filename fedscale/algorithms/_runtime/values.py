@@ -1,17 +1,25 @@
 """Copy the nested values of messages, updates and state, or encode them as bytes, without pickle.
 
-Both start by packing a value into a tree and a list of tensors, so a copy on the device equals a
-value that was encoded and decoded.
+`pack` splits a value into a list of arrays and a tree that describes the rest. The result can be
+copied on its device (`Packed.copy` and `Packed.unpack`), or converted to a row of bytes and back
+(`encode_packed` and `decode`). Both ways restore the same value.
 
-In the tree, None, numbers and strings stand for themselves. Any other value is a list that starts
-with its kind, and an array is named by its index in the list of arrays:
+In the tree, None, numbers and strings stand for themselves. Any other value is a node, which is a
+list that starts with the value's kind:
+
+    ["tensor", name, is_bfloat16, on_accelerator, requires_grad]
+    ["array", name] or ["scalar", name]     a NumPy array or scalar
+    ["sparse", [nodes of the indices and values], shape]
+    ["frozen", key]                         a frozen model weight, which all clients already share
+    ["dict", [[key, tree], ...]]
+    ["list", [tree, ...]] or ["tuple", [tree, ...]]
+
+An array's `name` is its index in the list of arrays, as a string. For example:
 
     {"w": tensor, "n": 3}  ->  ["dict", [["w", ["tensor", "0", False, False, False]], ["n", 3]]]
 
-The three flags say whether the tensor is bfloat16, was on an accelerator, and requires gradients.
-An encoded value is a row of bytes: its length in 8 bytes, a safetensors file with the arrays and
-the tree's JSON, and padding. The model's frozen weights, which all clients share, are stored only
-by key.
+An encoded row starts with the length of its content in 8 bytes. The content is a safetensors file
+with the arrays and the tree's JSON, and it is followed by zeros as padding.
 """
 
 from __future__ import annotations
@@ -32,9 +40,9 @@ from fedscale.models._transfers import to_host
 from fedscale.updates.vectors import sparse_bytes
 
 EMPTY = np.zeros((1, 8), np.uint8)
-"""The row that stands for no value. A row begins with its length, and zeros may follow it."""
+"""The encoded row that stands for no value: its content has the length 0."""
 NUMBER_BYTES = 4
-"""The size at which a Python number counts in a message."""
+"""The number of bytes that a Python number adds to the simulated size of a message."""
 _DTYPES = frozenset(
     getattr(torch, name)
     for names in (
@@ -60,7 +68,7 @@ class Packed:
 
     Attributes:
         arrays: detached tensors on any device, and NumPy arrays.
-        size: the value's size as a message.
+        size: the number of bytes that sending the value would cost in the simulation.
     """
 
     tree: Any
@@ -68,31 +76,37 @@ class Packed:
     size: int
 
     def copy(self, earlier: Packed | None = None) -> Packed:
-        """Return a copy that shares no memory, except with an `earlier` one that it replaces.
+        """Return a copy whose arrays are independent of the arrays that the user's code created.
 
-        State that was unpacked from `earlier` and packed again mostly holds the same tensors. They
-        are private copies already, so they are taken over without a clone.
+        `earlier` is a previous result of this method, which the new copy replaces. A hook that was
+        given the tensors of `earlier` usually leaves most of them in its state. Those tensors are
+        copies already, so they are reused instead of being cloned again.
         """
-        tensors = (array for array in earlier.arrays if type(array) is Tensor) if earlier else ()
-        reusable = {tensor.data_ptr() for tensor in tensors}
+        earlier_arrays = earlier.arrays if earlier else []
+        # The reusable tensors are recognized by their memory addresses.
+        reusable = {array.data_ptr() for array in earlier_arrays if type(array) is Tensor}
         arrays: list[Any] = []
         for array in self.arrays:
             if not isinstance(array, Tensor):
                 arrays.append(array.copy())
             elif reusable and array.data_ptr() in reusable and array.is_contiguous():
-                reusable.remove(array.data_ptr())  # A second use of it becomes a separate tensor.
+                # If the value holds this tensor twice, the second occurrence must be cloned.
+                reusable.remove(array.data_ptr())
                 arrays.append(array)
             else:
                 arrays.append(array.clone(memory_format=torch.contiguous_format))
         return Packed(self.tree, arrays, self.size)
 
     def unpack(self, frozen: Mapping[str, Tensor]) -> Any:
-        """Return the value in new containers, with tensors that share the memory of `arrays`."""
+        """Return the value in new containers, with tensors that share the memory of `arrays`.
 
-        def array_of(name: str, *tensor_options: bool) -> Any:
+        `frozen` has the model's frozen weights by state dict key.
+        """
+
+        def array_of(node: list[Any]) -> Any:
+            kind, name = node[0], node[1]
             array = self.arrays[int(name)]
-            # `_build` passes options only for a tensor, and none for a NumPy array.
-            return array.detach() if tensor_options else array
+            return array.detach() if kind == "tensor" else array
 
         return _build(self.tree, array_of, frozen)
 
@@ -116,6 +130,8 @@ def pack(value: Any, name: str, frozen: Mapping[str, Tensor], is_state: bool = F
 
 def encode_packed(values: Sequence[Packed]) -> list[np.ndarray]:
     """Return each value as a (1, n) array of bytes. Their tensors leave a GPU together."""
+    # The key (i, j) stands for array j of value i. `to_host` copies the GPU tensors to the CPU in
+    # a few large transfers, and keeps the keys.
     on_device = {
         (i, j): array for i, value in enumerate(values) for j, array in enumerate(value.arrays)
     }
@@ -138,11 +154,13 @@ def _as_array(array: Tensor | np.ndarray) -> np.ndarray:
 
 def _as_row(content: bytes) -> np.ndarray:
     """Return a row with the length of `content` in eight bytes, then `content` and zeros."""
-    # Rounding the size up lets a value that grows slightly reuse its place in the store of client
-    # state. The step is the largest power of two up to 1/32 of the length, but at least 64 bytes.
+    # The row's width is rounded up to a multiple of `step`, so that a value that grows slightly
+    # still fits into its place in the store of client state. The step is the largest power of two
+    # up to 1/32 of the length, but at least 64 bytes. For example, a length of 10,000 has 14 bits
+    # and gives the step 2**(14 - 6) = 256.
     step = max(64, 1 << (len(content).bit_length() - 6))
-    size = math.ceil((8 + len(content)) / step) * step
-    row = np.zeros((1, size), np.uint8)
+    width = math.ceil((8 + len(content)) / step) * step
+    row = np.zeros((1, width), np.uint8)
     row[0, :8] = np.frombuffer(len(content).to_bytes(8, "little"), np.uint8)
     row[0, 8 : 8 + len(content)] = np.frombuffer(content, np.uint8)
     return row
@@ -159,11 +177,12 @@ def decode(row: np.ndarray, frozen: Mapping[str, Tensor], device: torch.device |
         return {}
     arrays = load(flat[8 : 8 + length].tobytes())
 
-    def array_of(name: str, *tensor_options: bool) -> Any:
+    def array_of(node: list[Any]) -> Any:
+        kind, name = node[0], node[1]
         array = arrays[name] if arrays[name].flags.writeable else arrays[name].copy()
-        if not tensor_options:  # The value was a NumPy array.
+        if kind != "tensor":
             return array
-        is_bfloat16, on_accelerator = tensor_options
+        _, _, is_bfloat16, on_accelerator, _ = node
         tensor = torch.from_numpy(array)
         tensor = tensor.view(torch.bfloat16) if is_bfloat16 else tensor
         return tensor.to(device, non_blocking=True) if on_accelerator else tensor
@@ -171,28 +190,28 @@ def decode(row: np.ndarray, frozen: Mapping[str, Tensor], device: torch.device |
     return _build(json.loads(arrays["tree"].tobytes()), array_of, frozen)
 
 
-def _build(node: Any, array_of: Callable[..., Any], frozen: Mapping[str, Tensor]) -> Any:
+def _build(node: Any, array_of: Callable[[list[Any]], Any], frozen: Mapping[str, Tensor]) -> Any:
     """Return the value that a tree describes.
 
-    `array_of(name)` returns a NumPy array, and `array_of(name, is_bfloat16, on_accelerator)` a
-    tensor.
+    `array_of` returns the tensor or NumPy array to which a "tensor", "array" or "scalar" node
+    refers.
     """
     if not isinstance(node, list):
         return node
     kind = node[0]
     content = node[1]
     if kind == "tensor":
-        _, _, is_bfloat16, on_accelerator, requires_grad = node
-        tensor = array_of(content, is_bfloat16, on_accelerator)
+        _, _, _, _, requires_grad = node
+        tensor = array_of(node)
         return tensor.requires_grad_() if requires_grad else tensor
     if kind == "dict":
         return {key: _build(item, array_of, frozen) for key, item in content}
     if kind == "frozen":
         return frozen.get(content)
     if kind == "array":
-        return array_of(content)
+        return array_of(node)
     if kind == "scalar":
-        return array_of(content)[()]  # This turns a 0-d array into a NumPy scalar.
+        return array_of(node)[()]  # This turns a 0-d array into a NumPy scalar.
     # The remaining kinds, "sparse", "list" and "tuple", contain a list of further nodes.
     parts = [_build(item, array_of, frozen) for item in content]
     if kind == "sparse":
@@ -208,12 +227,17 @@ def _build(node: Any, array_of: Callable[..., Any], frozen: Mapping[str, Tensor]
 class KeptValue:
     """A client's or server's state, which stays on the device between calls unless it is too large.
 
-    It starts as the encoded row from the store of all clients' state. After `keep`, a small value
-    is held in `packed`, and a large one in a new `row`.
+    Each call of a hook, such as `client_update`, gets the state from `value`, and the engine passes
+    the changed state to `keep` afterwards.
 
     Attributes:
-        row: the encoded value, which applies while `packed` is None.
-        is_encoded: whether the last `keep` wrote a new `row`, which the store does not have yet.
+        row: the encoded state. It initially comes from the store of all clients' state, and it is
+            up to date only while `packed` is None.
+        frozen: the model's frozen weights by state dict key.
+        device: the device on which decoded accelerator tensors are put.
+        packed: the state after `keep`, if it is small enough to stay on the device.
+        is_encoded: whether `keep` found the state too large and wrote a new `row` instead. The
+            engine must then write that row back to the store.
     """
 
     row: np.ndarray
@@ -223,13 +247,13 @@ class KeptValue:
     is_encoded: bool = False
 
     def value(self) -> Any:
-        """Return the value for a call, which must pass it to `keep` afterwards."""
+        """Return the current state, which is {} if none has been stored."""
         if self.packed is not None:
             return self.packed.unpack(self.frozen)
         return {} if self.row is EMPTY else decode(self.row, self.frozen, self.device)
 
     def keep(self, packed: Packed, max_bytes: int) -> None:
-        """Replace the value, and copy the tensors that are new in it."""
+        """Replace the state by a copy of `packed`, which is encoded if it exceeds `max_bytes`."""
         self.is_encoded = packed.size > max_bytes
         if self.is_encoded:
             self.row = encode_packed([packed])[0]
@@ -250,7 +274,7 @@ def is_shared(key: Any, value: Any, frozen: Mapping[str, Tensor]) -> bool:
 
 @dataclass
 class _Packer:
-    """Splits a value into a tree that JSON can hold and the arrays to which the tree refers."""
+    """Does the work of `pack`: `node` returns a value's tree, and adds to `arrays` and `size`."""
 
     frozen: Mapping[str, Tensor]
     is_state: bool
@@ -270,11 +294,12 @@ class _Packer:
             size_before = self.size
             parts = _sparse_parts(value)
             nodes = [self.node(part, path) for part in parts]
-            # The tensor counts at the size of a sparse message, not at that of its parts.
-            stored = parts[-1].numel()
-            self.size = size_before + sparse_bytes(stored, value.numel(), value.element_size())
+            # Packing the parts has added their full sizes. These are replaced by the size of a
+            # sparse message, whose indices use as few bits as possible.
+            num_stored = parts[-1].numel()
+            self.size = size_before + sparse_bytes(num_stored, value.numel(), value.element_size())
             return ["sparse", nodes, value.shape]
-        if isinstance(value, To):
+        if isinstance(value, To):  # `fs.To` is a dict with a separate value for each receiver.
             raise UnsupportedValueError(
                 f"{path} is an fs.To, which can only be a whole item of an update; return it from "
                 'client_update(), as in {"name": fs.To(...)}'
@@ -333,6 +358,7 @@ class _Packer:
 
 
 def _sparse_parts(value: Tensor) -> list[Tensor]:
+    """Return the index tensors of a sparse tensor, followed by its stored values."""
     if value.layout == torch.sparse_csr:
         return [value.crow_indices(), value.col_indices(), value.values()]
     value = value.detach().coalesce()
