@@ -24,7 +24,7 @@ QUOTES = {
     "’": "’",
     "«": "»",
 }
-"""Opening quotation mark → the marks that can close it."""
+"""Maps each opening quotation mark to the marks that can close it."""
 BRACKETS = {"[": "]", "(": ")", "{": "}"}
 NUMBERS = re.compile(r"[\d.eE+,:-]+(:log)?")
 """Matches a number, or a list or range of numbers, such as 0.1,0.2 or 1e-4:1e-1:log."""
@@ -49,16 +49,17 @@ COMMON_KEY_NAMES = {
     "n_rounds": "rounds",
     "eps": "merge.epsilon",
 }
-"""Setting names common in other tools → the corresponding key, for error messages."""
+"""Maps setting names that are common in other tools to the keys that error messages suggest."""
 FLAGS = ("seeds", "results", "name", "search", "num_samples", "address", "save", "track")
 """Command-line flags that users may mistake for settings."""
 
 
 def normalize_flag(word: str) -> str:
     """Restore the two leading hyphens of a flag that an editor turned into a dash."""
-    dashes = re.match(rf"[-{DASHES}]+", word)
-    if dashes and dashes[0].strip("-"):  # Some of them are not ASCII hyphens.
-        return "--" + word[dashes.end() :]
+    name = word.lstrip("-" + DASHES)
+    leading_dashes = word[: len(word) - len(name)]
+    if any(dash in DASHES for dash in leading_dashes):  # `DASHES` lacks the ASCII hyphen.
+        return "--" + name
     return word
 
 
@@ -90,27 +91,44 @@ def join_split_arguments(words: Sequence[str]) -> list[str]:
     settings: list[str] = []
     for typed in words:
         word = _unquoted(typed.replace("＝", "=").strip())
-        previous = settings[-1] if settings else ""
-        # The previous setting has opened a bracket and not yet closed it.
-        in_list = any(
-            f"={start}" in previous and end not in previous for start, end in BRACKETS.items()
-        )
-        awaits_value = in_list or previous.endswith(("=", ",", "，"))
-        continues_previous = (awaits_value and "=" not in word) or word.startswith("=")
-        if settings and continues_previous:
-            if in_list and previous[-1] not in "[({,":  # Only a space separated the two items.
-                settings[-1] += ","
-            settings[-1] += word
+        if settings and _continues(settings[-1], word):
+            settings[-1] = _joined(settings[-1], word)
         else:
             settings.append(word)
     return settings
 
 
+def _continues(setting: str, word: str) -> bool:
+    """Return whether `word` is a further piece of `setting`, and not the start of a new one."""
+    if word.startswith("="):  # as in "lr" followed by "=0.1"
+        return True
+    if "=" in word:  # The word has its own key.
+        return False
+    # The value is incomplete, as in "lr=[0.1", "lr=" or "lr=0.1,".
+    return _has_open_list(setting) or setting.endswith(("=", ",", "，"))
+
+
+def _joined(setting: str, word: str) -> str:
+    """Append `word` to `setting`, with a comma if only a space separated two items of a list."""
+    if _has_open_list(setting) and setting[-1] not in "[({,":
+        return f"{setting},{word}"  # "lr=[0.1" and "0.2]" give "lr=[0.1,0.2]".
+    return setting + word
+
+
+def _has_open_list(setting: str) -> bool:
+    """Return whether a setting's value starts with a bracket that is not yet closed."""
+    return any(f"={start}" in setting and end not in setting for start, end in BRACKETS.items())
+
+
 def _unquoted(text: str) -> str:
     """Remove one pair of enclosing quotation marks, unless they also occur inside."""
-    inside = text[1:-1]
-    is_quoted = len(text) > 1 and text[-1] in QUOTES.get(text[0], ())
-    return inside.strip() if is_quoted and not {text[0], text[-1]} & set(inside) else text
+    if len(text) < 2:
+        return text
+    first, inside, last = text[0], text[1:-1], text[-1]
+    is_quoted = first in QUOTES and last in QUOTES[first]
+    # In `"a","b"`, the first and the last mark belong to different items.
+    has_marks_inside = first in inside or last in inside
+    return inside.strip() if is_quoted and not has_marks_inside else text
 
 
 def normalize_value(text: str) -> str:
@@ -130,8 +148,10 @@ def normalize_value(text: str) -> str:
 
 def _without_brackets(text: str) -> str:
     """Remove the brackets around a list, and put commas between numbers that have only spaces."""
-    is_pattern = re.match(r"\{(client|label|split)\b", text)  # as in data.layout={split}/{client}
-    if len(text) > 1 and BRACKETS.get(text[0]) == text[-1] and not is_pattern:
+    # A value such as {split}/{client} for `data.layout` has braces at both ends, but is no list.
+    is_layout = re.match(r"\{(client|label|split)\b", text)
+    is_bracketed = len(text) > 1 and BRACKETS.get(text[0]) == text[-1]
+    if is_bracketed and not is_layout:
         text = text[1:-1].strip()
         if re.fullmatch(r"[\d.eE+-]+(\s+[\d.eE+-]+)+", text):  # as NumPy prints them
             text = ",".join(text.split())
@@ -149,7 +169,9 @@ def _normalize_numbers(text: str) -> str:
 
 def _expand_integer(word: str) -> str:
     """Rewrite 1e3 as 1000 so that integer settings accept it."""
-    if re.fullmatch(r"\d+(\.\d*)?[eE]\+?\d{1,2}", word) and float(word).is_integer():
+    # The exponent must be between 0 and 99, as in 1e3 or 2.5E+4.
+    is_scientific = re.fullmatch(r"\d+(\.\d*)?[eE]\+?\d{1,2}", word)
+    if is_scientific and float(word).is_integer():
         return str(int(float(word)))
     return word
 
@@ -163,8 +185,9 @@ def _check(key: str, value: str) -> None:
         flag = normalized.replace("_", "-")
         raise ConfigError(f"{key}={value}: this is a flag, not a setting; use --{flag} {value}")
     try:
-        check_key(key, value)
+        check_key(key, value)  # This rejects an unknown key; the value only appears in its message.
     except ConfigError:
+        # The key may differ from a valid one only in case or hyphens, as in Eval-Every.
         if _is_valid_key(normalized) and normalized != key:
             raise ConfigError(f"{key}={value}: unknown key; did you mean {normalized}?") from None
         raise

@@ -1,13 +1,11 @@
 """Tables and figures for `--tune`: the selected hyperparameters and their validation scores.
 
 `--tune` searches hyperparameters on validation data, and then tests each winner on other seeds. A
-`Selection` is the result of one search: the `chosen` values, the untuned `defaults` that they
-replace, and the `best` validation score after each trial. The imported `tuning` module reads the
-selections from a sweep's folder.
+`Selection` is the result of one search, and `tuning.read` loads a sweep's selections from its
+folder.
 
-`rounds` and `runs` are the tables from `fedscale.load`, with one row per round and per run. Their
-dotted columns, such as `local.lr`, hold the run's settings. Stored baselines are results that come
-with a benchmark and were not trained in this sweep.
+`rounds` and `runs` are the tables from `fedscale.load`, with one row per round and per run, and
+`records` is either of them. Their dotted columns, such as `local.lr`, hold the run's settings.
 """
 
 from __future__ import annotations
@@ -47,12 +45,13 @@ from fedscale.tasks import measures
 _UNTUNED = Selection(
     name="", condition="", chosen={}, at_edge=[], metric="", best=[], defaults={}, content={}
 )
-"""The selection of a row that was not tuned, in a table with tuned stored baselines."""
+"""An empty selection for the untuned rows of a table in which other rows are tuned."""
 _LINE_STYLES = ("-", "--", ":", "-.")
 
 
 def all_selections(folder: files.Place) -> list[Selection]:
     """Return the tuned hyperparameters of a sweep's own methods and of its stored baselines."""
+    # Stored baselines are results that come with a benchmark and were not trained in this sweep.
     return [*tuning.read(folder), *_baselines.selections(folder)]
 
 
@@ -61,18 +60,24 @@ def origins(folder: files.Place, runs: pd.DataFrame) -> dict[str, tuple[Selectio
 
     Each comes with the place from which the sweep inherited it, or "" if the sweep tuned the run.
     """
-    winners = selections_by_run_id(all_selections(folder), runs)
-    found = {run_id: (winners[run_id], "") for run_id in runs["run_id"] if run_id in winners}
-    # A sweep inherits the values that another sweep or its benchmark has tuned.
+    # `selections_by_run_id` computes the run ID that each selection's winning configuration has
+    # with each seed in `runs`, and maps these IDs to the selection.
+    selection_of = selections_by_run_id(all_selections(folder), runs)
+    found = {
+        run_id: (selection_of[run_id], "") for run_id in runs["run_id"] if run_id in selection_of
+    }
+    # A sweep can also inherit the values that another sweep or its benchmark has tuned.
     inherited = _inherited.read(folder)
     if not inherited:
         return found
     other_runs = runs[~runs["run_id"].isin(found)]
     for run in other_runs.to_dict("records"):
-        # The stored configuration is nested JSON; `leaves` yields its (dotted key, value) pairs.
-        settings = dict(leaves(fill_added_settings(json.loads(run["config"]))))
+        # The stored configuration is nested JSON, which may lack the settings of later releases.
+        config = fill_added_settings(json.loads(run["config"]))
+        settings = dict(leaves(config))  # by dotted key, such as "local.lr"
         name = run["label"] or run["method"]  # Only a sweep's baselines have a label.
-        # A run counts as tuned only if it has left some of the inherited values unchanged.
+        # A run may override inherited values. `kept` returns those that it has left unchanged,
+        # with their source, or None if there are none. In that case, the run is not tuned.
         if unchanged := _inherited.kept(inherited, name, settings):
             found[run["run_id"]] = unchanged.selection, unchanged.source
     return found
@@ -81,6 +86,7 @@ def origins(folder: files.Place, runs: pd.DataFrame) -> dict[str, tuple[Selectio
 def trial_counts(folder: files.Place, runs: pd.DataFrame) -> dict[str, int]:
     """Return the number of trials behind each tuned run, by run ID."""
     by_run_id = origins(folder, runs)
+    # A selection's `best` has one entry per trial: the best validation score up to that trial.
     return {run_id: len(selection.best) for run_id, (selection, _) in by_run_id.items()}
 
 
@@ -91,7 +97,8 @@ def current_winners(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
     """
     if not (selections := tuning.read(folder)):
         return records
-    is_current = records["run_id"].isin([*selections_by_run_id(selections, records)])
+    winning_run_ids = list(selections_by_run_id(selections, records))
+    is_current = records["run_id"].isin(winning_run_ids)
     return records[is_current].reset_index(drop=True)
 
 
@@ -104,15 +111,19 @@ def as_grid(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
 
     The runs of `--baselines stored` are appended, and marked in the column `stored`.
     """
+    # For example, two methods tuned to local.lr=0.3 and 0.01 would look like a sweep over
+    # `local.lr`. With the untuned value in both rows, they differ only in their method.
     selections = tuning.read(folder)
-    # `records` may already have passed through this function, so stored baselines are removed.
+    # `records` may already have passed through this function. `own_rows` removes any stored
+    # baselines that were appended then, so that they do not appear twice.
     records = current_winners(folder, _baselines.own_rows(records))
+    # A selection's `defaults` has the untuned value of each setting that tuning has changed.
     changed_keys = {key for selection in selections for key in selection.defaults}
     _reset_to_untuned(records, changed_keys, selections)
     records = _baselines.append_stored(folder, records)
     if not selections:
         return records
-    # A searched setting is missing from `changed_keys` if its untuned value won every search.
+    # A selection's `chosen` has every searched setting, even one whose untuned value has won.
     searched_keys = {key for selection in selections for key in selection.chosen}
     return records.assign(**{TUNED_KEYS: " ".join(sorted(changed_keys | searched_keys))})
 
@@ -121,10 +132,11 @@ def _reset_to_untuned(
     records: pd.DataFrame, keys: set[str], selections: Sequence[Selection]
 ) -> None:
     """Overwrite the columns `keys` of the winners' rows with their values before tuning."""
-    winners = selections_by_run_id(selections, records)
+    selection_of = selections_by_run_id(selections, records)
     for key in keys & {*records.columns}:
+        # A row keeps its value if its own selection has not changed this setting.
         pairs = zip(records["run_id"], records[key], strict=True)
-        records[key] = [winners[run_id].defaults.get(key, value) for run_id, value in pairs]
+        records[key] = [selection_of[run_id].defaults.get(key, value) for run_id, value in pairs]
 
 
 def load_for_report(results: files.Place, sweep: str) -> tuple[pd.DataFrame, pd.DataFrame]:
@@ -140,32 +152,39 @@ def comparison_table(
     keys: Sequence[str] = (),
     order: Sequence[Any] = (),
 ) -> pd.DataFrame:
-    """Summarize a sweep over seeds, with one row per configuration; see `sweep_table`.
+    """Summarize a sweep over seeds, with one row per configuration.
 
-    Sweeps that add seeds adaptively get sequential confidence intervals.
+    `keys` are the swept settings, and `order` is the display order of the first key's values.
+    Sweeps that add seeds adaptively get sequential confidence intervals. `sweep_table` builds the
+    table, and this function adds the following, where they apply:
 
-    A tuned sweep has further columns: `tuned.KEY` for each chosen value, `tuned.at_edge`,
-    `tuned.trials` and `tuned.validation`, the winner's validation score. With `data.local_test`,
-    there are `clients.worst_tenth`, `.beat_local_only`, `.unseen` and `.averaged`. Runs on a
-    subset of the data add `subset.train_samples` and `subset.test_samples`. `attrs["rising"]`
-    names the rows whose score was still rising at the last round. If a row's effort or conditions
-    differ from the baseline's, `effort.note` says how and `effort.baseline` names that row.
+    - For a tuned sweep: `tuned.KEY` for each chosen value, `tuned.at_edge`, `tuned.trials`, and
+      `tuned.validation`, the winner's validation score.
+    - With `data.local_test`: `clients.worst_tenth`, `clients.beat_local_only`, `clients.unseen` and
+      `clients.averaged`.
+    - For runs on a subset of the data: `subset.train_samples` and `subset.test_samples`.
+    - If a row's effort or conditions differ from its baseline's: `effort.note`, which says how, and
+      `effort.baseline`, which names the baseline.
+    - `attrs["rising"]`, the names of the rows whose score was still rising at the last round.
     """
     rounds = as_grid(folder, rounds)
     runs = as_grid(folder, runs)
-    # The half-width of the interval at which `--until` stops adding seeds, or None.
+    # `--until` adds seeds until the confidence intervals have this half-width. Without it, the
+    # value is None.
     until = sequential.load_precision(folder)
     selections = all_selections(folder)
     with _objective.use(folder=folder):  # Rank the rows by the sweep's saved objective.
         table = sweep_table(rounds, keys, runs=runs, order=order, until=until)
         rising = _rising.rising_rows(rounds, runs, keys)
-        _footnotes.add_columns(table, rounds, runs, keys, trial_counts(folder, runs))
-    _personalization.add_columns(table, folder, rounds, runs, keys)
-    table = _subsets.with_counts(table, runs)
+        _footnotes.add_columns(table, rounds, runs, keys, trial_counts(folder, runs))  # `effort.*`
+    _personalization.add_columns(table, folder, rounds, runs, keys)  # `clients.*`
+    table = _subsets.with_counts(table, runs)  # `subset.*`
     if stored := _baselines.read(folder, with_runs=False):
+        # Mark the rows of stored baselines, and attach the remarks that belong beside them.
         stored_names = [*stored.scores]
         table[_baselines.STORED] = table["name"].isin(stored_names)
-        table.attrs["caveats"] = stored.notes + _caveats.sentences(runs.get("scale", ()))
+        benchmarks = runs.get("scale", ())  # In a benchmark's runs, this column holds its name.
+        table.attrs["caveats"] = stored.notes + _caveats.sentences(benchmarks)
     table.attrs["rising"] = rising
     if selections and not table.empty:
         _add_tuning_columns(table, selections, rounds, runs, keys)
@@ -184,6 +203,7 @@ def _add_tuning_columns(
     tuned = list(dict.fromkeys(key for selection in row_selections for key in selection.chosen))
     for key in tuned:
         table[f"tuned.{key}"] = [selection.chosen.get(key) for selection in row_selections]
+    # `at_edge` lists the settings whose chosen value lies at an end of its search range.
     table["tuned.at_edge"] = [" ".join(selection.at_edge) for selection in row_selections]
     table["tuned.trials"] = [len(selection.best) for selection in row_selections]
     table["tuned.validation"] = [
@@ -203,13 +223,17 @@ def _row_selections(
     keys: Sequence[str],
 ) -> list[Selection]:
     """Return the selection behind each row of a summary table."""
+    # `table` has no run IDs, but `by_run`, which has one row per run, does. In both tables, a
+    # configuration is identified by whether it is a baseline ("reference"), by its name, and by the
+    # values of the settings that vary.
     by_run, varying_keys = compared_runs(rounds, keys, runs)
-    index = ["reference", "name", *varying_keys]  # These columns identify a row.
-    # All seeds of a row share their selection, so any one run identifies it.
-    examples = by_run.drop_duplicates(index)[[*index, "run_id"]]
-    matched = table[index].astype(object).merge(examples.astype(object), how="left", on=index)
-    winners = selections_by_run_id(selections, runs)
-    return [winners.get(run_id, _UNTUNED) for run_id in matched["run_id"]]
+    index = ["reference", "name", *varying_keys]
+    # All seeds of a configuration share their selection, so one run of each suffices.
+    one_run_each = by_run.drop_duplicates(index)[[*index, "run_id"]]
+    # `merge` refuses key columns of different types, so both sides are converted to `object`.
+    matched = table[index].astype(object).merge(one_run_each.astype(object), how="left", on=index)
+    selection_of = selections_by_run_id(selections, runs)
+    return [selection_of.get(run_id, _UNTUNED) for run_id in matched["run_id"]]
 
 
 def budget_curve(
@@ -221,17 +245,20 @@ def budget_curve(
     gives the sample counts for the title.
     """
     metric = selections[0].metric
-    measure = measures.KNOWN.get(metric.removesuffix("_mean"))  # None for a custom metric
+    # `measure` describes a built-in metric, such as "accuracy". It is None for a custom metric.
+    measure = measures.KNOWN.get(metric.removesuffix("_mean"))
     is_percent = scores.is_percent(metric)
     title = "Best validation score against tuning budget"
+    # The first panel shows the best score, and the second its gain.
     figure, panels = canvas(f"{title} · {subset}" if subset else title)
 
-    # Each method has its own colour and marker, and each grid point (condition) its own line style.
+    # A selection belongs to one method (`name`) at one point of the sweep's grid (`condition`).
+    # Each method has its own colour and marker, and each condition its own line style.
     names = sorted({selection.name for selection in selections})
     palette = cycle(COLORS)
     greys = cycle(GREYS)
     colors = {name: next(greys if name in baselines else palette) for name in names}
-    markers = dict(zip(names, cycle("osD^v")))  # Lines with tied scores hide each other.
+    markers = dict(zip(names, cycle("osD^v")))  # Markers tell apart lines that coincide.
     conditions = list(dict.fromkeys(selection.condition for selection in selections))
     styles = dict(zip(conditions, cycle(_LINE_STYLES)))
 
@@ -240,6 +267,7 @@ def budget_curve(
         best = np.array(selection.best, float) * (100 if is_percent else 1)
         first_score = best[np.isfinite(best)][0]  # `best` is NaN until a trial has succeeded.
         gain = best - first_score
+        # `legends` applies the labels and colours that the user has chosen, if there are any.
         label_parts = [legends.name(name), legends.name(selection.condition)]
         for axes, values in zip(panels, (best, gain), strict=True):
             axes.plot(
@@ -248,7 +276,7 @@ def budget_curve(
                 drawstyle="steps-post",
                 marker=markers[name],
                 fillstyle="none",
-                color=legends.color([name, legends.name(name)], colors[name]),
+                color=legends.color([name, legends.name(name)], usual=colors[name]),
                 linestyle=styles[selection.condition],
                 label=", ".join(filter(None, label_parts)),
             )
@@ -257,7 +285,8 @@ def budget_curve(
     gain_unit = " (points)" if is_percent else ""
     panels[0].set_ylabel(f"best validation {measure.title if measure else metric}{score_unit}")
     panels[1].set_ylabel(f"change since the first successful trial{gain_unit}")
-    return finish(figure, panels[0], "trial 1 uses the untuned settings", "")
+    # `finish` adds a legend with this title for the lines of the first panel.
+    return finish(figure, panels[0], title="trial 1 uses the untuned settings", note="")
 
 
 def save_budget_curve(results: files.Place, sweep: str) -> list[str]:
@@ -267,7 +296,7 @@ def save_budget_curve(results: files.Place, sweep: str) -> list[str]:
     """
     if selections := tuning.read(files.join(results, sweep)):
         runs = load(files.join(results, sweep), "runs")
-        baseline_names = {*runs["label"]}
+        baseline_names = {*runs["label"]}  # Only a sweep's baselines have a label.
         figure = budget_curve(selections, baseline_names, _subsets.title(runs))
         return save(figure, files.join(results, "figures", f"{sweep}_tuning"))
     return []

@@ -1,11 +1,8 @@
 """Reuse the `--tune` searches of other sweeps, such as the parts of a job array.
 
-A search's `Study` is stored as a log of `events` in a journal file. `points` lists the
-hyperparameters of its trials, `told` maps the numbers of finished trials to their scores, and
-`waiting` lists the unfinished ones. A trial has one run per validation seed.
-
-Reusing a search takes two copies: the runs of its trials, through the plan's `ledger`, and then its
-log. `plan.done` holds the IDs of this sweep's completed runs.
+A search tries hyperparameter values in numbered trials, and each trial has one run per validation
+seed. The search's progress is a `Study`, which is stored as a log of events in a journal file.
+Reusing a search therefore takes two copies: first the runs of its trials, and then its log.
 """
 
 from __future__ import annotations
@@ -41,27 +38,42 @@ def copy_searches(plan: TuningPlan, console: Console) -> None:
 
 
 def _copy_search(plan: TuningPlan, search: Search) -> int:
-    """Adopt the longest usable log that another sweep has of `search`; count the gained trials."""
+    """Adopt the longest usable log that another sweep has of `search`.
+
+    Return the number of finished trials that this sweep has gained.
+    """
     other_studies = _studies_in_other_sweeps(plan, search)
     own_study = search.study
-    for study in sorted(other_studies, key=lambda study: -len(study.events)):
-        is_further = len(study.events) > len(own_study.events)
-        if is_further and _copy_runs(plan, search, study):
-            # `about` identifies the search; `others` are the other searches in the same file.
-            stored = {"about": study.about, "events": study.events}
-            journal.write(own_study.place, [*own_study.others, stored])
+    longest_first = sorted(other_studies, key=lambda study: -len(study.events))
+    for study in longest_first:
+        if len(study.events) <= len(own_study.events):
+            continue
+        is_usable = _copy_runs(plan, search, study)
+        if is_usable:
+            _replace_log(own_study, study)
             del search.study  # This cached property will be read again from the new log.
-            return len(study.told) - len(own_study.told)
+            return len(study.told) - len(own_study.told)  # `told` has the finished trials' scores.
     return 0
+
+
+def _replace_log(own_study: Study, source: Study) -> None:
+    """Overwrite the stored log of `own_study` with that of `source`."""
+    # A journal file is a list of logs. Each log has its `events` and, in `about`, the settings
+    # that identify its search. `others` are the file's logs of other searches, which are kept.
+    log = {"about": source.about, "events": source.events}
+    journal.write(own_study.place, [*own_study.others, log])
 
 
 def _studies_in_other_sweeps(plan: TuningPlan, search: Search) -> list[Study]:
     """Load `search` from each other sweep in the results folder that has a log of it."""
     studies = []
+    # The plan's `ledger` knows which runs each sweep in the results folder has stored.
     for sweep_name in plan.ledger._other_sweeps:
         with suppress(files.StoreError):  # That sweep reports its damaged log itself.
-            # The log's folder depends on the objective, the metric of the final test runs.
-            folder, _ = search._journal(search.final.metric, sweep_name)
+            # `_journal` returns the folder in which that sweep would keep this search's log. The
+            # folder's name depends on the metric that the search optimizes.
+            objective = search.final.metric
+            folder, _ = search._journal(objective, sweep_name)
             if journal.read(folder):
                 studies.append(search._load_study(sweep_name))
     return studies
@@ -70,25 +82,35 @@ def _studies_in_other_sweeps(plan: TuningPlan, search: Search) -> list[Study]:
 def _copy_runs(plan: TuningPlan, search: Search, study: Study) -> bool:
     """Copy the runs of another sweep's study; return whether all its scores can be reused.
 
-    They cannot if other package versions computed them, because such runs are not copied.
+    A score can be reused only if this sweep now has the runs behind it. Runs that were computed
+    with other package versions are not copied, so their scores cannot be reused.
     """
 
-    def missing(numbers: Iterable[int]) -> list[RunConfig]:
-        """Return the runs of these trials that this sweep has not completed."""
-        runs = (run for number in numbers for run in search.runs(study.points[number]))
+    def missing_runs(trials: Iterable[int]) -> list[RunConfig]:
+        """Return the runs of these trials that this sweep has not completed so far."""
+        # `points` has each trial's hyperparameter values, and `done` the IDs of completed runs.
+        runs = (run for trial in trials for run in search.runs(study.points[trial]))
         return [run for run in runs if run.run_id not in plan.done]
 
+    # First, copy the runs that another sweep has completed. With `replace`, they overwrite this
+    # sweep's partial results. Only baseline runs have `labels`, so there are none here.
     all_trials = range(len(study.points))
-    # `copy` takes the runs that another sweep has completed, and returns their IDs. With `replace`,
-    # they overwrite this sweep's partial results. `labels` would give names to baseline runs.
-    plan.done |= plan.ledger.copy(missing(all_trials), labels={}, replace=True)
-    unpruned_trials = study.told.keys() - study.pruned
-    scored_trials = [number for number in unpruned_trials if math.isfinite(study.told[number])]
-    if missing(scored_trials):
+    copied_ids = plan.ledger.copy(missing_runs(all_trials), labels={}, replace=True)
+    plan.done |= copied_ids
+
+    # `told` maps each finished trial to its score, which is infinite if the trial failed. A trial
+    # that neither failed nor was pruned has completed all its runs, so none may be missing now.
+    finished_trials = study.told.keys()
+    unpruned_trials = finished_trials - study.pruned
+    scored_trials = [trial for trial in unpruned_trials if math.isfinite(study.told[trial])]
+    if missing_runs(scored_trials):
         return False
-    # Runs that ended early are copied as they are, and unfinished ones with their checkpoints.
+
+    # Next, copy the runs that ended early with one of these statuses, so that they are not rerun.
     ended = ["diverged", "failed", "pruned"]
-    plan.ledger._copy_incomplete(missing(study.told), labels={}, ended=ended)
-    if plan.request.train:  # With `--no-train`, nothing would resume from the checkpoints.
-        plan.ledger._copy_incomplete(missing(study.waiting), labels={})
+    plan.ledger._copy_incomplete(missing_runs(finished_trials), labels={}, ended=ended)
+    # Finally, copy the checkpoints of the unfinished (`waiting`) trials, so that they can resume.
+    # With `--no-train`, nothing would resume from them.
+    if plan.request.train:
+        plan.ledger._copy_incomplete(missing_runs(study.waiting), labels={})
     return True

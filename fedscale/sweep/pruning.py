@@ -52,13 +52,16 @@ class Pruning(Recovery):
     def on_trial_result(self, controller: Any, trial: Any, result: dict[str, Any]) -> str:
         """Report an evaluation to the pruner and return whether the trial continues or stops."""
         super().on_trial_result(controller, trial, result)
+        # A trial runs its seeds one after another, and sends a `result` after each evaluation.
+        # "status" is that of the current seed's run, and "done" means that all seeds have ended.
         is_first_seed = result["seed_index"] == 0
-        if not is_first_seed or result["status"] != "running" or result["done"]:
+        can_be_pruned = is_first_seed and result["status"] == "running" and not result["done"]
+        if not can_be_pruned:
             return str(TrialScheduler.CONTINUE)
         step = int(result["reached"])  # The round that was just evaluated
         value = float(result["latest"])  # The metric in that round
         pruned_trial = self.search.report(trial.trial_id, step, value)
         if pruned_trial is None:
             return str(TrialScheduler.CONTINUE)
-        self.pruned(pruned_trial, result)
+        self.pruned(pruned_trial, result)  # This callback marks the run as pruned in the results.
         return str(TrialScheduler.STOP)

@@ -43,12 +43,15 @@ class DeviceTable(Devices):
     @model_validator(mode="before")
     @classmethod
     def _identify_file(cls, values: Any) -> Any:
+        """Make the path `file` absolute and fill in `sha256`, unless the settings have a hash."""
         return with_file_hash(values, "devices")
 
     def device(self, client: int, rng: np.random.Generator) -> Device:
         """Return the client's device from the CSV file: its own row, or a randomly sampled row."""
         rows = self._rows or read_devices(self.file, self.sha256)
-        return rows[client if self.assign == "order" else int(rng.integers(len(rows)))]
+        if self.assign == "order":
+            return rows[client]
+        return rows[int(rng.integers(len(rows)))]
 
     def check(self, run: RunSettings) -> None:
         """Check that the CSV file has enough devices and that at least one can be online.
@@ -70,10 +73,11 @@ class DeviceTable(Devices):
                 f"devices.file={self.file}: there are {len(rows)} devices for {clients} clients; "
                 "add rows or set devices.assign=sample"
             )
-        natural = run.data.key == "natural"
-        # The clients of a natural partition are matched later, once the dataset is loaded.
-        if self.assign == "order" and not natural:
-            matched, _ = self._match(run, None)
+        is_natural_partition = run.data.key == "natural"
+        # Only the rows that clients receive count towards availability. The clients of a natural
+        # partition are not known until the dataset is loaded, so all rows count for them.
+        if self.assign == "order" and not is_natural_partition:
+            matched, _ = self._match(run, dataset=None)
             rows = matched[:clients]
         if not any(row.availability for row in rows):
             raise ValueError(
@@ -82,12 +86,16 @@ class DeviceTable(Devices):
             )
 
     def _for_dataset(self, run: RunSettings, dataset: Dataset) -> Devices:
-        """Return a copy whose rows are in the order of the clients of `dataset`."""
+        """Return a copy whose rows are in the order of the clients of `dataset`.
+
+        The engine calls this method when a run starts, and then takes the devices from the copy.
+        """
         matched = self.model_copy()
         matched._rows, _ = self._match(run, dataset)
         return matched
 
     def _warnings(self, run: RunSettings, dataset: Dataset) -> list[str]:
+        """Return the warnings about how the file was parsed and how its rows were assigned."""
         file_notes = read_device_file(self.file, self.sha256).notes
         _, match_note = self._match(run, dataset)
         notes = *file_notes, match_note
@@ -96,39 +104,57 @@ class DeviceTable(Devices):
     def _match(self, run: RunSettings, dataset: Dataset | None) -> tuple[list[Device], str]:
         """Return the devices in the order of the run's clients, and a warning or "".
 
+        In this method, `ids` are the cells of the file's client column, and `names` are what the
+        dataset calls its clients. There are no names unless the partition is natural.
+
         Raises:
             ValueError: the file's client IDs neither name nor number the clients.
         """
-        # The IDs are required to identify the clients if their column is called "client".
-        devices, ids, _, ids_are_required = read_device_file(self.file, self.sha256)
+        device_file = read_device_file(self.file, self.sha256)
+        ids = device_file.clients  # The list is empty if the file has no client column.
         if self.assign == "sample" or not ids:
             return read_devices(self.file, self.sha256), ""
+
+        # Case 1: every client's name is the ID of a row.
         names = _natural_clients(run, dataset)
-        # First, match the IDs to the clients' names.
-        if named := _devices_by_name(devices, ids, names):
-            return named, ""
-        # Second, accept IDs that number the clients.
+        if named_devices := _devices_by_name(device_file.devices, ids, names):
+            return named_devices, ""
+
         numbers = _numbers(ids)
         id_keys = set(map(_id_key, ids))
+        # `join_first` lists the first three items for a message, as in "a, b, c and 4 more".
         unmatched = join_first([repr(name) for name in names if _id_key(name) not in id_keys])
+
+        # Case 2: the IDs number the rows. This needs a warning only if the clients have names.
         if _count_from_0_or_1(numbers):
+            sorted_devices = read_devices(self.file, self.sha256)
+            if not names:
+                return sorted_devices, ""
             note = f"no row has the ID {unmatched}, so the rows count the clients in sorted order"
-            return read_devices(self.file, self.sha256), note if names else ""
-        # Otherwise, the IDs are an error if they were meant to identify clients, or else ignored.
+            return sorted_devices, note
+
+        # Case 3: some IDs are clients' names, but a name is missing or an ID occurs twice.
         if any(_id_key(name) in id_keys for name in names):
             problem = f"no row has the ID {unmatched}" if unmatched else "a client ID is repeated"
-            remedy = "give each client of the dataset one row"
-        elif numbers and ids_are_required:
+            raise _id_error(self.file, problem, "give each client of the dataset one row")
+
+        # Case 4: the IDs are other numbers. `strict` means that their column is called "client",
+        # and not "device" or "name", for example, so they were meant to identify the clients.
+        if numbers and device_file.strict:
             problem = "the client IDs must count from 0 or 1 without gaps or repetitions"
-            remedy = "renumber the rows"
-        else:
-            return devices, (
-                f"the names {join_first([*map(repr, ids[:4])])} are not client IDs of a natural "
-                "partition, so client i gets row i"
-            )
-        raise ValueError(
-            f"devices.file={self.file}: {problem}; {remedy}, or remove the client column"
+            raise _id_error(self.file, problem, "renumber the rows")
+
+        # Case 5: the IDs only describe the devices, which stay in the file's order.
+        examples = join_first([*map(repr, ids[:4])])
+        note = (
+            f"the names {examples} are not client IDs of a natural partition, so client i gets "
+            "row i"
         )
+        return device_file.devices, note
+
+
+def _id_error(path: str, problem: str, remedy: str) -> ValueError:
+    return ValueError(f"devices.file={path}: {problem}; {remedy}, or remove the client column")
 
 
 @lru_cache(maxsize=4)
@@ -137,19 +163,25 @@ def read_devices(path: str, digest: str) -> list[Device]:
 
     The devices are sorted by the file's `client` column, if it holds integers.
     """
-    devices, ids, *_ = read_device_file(path, digest)
-    return [devices[n] for n in np.argsort(numbers)] if (numbers := _numbers(ids)) else devices
+    device_file = read_device_file(path, digest)
+    if numbers := _numbers(device_file.clients):
+        return [device_file.devices[row] for row in np.argsort(numbers)]
+    return device_file.devices
 
 
 def _devices_by_name(devices: list[Device], ids: list[str], names: list[str]) -> list[Device]:
-    """Return the device of each client in `names`; [] unless all are among the distinct `ids`."""
-    for key in (normalize_name, _id_key):  # a strict comparison, and then a lenient one
-        keys = list(map(key, ids))
-        wanted = list(map(key, names))
-        are_distinct = len(set(keys)) == len(keys)
-        if names and are_distinct and set(wanted) <= set(keys):
-            device_by_key = dict(zip(keys, devices, strict=True))
-            return [device_by_key[name] for name in wanted]
+    """Return the device of each client in `names`, where `devices[i]` has the ID `ids[i]`.
+
+    The result is empty if there are no names, if a name is not an ID, or if an ID is repeated.
+    """
+    # The first attempt distinguishes "North" from "north" and "007" from "7". The second does not.
+    for normalize in (normalize_name, _id_key):
+        id_keys = list(map(normalize, ids))
+        name_keys = list(map(normalize, names))
+        ids_are_distinct = len(set(id_keys)) == len(id_keys)
+        if names and ids_are_distinct and set(name_keys) <= set(id_keys):
+            device_by_key = dict(zip(id_keys, devices, strict=True))
+            return [device_by_key[key] for key in name_keys]
     return []
 
 
@@ -159,7 +191,7 @@ def _count_from_0_or_1(numbers: list[int]) -> bool:
 
 
 def _numbers(ids: Sequence[str]) -> list[int]:
-    """Return client IDs as integers, or [] unless all of them are."""
+    """Return the client IDs as integers, or [] if any of them is not a non-negative integer."""
     keys = list(map(_id_key, ids))
     return list(map(int, keys)) if all(map(str.isdecimal, keys)) else []
 
@@ -167,14 +199,19 @@ def _numbers(ids: Sequence[str]) -> list[int]:
 def _id_key(name: str) -> str:
     """Normalize a client ID, so that North equals north, and 7.0 and 007 equal 7."""
     number = int(name) if name.isdecimal() else to_number(name)
-    return name_key(name) if number is None or number % 1 else str(int(number))
+    if number is not None and number % 1 == 0:
+        return str(int(number))
+    return name_key(name)  # This lowers the case, and replaces spaces and hyphens by underscores.
 
 
 def _natural_clients(run: RunSettings, dataset: Dataset | None) -> list[str]:
-    """Return the dataset's ID of each of the run's clients; [] unless the partition is natural."""
+    """Return the name of each of the run's clients, or [] if the partition is not natural."""
     if dataset is None or run.data.key != "natural" or not len(dataset.client_names):
         return []
-    names = client_names(run.data, dataset, partition_clients(run.data, dataset.train, run.seed))
-    # A client without samples has no name and does not train, so any device suits it.
+    # A run may use a random selection of the dataset's clients, which its partition determines.
+    partition = partition_clients(run.data, dataset.train, run.seed)
+    names = client_names(run.data, dataset, partition)
+    # A client without samples has the name "". It does not train, so any device suits it, and it
+    # borrows another client's name. `max` picks a non-empty one, because "" sorts first.
     substitute = max(names)
     return [name or substitute for name in names]

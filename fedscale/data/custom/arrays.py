@@ -1,7 +1,7 @@
 """Read a dataset from arrays with names like x_train and y_test, in a .npz file or a dictionary.
 
-An array's role is "samples", "labels" or "clients". Names are compared by `name_key`, which ignores
-case. `TRAINS` and `TESTS` list the words for the splits, in order of preference.
+An array's name consists of a word for its role and, optionally, its split. The role is "samples",
+"labels" or "clients". For example, "x" is a word for samples, so x_test holds the test samples.
 """
 
 from __future__ import annotations
@@ -53,14 +53,16 @@ def read_named_arrays(
         client: name of the array of client IDs; empty to use the recognized names.
     """
     arrays = _NamedArrays(by_name, label, client)
+    # `TESTS` lists "test", "validation", "val" and similar names in order of preference. If none of
+    # these splits is complete, reading "test" returns None or reports the array that is missing.
     test_name = next((split for split in TESTS if arrays.has_split(split)), "test")
     train = arrays.read_split("train", read)
     test = arrays.read_split(test_name, read)
     assert train is not None
 
+    # Warn about the arrays that hold data but were not used. A scikit-learn dataset, which has the
+    # entry DESCR, gets no warning, because its unused entries only describe or repeat its data.
     data_names = []
-    # A scikit-learn dataset has the entry DESCR. Its unused entries describe or repeat its data,
-    # so they need no warning.
     if "DESCR" not in by_name:
         data_names = [name for name, value in by_name.items() if _is_data(name, value)]
     train = train.with_notes(ignored_note("arrays", data_names, arrays.used))
@@ -71,15 +73,20 @@ def read_named_arrays(
 
 
 class _NamedArrays:
-    """Finds arrays by their role and split. An array's key is the `name_key` of its name."""
+    """Finds arrays by their role and split.
+
+    An array's key is its normalized name: `name_key` turns "X Train" into "x_train".
+    """
 
     def __init__(self, by_name: Mapping[str, Any], label: str, client: str) -> None:
         self.by_name = by_name
         self.name_of_key = {name_key(name): name for name in by_name}
-        self.keys_by_role = ARRAY_NAMES | {"clients": client_keys(client)}
+        # A name that the user gave as `client` or `label` replaces the recognized words for that
+        # role. `client_keys` returns no words for `NO_CLIENTS`, which turns client IDs off.
+        self.words_by_role = ARRAY_NAMES | {"clients": client_keys(client)}
         if label:
-            self.keys_by_role["labels"] = (name_key(label),)
-        self.requires_clients = client not in ("", NO_CLIENTS)  # The user has named their array.
+            self.words_by_role["labels"] = (name_key(label),)
+        self.requires_clients = client not in ("", NO_CLIENTS)
         self.used: set[str] = set()  # The names of the arrays that `_take` has returned
 
     def has_split(self, split: str) -> bool:
@@ -87,7 +94,7 @@ class _NamedArrays:
         return bool(self._key("samples", split) and self._key("labels", split))
 
     def read_split(self, split: str, read: Callable[[Any], np.ndarray]) -> RawSplit | None:
-        """Read the arrays of a split. Only "test" may be absent, which gives None."""
+        """Read the arrays of a split. Return None if the split is "test" and does not exist."""
         sample_key, samples = self._take("samples", split)
         label_key, labels = self._take("labels", split)
         if samples is None and labels is None and split == "test":
@@ -100,18 +107,20 @@ class _NamedArrays:
         for role, array in required.items():
             if array is None:
                 found = list(self.name_of_key)
-                raise _missing_array(f"{split} {role}", found, self.keys_by_role[role])
+                raise _missing_array(f"{split} {role}", found, self.words_by_role[role])
 
-        are_tokens = any(word in sample_key for word in TOKENS)
+        are_tokens = any(word in sample_key for word in TOKENS)  # as in input_ids_train
         rows = RawSplit(read(samples), read(labels), None if clients is None else read(clients))
         return replace(rows, label=label_key, tokens=are_tokens, client=client_key)
 
     def _key(self, role: str, split: str) -> str:
         """Return the key of the array with a role in a split, or "" if there is none."""
-        candidates = [f"{key}_{split}" for key in self.keys_by_role[role]]
-        candidates += [f"{split}_{key}" for key in self.keys_by_role[role]]
-        if split == TRAINS[0]:  # An array without a split in its name is training data.
-            candidates += self.keys_by_role[role]
+        words = self.words_by_role[role]
+        candidates = [f"{word}_{split}" for word in words]
+        candidates += [f"{split}_{word}" for word in words]
+        is_training_split = split == TRAINS[0]  # `TRAINS[0]` is "train".
+        if is_training_split:  # An array without a split in its name is training data.
+            candidates += words
         return next((key for key in candidates if key in self.name_of_key), "")
 
     def _take(self, role: str, split: str) -> tuple[str, Any]:
@@ -123,9 +132,10 @@ class _NamedArrays:
         return key, self.by_name[name]
 
 
-def _missing_array(role: str, found: list[str], known: tuple[str, ...]) -> BadDataError:
+def _missing_array(content: str, found: list[str], known: tuple[str, ...]) -> BadDataError:
+    """Return the error for a missing array, whose `content` is "test labels", for example."""
     return BadDataError(
-        f"no array of {role} was found among the dataset's arrays "
+        f"no array of {content} was found among the dataset's arrays "
         f"({join_first(found, 12) or 'none'}); name it one of {', '.join(known)}, and append "
         "_test to the names of the test arrays"
     )

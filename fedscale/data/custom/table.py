@@ -35,9 +35,9 @@ class Info(str):
 
 
 REVISION = 4
-"""The revision of the fix that made readers use all of the data."""
+"""Marks data of which readers used to ignore a part, such as the arrays x_val and y_val."""
 LAYOUT_REVISION = 5
-"""The revision of the fix that stopped readers from taking sites or splits for classes."""
+"""Marks folders in which readers used to mistake the subfolders of sites or splits for classes."""
 SAMPLES = (
     "image", "img", "images", "x", "pixel_values", "features", "tokens", "input_ids", "data",
     "inputs",
@@ -60,7 +60,7 @@ NOT_A_FOLDER = (
     "data.layout={}: this setting describes the files in a folder or archive; remove it, or set "
     "data.name to one"
 )
-"""The error for setting `data.layout`, whose value replaces "{}", on any other source."""
+"""The error message if `data.layout` is set, but the data is neither a folder nor an archive."""
 TRAINS = ("train", "training")
 """Recognized names of the training split."""
 TESTS = ("test", "testing", "validation", "valid", "val", "dev", "eval")
@@ -94,61 +94,53 @@ class EncodedImages:
 class RawSplit:
     """A training or test set as parsed from its source: N samples, labels and optional client IDs.
 
-    The content:
-        items: the samples, as an array (N, …), encoded images, texts or table columns.
-        labels: (N,) numbers or strings, or masks as an array or as encoded images.
-        clients: (N,) client IDs of any type, or None.
-        classes: the class names of the integer labels 0, 1, …
-        tokens: whether the samples are known to be token IDs.
-        indices: (N,) each sample's index in its source dataset, if a sampler repeated some.
-        preprocessing: the conversions that the reader has already applied; see `Preprocessor`.
-
-    Its source:
-        sample: the name of the sample column, if a single column holds the samples.
-        label: the name of the label column or array, if any.
-        client: the column or folder level that the client IDs came from, if it could be chosen.
-        files: the paths of the files that were read, or whose omission `note` explains.
-        built_in: whether the data is a built-in dataset, whose names and values users cannot have
-            mistyped.
-
-    For a folder, whose subfolders can stand for classes or for clients:
-        layout: the value of `data.layout` by which it was read.
-        client_layouts: other values of `data.layout` that fit the files and name clients.
-        two_readings: whether the outer folders are clients if a run asks for natural clients, and
-            classes otherwise.
-
-    Messages, each of which is "" if it does not apply:
-        note: tells the user how the split was read.
-        lacks: the error that the split has no labels. It is raised later, unless the samples turn
-            out to be texts, which need none.
-        unclear: the error that the subfolders may be either clients or classes. It is raised later,
-            unless the run asks for natural clients.
-
-    Fixes to the readers, which change the dataset's hash:
-        revision: the number of the latest fix that affects these files, or 0 if none does.
-        corrected: whether one of the earliest fixes, which have no number, affects them.
+    A text field is "" if it does not apply.
     """
 
     items: Any
+    """The samples, as an array (N, …), encoded images, texts or table columns."""
     labels: np.ndarray
+    """The N labels, as numbers or strings. Segmentation masks are an array or encoded images."""
     clients: np.ndarray | None = None
+    """The N client IDs, of any type, or None if the data names no clients."""
     note: str = ""
+    """A message that tells the user how the split was read."""
     label: str = ""
+    """The name of the column or array that the labels came from."""
     sample: str = ""
+    """The name of the column that the samples came from, if a single column holds them."""
     classes: tuple[str, ...] = ()
+    """The class names of the integer labels 0, 1, …"""
     tokens: bool = False
+    """Whether the samples are known to be token IDs."""
     corrected: bool = False
+    """Whether one of the earliest fixes to the readers affects this data. These fixes have no
+    revision number, but they change the dataset's hash too."""
     lacks: str = ""
+    """An error message that says that the split has no labels. The error is raised later, unless
+    the samples turn out to be texts, which need no labels."""
     revision: int = 0
+    """The number of the latest fix to the readers that affects this data, or 0 if none does."""
     indices: np.ndarray | None = None
+    """Each sample's index in its source dataset, if a sampler repeated some samples."""
     preprocessing: dict[str, Any] = field(default_factory=dict)
+    """The conversions that the reader has already applied to the samples."""
     files: frozenset[str] = frozenset()
+    """The paths of the files that were read, and of the skipped files that `note` mentions."""
     client: str = ""
+    """The column or folder level that the client IDs came from, if the user can choose it."""
     unclear: str = ""
+    """An error message that says that the subfolders may be either clients or classes. The error is
+    raised later, unless the run asks for natural clients."""
     built_in: bool = False
+    """Whether the data is a built-in dataset, whose names and values users cannot have mistyped."""
     layout: str = ""
+    """The value of `data.layout` by which a folder was read, such as {client}/{label}/*."""
     client_layouts: tuple[str, ...] = ()
+    """Other values of `data.layout` that would fit the folder's files and that name clients."""
     two_readings: bool = False
+    """Whether a folder is read in two ways: its outer subfolders are clients in a run that asks for
+    natural clients, and classes in any other run."""
 
     def __post_init__(self) -> None:
         """Check that every sample has exactly one label and one client."""
@@ -161,9 +153,10 @@ class RawSplit:
 
     def with_notes(self, *notes: str) -> RawSplit:
         """Return a copy of the split with more messages for the user about how it was read."""
-        distinct = list(dict.fromkeys(filter(None, [self.note, *notes])))
+        non_empty = [note for note in (self.note, *notes) if note]
+        distinct = list(dict.fromkeys(non_empty))
         joined = "; ".join(distinct)
-        # A note that is a plain string is a warning, and makes the joined note one too.
+        # A note is a warning unless it is an `Info`. One warning makes the joined note a warning.
         are_all_info = all(isinstance(note, Info) for note in distinct)
         return replace(self, note=Info(joined) if are_all_info else joined)
 
@@ -191,7 +184,9 @@ def client_keys(client: str) -> tuple[str, ...]:
     """Return the names that the client column may have, given the value of `data.client`."""
     if client == NO_CLIENTS:
         return ()
-    return (name_key(client),) if client else CLIENTS
+    if client:  # The user has named the column.
+        return (name_key(client),)
+    return CLIENTS
 
 
 def join_first(names: Sequence[str], most: int = 3) -> str:

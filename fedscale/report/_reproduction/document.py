@@ -1,9 +1,8 @@
 """Write a paper's whole report as HTML, Markdown and LaTeX.
 
-`fedscale reproduce` reruns a paper's experiments and ends with this report. An `Item` is one of the
-paper's tables or figures, a verdict says whether one of its claims holds, and a choice is a setting
-that we had to pick where the paper is silent. `write` builds the sections once, and each format
-then yields its text piece by piece. A table's stubs are the leading columns, which name a row.
+`fedscale reproduce` reruns a paper's experiments and ends with this report. The report has one
+section for each `Item`, which is one of the paper's tables or figures. `write` builds the sections
+once, and `_html`, `_markdown` and `_latex` then yield their text piece by piece.
 """
 
 from __future__ import annotations
@@ -68,6 +67,8 @@ def write(
     """
     paper = results.experiments.paper
     title = f"Reproduction of {paper.title} ({paper.source})"
+    # A verdict says whether one of the paper's claims holds. `RULE` is the paragraph that explains
+    # how the verdicts are decided.
     verdicts = tables.verdict_table(results, paper.items)
     sections = [
         _Section("setup", "Setup", [*_setup(results.experiments)]),
@@ -86,8 +87,9 @@ def write(
 
 
 def _setup(experiments: Experiments) -> Iterator[str]:
+    """Yield the paragraphs that say what was run and how to read the values."""
     yield f"Command: {plain(experiments.command)}"
-    if experiments.scale == "offline":
+    if experiments.scale == "offline":  # At this scale, small experiments replace the paper's.
         yield (
             "This is a miniature, which says little about the paper's results. "
             f"{experiments.paper.miniature_summary} Labels are the paper's, and each caption says "
@@ -102,7 +104,9 @@ def _setup(experiments: Experiments) -> Iterator[str]:
 
 
 def _choices(experiments: Experiments) -> Iterator[str]:
-    yield from experiments.paper.choices
+    """Yield a paragraph for each setting that we had to choose because the paper is silent."""
+    yield from experiments.paper.choices  # These choices apply to all items.
+    # An item may have a choice of its own. Consecutive items with the same one share a paragraph.
     for choice, items in groupby(experiments.paper.items, lambda item: item.choice):
         if choice:
             yield f"{', '.join(item.title for item in items)}: {choice}"
@@ -133,7 +137,8 @@ def _latex(title: str, sections: Sequence[_Section]) -> Iterator[str]:
     for section in sections:
         yield rf"\subsection*{{{to_latex(section.title)}}}"
         if section.table:
-            # "table3" becomes LaTeX's table 3, because a continued table refers to that number.
+            # A table that continues on another page refers to its own number, which must be the
+            # paper's. For the section "table3", LaTeX's counter is set to 2 and then stepped to 3.
             if number := section.name.partition("table")[2]:
                 yield rf"\setcounter{{table}}{{{int(number) - 1}}}\refstepcounter{{table}}"
             yield typesetting.latex(section.table, section.name)
@@ -162,13 +167,16 @@ def _html(title: str, sections: Sequence[_Section]) -> Iterator[str]:
 
 def _html_table(table: TextTable) -> Iterator[str]:
     yield "<div><table><thead>"
+    # The leading columns name the rows, and `stubs` has their titles. Each other column has a
+    # heading such as ("CIFAR-10", "IID"), with one label for each row (level) of the header.
     depth = len(table.headings[0])
     for level in range(depth):
         yield "<tr>"
         if level == 0:
             for stub in table.stubs:
                 yield f'<th class="stub" rowspan="{depth}">{escape(stub)}</th>'
-        # Neighbouring columns that agree down to this level share one heading cell.
+        # Neighbouring columns that agree down to this level share one cell. For example,
+        # ("CIFAR-10", "IID") and ("CIFAR-10", "non-IID") share a cell at level 0, but not at 1.
         for labels, group in groupby(heading[: level + 1] for heading in table.headings):
             yield f'<th colspan="{len([*group])}">{escape(labels[-1])}</th>'
         yield "</tr>"
