@@ -72,11 +72,18 @@ def solve(
         SingularSystemError: λ = 0 and the matrix is numerically singular.
         ValueError: A value is not finite or the matrix is not positive semi-definite.
     """
+    # For a Gram matrix, `size` is simply the diagonal. A covariance E[h hᵀ] − E[h] E[h]ᵀ is a
+    # difference whose leading digits may cancel, while its rounding error remains that of the two
+    # terms. Its `size` is therefore the diagonal of E[h hᵀ] + λI.
     scale, scaled = _equilibrate(system, right, size, name)
-    # The scaled matrix's relative rounding error grows with its size and with the summed terms.
+    # The rounding error of the scaled matrix grows with its dimension and with the number of summed
+    # samples.
     resolution = (10 * len(system) + samples) * EPS
-    factor, failed = torch.linalg.cholesky_ex(scaled)
-    if not int(failed) and _is_well_conditioned(scaled, factor, resolution):
+    factor, error_code = torch.linalg.cholesky_ex(scaled)
+    is_positive_definite = int(error_code) == 0
+    if is_positive_definite and _is_well_conditioned(scaled, factor, resolution):
+        # With D = diag(scale), `scaled` is D · system · D. Hence X = D · scaled⁻¹ · D · right, and
+        # multiplying by `scale[:, None]` applies D.
         return _check_finite(
             scale[:, None] * torch.cholesky_solve(scale[:, None] * right, factor), name
         )
@@ -93,15 +100,17 @@ def _solve_truncated(
     """
     d = len(scaled)
     eigenvalues, vectors = torch.linalg.eigh(scaled)
+    # The eigenvalues are in ascending order. Tolerances are relative to at least 1, because
+    # rounding errors do not shrink if cancellation has made the scaled matrix small.
     largest = max(float(eigenvalues[-1]), 1.0)
-    # The eigenvalues ascend. Only a slightly negative one can be explained by rounding.
+    # Rounding can explain only a slightly negative eigenvalue.
     if float(eigenvalues[0]) < -1e-5 * largest:
         raise ValueError(
             f"the classifier head cannot be computed, because {matrix_name} must be positive "
             "semi-definite but has a negative eigenvalue; check any custom code that computes or "
             "aggregates the feature statistics"
         )
-    resolved = eigenvalues > resolution * largest
+    resolved = eigenvalues > resolution * largest  # These are distinguishable from zero.
     rank = int(resolved.sum())
     if rank < d and lam == 0:
         raise SingularSystemError(
@@ -114,11 +123,17 @@ def _solve_truncated(
         "directions; increase head.lam to use all of them",
         lam, matrix_name, largest / max(abs(float(eigenvalues[0])), 1e-300), rank, d,
     )  # fmt: skip
+
+    # Let D = diag(scale), and let V (d, rank) and Λ be the resolved eigenvectors and eigenvalues.
+    # Then X = D · V · Λ⁻¹ · Vᵀ · D · right is a solution.
     coordinates = (vectors[:, resolved].T @ (scale[:, None] * right)) / eigenvalues[resolved, None]
     solution = scale[:, None] * (vectors[:, resolved] @ coordinates)
-    # Project out the null space to get the minimum-norm solution. Rounding noise in the
-    # eigenvectors is zeroed first, because feature scales would amplify it.
+
+    # For each dropped eigenvector v, D · v lies in the null space of the unscaled matrix. Removing
+    # the solution's component in that space gives the solution of minimum norm. Entries of v that
+    # are mere rounding noise are set to zero first, because D could amplify them.
     dropped = vectors[:, ~resolved]
+    # QR decomposition gives an orthonormal basis of that space, with shape (d, d − rank).
     null_space, _ = torch.linalg.qr(scale[:, None] * dropped.where(dropped.abs() > resolution, 0))
     return _check_finite(solution - null_space @ (null_space.T @ solution), matrix_name)
 
@@ -141,7 +156,7 @@ def _equilibrate(
             "semi-definite but has a negative diagonal entry; check any custom code that computes "
             "or aggregates the feature statistics"
         )
-    scale = size.where(size > 0, 1).rsqrt()
+    scale = size.where(size > 0, 1).rsqrt()  # A feature that is always zero is not rescaled.
     scaled = scale[:, None] * system * scale
     if not torch.allclose(scaled, scaled.T, rtol=0, atol=1e-8):
         raise ValueError(
@@ -157,11 +172,13 @@ def _is_well_conditioned(matrix: Tensor, factor: Tensor, resolution: float) -> b
     `resolution` is the relative rounding error of the matrix's elements.
     """
     norm = float(torch.linalg.matrix_norm(matrix, 1))
+    # For the matrix A, LAPACK estimates 1 / (‖A‖ ‖A⁻¹‖) from the upper triangular factor.
     reciprocal_condition, _ = dpocon(factor.cpu().numpy().T, norm, uplo="U")
-    # LAPACK estimates 1 / (‖A‖ ‖A⁻¹‖), so the left side is 1 / ‖A⁻¹‖, roughly the smallest
-    # eigenvalue. The right side is the absolute rounding error. `norm` does not cancel if it is
-    # below 1: the scaled diagonal was 1 before any cancellation, and the error keeps that size.
-    return float(reciprocal_condition) * norm > resolution * max(norm, 1.0)
+    # Multiplying by ‖A‖ leaves 1 / ‖A⁻¹‖, which approximates the smallest eigenvalue.
+    smallest_eigenvalue = float(reciprocal_condition) * norm
+    # A norm below 1 results from cancellation, which does not reduce the rounding error.
+    rounding_error = resolution * max(norm, 1.0)
+    return smallest_eigenvalue > rounding_error
 
 
 def _check_finite(solution: Tensor, matrix_name: str) -> Tensor:

@@ -3,9 +3,8 @@
 The leading dimension of every tensor indexes clients. `init` and `update` treat clients
 independently, so updating only the first rows equals training those clients alone.
 
-The optimizer state, `moments`, is a flat dict: `m.NAME` and `v.NAME` are Adam's moments of the
-parameter NAME, and `b.NAME` is its momentum buffer. `per_client` reshapes one number per client so
-that it broadcasts against a parameter. A class's `key` is its value of `optimizer.name`.
+The optimizer state, `moments`, is a flat dictionary of tensors (a `Payload`). For the parameter
+NAME, it has Adam's moments under `m.NAME` and `v.NAME`, or the momentum buffer under `b.NAME`.
 """
 
 from __future__ import annotations
@@ -28,8 +27,9 @@ from fedscale.part import (
 from fedscale.payload import Payload, per_client
 
 PROXIMAL = (5e-5, 1e-4)
+"""The proximal coefficients μ from which `Mixed` samples a client's value (SSD-FL, section VI)."""
 MOMENTUM = (0.8, 0.85)
-"""The values from which `Mixed` samples each client's μ or ρ (SSD-FL, section VI)."""
+"""The momentum factors ρ from which `Mixed` samples a client's value (SSD-FL, section VI)."""
 
 Tensors = Mapping[str, "torch.Tensor"]
 Rates = Mapping[str, float]
@@ -68,6 +68,7 @@ class Optimizer(Part):
         A subclass that declares its own `weight_decay` setting gets the gradients unchanged and
         must apply the decay itself.
         """
+        # `declaring_class` returns the class that defines the setting, such as `AdamW`.
         if not self.weight_decay or declaring_class(type(self), "weight_decay") is not Optimizer:
             return grads
         return grads + params * self.weight_decay
@@ -105,6 +106,7 @@ class Optimizer(Part):
         new_params = Payload(params)
         new_moments = Payload(moments)
         self.update(new_params, grads, new_moments, rates, step)
+        # This copies any tensors that `update` has replaced into the original ones.
         write_back((params, new_params), (moments, new_moments))
 
     def perturb(self, params: Payload, grads: Payload) -> Payload | None:
@@ -122,6 +124,7 @@ class Optimizer(Part):
 class Adam(Optimizer):
     """Adam with bias correction and ε = 1e-8 (Kingma and Ba 2015)."""
 
+    # A class's `key` is the value of `optimizer.name` that selects it.
     key: ClassVar[str] = "adam"
 
     beta1: Probability = 0.9
@@ -147,6 +150,8 @@ class Adam(Optimizer):
             exp_avg_sq = moments[f"v.{name}"]
             exp_avg.lerp_(grad, 1 - beta1)
             exp_avg_sq.mul_(beta2).addcmul_(grad, grad, value=1 - beta2)
+            # `per_client` reshapes one number per client to (clients, 1, …, 1), so that it
+            # broadcasts against the parameter. It returns a Python number unchanged.
             taken = per_client(step, param)
             bias_correction1 = 1 - beta1**taken
             bias_correction2 = 1 - beta2**taken
@@ -205,6 +210,8 @@ class SGD(Optimizer):
         m = self.momentum
         if not m:
             return steps
+        # Of n gradients, the k-th last acts in k steps, so its weight is (1 − mᵏ) / (1 − m). The
+        # sum over k = 1, …, n follows from m + m² + … + mⁿ = m (1 − mⁿ) / (1 − m).
         return (steps - m * (1 - m**steps) / (1 - m)) / (1 - m)
 
     def init(self, params: Tensors, clients: Clients | None = None) -> Payload:

@@ -1,12 +1,11 @@
 """Base classes of the `backbone` and `prompts` components, and the built-in choices.
 
-A component (`Part`) is a class whose fields are settings. Its `slot` is the section of the
-configuration that it fills, and its `key` is the value of `SLOT.name` that selects it.
+A backbone describes the model. On each worker it creates a `Learner`, which computes gradients and
+predictions for many clients at once. Two kinds of backbone are defined here: `Frozen` vision
+transformers, for which clients tune `Prompts` and a linear head, and a small `CNN` that is trained
+from scratch.
 
-The backbone describes the model. On each worker it creates a `Learner`, which computes gradients
-and predictions for many clients at once, from a `Problem`: the dataset and the pretrained weights.
-A learner takes the plain path if it runs one client at a time on an ordinary module, and a fast
-path otherwise. A `Payload` is a dictionary of tensors with one row per client.
+Like all components (`Part`), these classes declare their settings as fields.
 """
 
 from __future__ import annotations
@@ -35,16 +34,24 @@ if TYPE_CHECKING:
     from fedscale.models.learner import Learner
 
 RESOLVERS: list[Callable[[Any], type[Part] | None]] = []
-"""Functions that `Backbone.class_for` tries in order; `models.resolve` registers them."""
+"""Functions that return the backbone class for a model's name, module or factory, or else None.
+
+`models.resolve` registers them, and `Backbone.class_for` tries them in order.
+"""
 
 
 def _scaled(width: int, ratio: float) -> int:
-    """Return `width` × `ratio`, rounded up; `round` keeps 100 × 0.07 from becoming 8."""
+    """Return `width` × `ratio`, rounded up."""
+    # In floating point, 100 × 0.07 is 7.000000000000001, which without `round` would become 8.
     return max(1, math.ceil(round(width * ratio, 6)))
 
 
 def _plain_reason(run: RunSettings) -> str:
-    """Return why every model of a run must take the plain path, or "" if it need not."""
+    """Return why every model of a run must take the plain path, or "" if it need not.
+
+    The plain path runs one client at a time on an ordinary module. Fast paths are optimized
+    equivalents, which would not call PyTorch's global module hooks in the same way.
+    """
     if not getattr(run, "fast_paths", True):
         return "fast_paths=false"
     if "torch" not in sys.modules:  # then no hook can have been registered
@@ -67,8 +74,9 @@ class Backbone(Part):
         (True, True)
     """
 
+    # A component's slot is the section of the configuration that it fills.
     slot: ClassVar[str] = "backbone"
-    # What the slot accepts besides a subclass, for error messages.
+    # Error messages use this text to say what the slot accepts besides a subclass.
     others: ClassVar[str] = "a torch.nn.Module or a function that returns one"
     images_only: ClassVar[bool] = False
     """Whether the model accepts only images. Other data is rejected before the run starts."""
@@ -143,6 +151,7 @@ class Backbone(Part):
         Raises:
             ValueError: the model does not support this data.
         """
+        # Images that are stored as other arrays, such as floats, are converted to byte images.
         if self.images_only and not data.train.has_images:
             note = "the images are rescaled so that each channel ranges from black to white"
             return data._as_pixels(), note
@@ -237,6 +246,7 @@ class Prompts(Part):
     """
 
     slot: ClassVar[str] = "prompts"
+    # `prompts.name=all` selects this class, in which every input uses all prompts.
     key: ClassVar[str] = "all"
 
     count: Annotated[int, Field(ge=0, le=10_000)] = 10
@@ -299,8 +309,10 @@ class Prompts(Part):
         from fedscale.models.prompted.dispatch import with_prompts
         from fedscale.models.prompted.learner import PromptLearner
 
+        # `with_prompts` wraps the transformer so that its forward pass also takes prompts.
         model = with_prompts(module, run.backbone.spec, precision, device)
-        # Only a custom class or a named model, such as timm:NAME, has an `origin`.
+        # `origin` says where a custom class or a named model, such as timm:NAME, was loaded from.
+        # It is None for the built-in backbones of this file.
         if run.backbone.origin and not self.held:
             # Without prompts, a sample's features never change, so `Promptless` computes them once.
             from fedscale.models.prompted.promptless import Promptless
@@ -349,9 +361,10 @@ class Pool(Prompts):
 class BackboneWithWeights(Backbone):
     """A backbone whose initial weights can be loaded from a file."""
 
-    # The settings that are computed from other settings.
+    # `derived` lists the settings that are computed from other settings.
     derived: ClassVar[tuple[str, ...]] = ("sha256",)
-    # Hugging Face backbones are `sealed`: they fill in `sha256` even for `weights="pretrained"`.
+    # Only Hugging Face backbones set this flag. With `weights="pretrained"`, they put the Hub's
+    # checksum into the setting `sha256`.
     sealed: ClassVar[bool] = False
     """Whether the checksum of downloaded pretrained weights is also part of the run ID."""
 
@@ -369,6 +382,7 @@ class BackboneWithWeights(Backbone):
         weights = values.get("weights")
         if not isinstance(weights, str) or weights in ("pretrained", "random"):
             return values
+        # An empty path stays empty, so that the field's validation rejects it.
         path = os.path.abspath(os.path.expanduser(weights)) if weights else weights
         return {**values, "weights": path, "sha256": file_sha256(path)}
 
@@ -393,7 +407,7 @@ class BackboneWithWeights(Backbone):
 
     def unchanged(self) -> None:
         """Raise an error if the weights file has changed since the configuration was created."""
-        # The hash is "" if `weights` is not a readable file, which does not count as a change.
+        # `file_sha256` returns "" if `weights` is not a readable file, which is not a change.
         if self.sha256 and file_sha256(self.weights) not in ("", self.sha256):
             raise WeightsUnavailableError(
                 f"backbone.weights={self.weights}: the file no longer matches "
@@ -405,6 +419,7 @@ class Frozen(BackboneWithWeights):
     """A frozen vision transformer for which clients train prompts and a linear head."""
 
     images_only: ClassVar[bool] = True
+    # Each concrete subclass sets `source`, for example to ("fedscale:nano",).
     source: ClassVar[tuple[Any, ...]] = ()
     """A one-element tuple with the model's name in `models.registry`, or its description."""
 
@@ -418,8 +433,10 @@ class Frozen(BackboneWithWeights):
         """The input image size in pixels; 0 means the size used in pretraining."""
         return 0
 
-    # Each of the next three descriptions is derived from the one before it. `model` is the entry in
-    # the registry, `network` is the same under this backbone's name, and `spec` has its dimensions.
+    # The next three properties describe the model, and each is derived from the one before it:
+    # - `model` says how to build the model and where its weights are.
+    # - `network` is the same description, but has this backbone's name and a more specific type.
+    # - `spec` has the dimensions of that network at the image size `side`.
     @property
     def model(self) -> ModelSpec:
         """The `ModelSpec`, which says how to build the model and where its weights are."""
@@ -457,7 +474,7 @@ class Frozen(BackboneWithWeights):
         """Verify and load the weights as NumPy arrays."""
         from fedscale.models import weights
 
-        self.unchanged()
+        self.unchanged()  # This raises an error if the weights file has changed.
         return weights.load(self.network, self.weights, self.sha256)
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
@@ -483,7 +500,8 @@ class Frozen(BackboneWithWeights):
         `clients` identifies the clients to initialize and holds the run's configuration.
         """
         prompts = clients.run.prompts
-        # `clients.model` is the learner.
+        # `clients.model` is the learner. It returns a `Payload`, a dictionary of tensors with one
+        # row per client, in which the prompts are random noise and the heads are zero.
         params = clients.model.initial(
             list(clients.ids),
             count=prompts.held,
@@ -516,6 +534,8 @@ def register_frozen(name: str, source: str, text: str) -> type[Frozen]:
         source: the model as LIBRARY:NAME; see `models.registry`.
         text: the class docstring.
     """
+    # The result is that of a statement such as `class VitB32(Frozen)` with these attributes. Its
+    # `key` is the value of `backbone.name` that selects it.
     namespace = {"key": name, "source": (source,), "__doc__": text, "__module__": __name__}
     class_name = "".join(word.capitalize() for word in name.split("_"))
     FROZEN_BACKBONES[name] = types.new_class(
@@ -542,6 +562,17 @@ ConvitBase = register_frozen("convit_base", "timm:convit_base.fb_in1k", "ConViT-
 ClipB16 = register_frozen(
     "clip_b16", "timm:vit_base_patch16_clip_quickgelu_224.openai", "CLIP's ViT-B/16 image encoder."
 )
+
+
+def _cnn_image_size(dataset: Dataset) -> int:
+    """Return the side of the training images if all are squares of one size, and otherwise 32."""
+    # `images` has one array (samples, height, width, 3) per source dataset.
+    shapes = {images.shape[1:3] for images in dataset.train.images}
+    if len(shapes) != 1:
+        return 32
+    shape = shapes.pop()
+    side: int = shape[0] if shape[0] == shape[1] else 32
+    return side
 
 
 class CNN(Backbone):
@@ -575,6 +606,7 @@ class CNN(Backbone):
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
         """Return the key under which workers cache the model: its name and layer widths."""
+        # A learner on the plain path cannot be reused for a run on a fast path, or vice versa.
         return self.key, self.channels, _plain_reason(run)
 
     def width_arguments(self, ratio: float) -> dict[str, Any]:
@@ -590,13 +622,10 @@ class CNN(Backbone):
 
         from fedscale.models.full.cnn import Cnn
 
-        # Images are resized to 32 × 32 pixels unless they are all squares of one size.
-        # `images` has one array (samples, height, width, 3) per source dataset.
-        shapes = {images.shape[1:3] for images in problem.dataset.train.images}
-        shape = shapes.pop() if len(shapes) == 1 else (32, 32)
+        image_size = _cnn_image_size(problem.dataset)
         return Cnn(
             num_classes=run.task.outputs(problem.dataset),
-            image_size=shape[0] if shape[0] == shape[1] else 32,
+            image_size=image_size,
             channels=1 if problem.grey else 3,
             widths=tuple(int(word) for word in self.channels.split("-")),
             device=torch.device(device),

@@ -59,14 +59,17 @@ class Learner:
         return "the backbone's own training code"
 
     def _keeps_pixels(self, images: np.ndarray) -> bool:
-        """Return whether `inputs` converts each pixel of such images separately, and in place.
+        """Return whether augmentation may crop and flip the result of `self.inputs(images)`.
 
-        Its results can then be cropped and flipped instead of the images. They must be
-        channels-first for byte images, and keep the layout of float images.
+        That must be equivalent to cropping and flipping the images first, so `inputs` must convert
+        each pixel separately and must not resize. Its result must be channels-first for byte
+        images, and must keep the order of the axes for float images.
         """
         return False
 
-    if TYPE_CHECKING:  # Only subclasses define these; a property may also be an attribute.
+    # Subclasses define the following four members. They are declared only for type checkers,
+    # because a real property would keep a subclass from assigning `self.device` or `self.width`.
+    if TYPE_CHECKING:
 
         @property
         def device(self) -> torch.device: ...  # noqa: D102
@@ -109,8 +112,9 @@ class Learner:
     ) -> Tensor | None:
         """Take plain SGD steps in place without storing gradients; return the sums of the losses.
 
-        `rates` has the learning rate of each parameter to update, and `width` is the largest batch
-        size. A learner that is no faster than with `gradients` does nothing and returns None.
+        `rates` has the learning rate of each parameter to update. Here, `width` is the largest
+        batch size. This method is an optional shortcut: the default takes no step and returns None,
+        which tells the caller to train with `gradients` instead.
         """
         return None
 
@@ -146,10 +150,11 @@ class Learner:
         Each item is (slice of `inputs`, features of those samples). The model is in eval mode.
         """
         model = payload.at(slice(client, client + 1))
-        size = max(1, self.scored_at_once(model, inputs))
+        size = max(1, self.scored_at_once(model, inputs))  # the evaluation batch size
         for start in range(0, len(inputs), size):
             part = slice(start, start + size)
             with torch.no_grad():
+                # `[None]` adds a client axis of length 1, and `[0]` removes it again.
                 features = self.outputs(model, inputs[part].to(self.device)[None]).features[0]
             yield part, features
 
@@ -164,13 +169,13 @@ class Learner:
         different numbers of prompts share a learner.
         """
         # There is one cached factory per number of prompts, and None stands for no prompts.
-        count = len(entries["prompts"]) if entries and "prompts" in entries else None
-        # The cache is created here and through `vars`, because subclasses call no common
-        # constructor, and some are frozen dataclasses.
+        num_prompts = len(entries["prompts"]) if entries and "prompts" in entries else None
+        # The cache is created on first use, because subclasses call no common constructor. It is
+        # stored through `vars`, because some subclasses are frozen dataclasses.
         factories: dict[int | None, ModuleFactory] = vars(self).setdefault("_factories", {})
-        if count not in factories:
-            factories[count] = self._module_factory(entries or {})
-        return factories[count]
+        if num_prompts not in factories:
+            factories[num_prompts] = self._module_factory(entries or {})
+        return factories[num_prompts]
 
     def _module_factory(self, entries: Mapping[str, Tensor]) -> ModuleFactory:
         raise ValueError(
@@ -226,19 +231,20 @@ class Learner:
             Per-sample scores (clients, samples) and each client's mean loss, both on the CPU.
         """
         clients = len(next(iter(payload.values())))
-        # Where samples differ in their number of targets, such as tokens, every target counts once.
-        # For other tasks, `target_counts` is None.
+        # In some tasks, samples differ in their number of targets, as texts do in their tokens. The
+        # loss is then a mean over all targets. For other tasks, `target_counts` is None.
         target_counts = self.task.targets_per_sample(labels)
         sum_losses = self.total if target_counts is None else self._weighted_total
 
-        def run() -> tuple[Tensor, Tensor]:
-            """Return the scores and the mean loss per sample, on the plain path or in groups."""
+        def evaluate_all() -> tuple[Tensor, Tensor]:
+            """Return the scores, and each client's summed loss divided by the number of samples."""
             batch_size = chunk or self.scored_at_once(payload, inputs)
             if plain := self._plain:
-                # With None, the plain path computes the model's ordinary loss itself.
+                # The plain path computes the model's ordinary loss unless it is given another.
                 loss_override = None if target_counts is None else sum_losses
                 return plain.evaluate(payload, inputs, labels, batch_size, keep, loss_override)
             sharing = self.clients_per_pass(clients, inputs[: max(1, batch_size)])
+            # `score` calls `self.logits` for `sharing` clients and `batch_size` samples at a time.
             return score(
                 self,
                 sum_losses,
@@ -251,10 +257,10 @@ class Learner:
                 sharing=sharing,
             )
 
-        # If the device runs out of memory, `run` is called again.
-        scores, loss = retry_with_smaller_passes(run, self.device)
+        # If a GPU runs out of memory, the evaluation is repeated with a smaller default batch size.
+        scores, loss = retry_with_smaller_passes(evaluate_all, self.device)
         if target_counts is not None:
-            # Convert the mean per sample into a mean per target.
+            # (summed loss / samples) / (targets / samples) is the mean loss per target.
             loss = loss / target_counts.double().mean().cpu()
         return scores, loss.to(self.dtype)
 

@@ -1,22 +1,16 @@
 """Train any torch.nn.Module for many clients, on the plain path or on an equivalent fast one.
 
-A model that `_inspection` does not know runs as a real module, one client at a time. For the
-others, clients share a forward pass under torch.func.vmap. Batches of different sizes are padded,
-except with BatchNorm, where only batches of equal size share a pass. On a CPU, `DirectPasses`
-replaces vmap for all but the smallest models, whose convolutions use `GroupedKernels`.
+The plain path runs an ordinary module for one client at a time, and works for every model. A model
+that has only known layers and operations takes one of the fast paths instead:
 
-Running one real module per client is the plain path; all other ways are fast paths. `_analyze`
-chooses the path once, and `gradients`, `logits` and `outputs` dispatch to it. If only the output
-layer (the head) is trained, the frozen layers may run once in advance; `network.deep` then says
-that the inputs are their cached features.
+- Under `torch.func.vmap`, several clients share a forward pass. On a CPU, `GroupedKernels` replaces
+  the convolutions with faster ones.
+- `DirectPasses` trains without vmap, which is faster on a CPU for all but the smallest models.
 
-A tensor has a `name` in the payload, such as `head.bias`, and a `path` in the module, such as
-`fc.bias`. `network.entries` maps names to paths for the trained parameters, and `network.buffers`
-for the buffers that training changes. `network.values` is the number of activations per sample.
+If only the output layer (the head) is trained, a fast path may also use feature caching: the frozen
+layers run once per sample, and their outputs are then the inputs of training.
 
-In a training step, `inputs` and `labels` concatenate the clients' mini-batches, `counts` has their
-sizes, and `chunk` limits the samples per forward pass. The payload entry `DRAWS` has each client's
-dropout seed. A `pure` backbone is declared to be stateless and to treat samples separately.
+`Stacked._analyze` chooses the path once, and `gradients`, `logits` and `outputs` dispatch to it.
 """
 
 from __future__ import annotations
@@ -135,7 +129,7 @@ class Stacked(Learner):
         network: the model, and which of its tensors belong to the clients.
         view: the preprocessing of the inputs.
         examples, labels: a few training samples as workers cache them, and targets for trial steps.
-        few: those samples as the model takes them.
+        few: the same samples after preprocessing, ready to be passed to the model.
         body: the number of samples per pass through the frozen layers, if features are cached.
         task: defines the loss and the score.
         notes: warnings about the model, which are stored with the run.
@@ -151,7 +145,7 @@ class Stacked(Learner):
     plain_reason = ""
     _direct: DirectPasses | None = None  # Replaces vmap in training if it is faster.
     _grouped = False  # Whether vmap uses `GroupedKernels`.
-    _compiled: DirectPasses | None = None  # Replaces both in a run with `compile=true`.
+    _compiled: DirectPasses | None = None  # Replaces vmap and `_direct` if `compile=true`.
 
     def __init__(
         self,
@@ -173,6 +167,7 @@ class Stacked(Learner):
         self.task = run.task
         self.part = part
         self.weights = weights
+        # The output shape of a sample is (classes,), or (classes, height, width) in segmentation.
         self.classes: int
         self.classes, *mask_shape = run.task.output_shape(dataset)
         self.view = InputTransform.of(dataset, grey=grey and not part.coloured)
@@ -181,32 +176,40 @@ class Stacked(Learner):
         self.random = False
         self._loaded: set[str] = set()  # The paths of the tensors that `fix` has restored
 
-        # Keep a few evenly spaced samples for trial passes. `given` applies the dataset's
-        # standardization, if it has one. `view.inputs` converts samples to the form that workers
-        # cache, `ready` resizes and normalizes that, and `unpack` separates several inputs.
+        # Keep a few evenly spaced samples for trial passes. `images` has one array of samples per
+        # source dataset, and `given` applies the dataset's standardization, if it has one.
         array = dataset.train.images[0]
         rows = np.linspace(0, len(array) - 1, PROBE_SAMPLES).astype(int)
+        # Preprocessing has two stages. `view.inputs` makes the tensor that a worker caches, and
+        # `view.ready` resizes and normalizes a batch of it just before the forward pass.
         cached = self.view.inputs(dataset.train.given(array[rows]), self.device)
         self.examples = cached
+        # `unpack` returns a tuple or dictionary if the model has several inputs.
         self.few = self.view.unpack(self.view.ready(cached))
+        # A trial step needs only valid targets, so it uses those of the first samples. The modulo
+        # repeats them if the dataset has too few.
         subset = dataset.train.at(np.arange(len(rows)) % len(dataset.train))
         self.labels = torch.as_tensor(run.task.targets(subset, dataset), device=self.device)
 
-        failure = "building the model failed"  # What to report if the user's code raises an error
+        # `failure` describes the current stage, in case the user's code raises an error in it.
+        failure = "building the model failed"
         try:
             module = self._build_module(client=0).to(self.device)
+            # The samples are preprocessed again, with the size and normalization that the model
+            # requires.
             self.view = replace(self.view, **part.prepare())
             x = self.view.ready(cached)
             self.notes = self.view.remarks(part.display_name, x.shape[-1])
             dtype = str(x.dtype).removeprefix("torch.")
             failure = f"the model fails on a batch of {dtype} {tuple(x.shape)}"
-            if self.view.layout:
+            if self.view.layout:  # The model has several inputs.
                 failure = f"the model fails on a batch with the inputs {self.view.layout}"
             self._analyze(module, run, cached, x, mask_shape=tuple(mask_shape), half=half)
         except UnsupportedModelError as error:
             raise ValueError(f"{part.as_setting}: {error}") from None
         except Exception as error:
             raise ValueError(f"{part.as_setting}: {failure}") from error
+        # With `merge.head=local`, each client keeps its own output layer.
         if run.merge.head == "local" and self.network.head is None:
             raise ValueError(
                 f"merge.head=local: {part.display_name} has no identifiable output layer; end the "
@@ -227,12 +230,18 @@ class Stacked(Learner):
 
         `cached` has the samples as workers cache them, and `x` after resizing and normalization.
         """
+        # A `pure` model is declared to be stateless, so the next two tests are skipped for it.
+        # `ModelProbe` later reports any weights that the module has not registered as parameters.
         self._unregistered = [] if self.part.pure else find_unregistered_weights(module)
         self.copyable = self.part.pure or survives_deepcopy(module)
+
+        # A text encoder is tested on shortened texts, which is faster. Token IDs are neither
+        # resized nor normalized, so both forms of its samples are the same.
         full_length = x
-        if isinstance(module, Encoder):  # Trial passes on shortened texts are faster.
+        if isinstance(module, Encoder):
             x = x[:, :PROBE_TOKENS]
             cached = x
+        # `Network` runs the module on `x` to find its output layer and each client's own tensors.
         self.network = Network(
             module,
             train=self.part.train,
@@ -244,21 +253,29 @@ class Stacked(Learner):
             unpack=self.view.unpack,
             stateless=self.part.pure,
         )
-        if x.shape != full_length.shape:  # The size of a pass must suit the real texts.
+        is_shortened = x.shape != full_length.shape
+        if is_shortened:  # The size of a pass depends on the activations of full-length texts.
             self.network.count_activations(full_length, self.classes)
         self.network.configure_lora(run.lora or LoRA(), self.seed, x)
         self.body = self._samples_per_pass()
+        # Samples interact through buffers that training changes, such as BatchNorm statistics. They
+        # may also interact through a loss that the module defines itself.
         self.uncut_batches = bool(self.network.buffers) or self.network.loss is not None
+
         try:
             cached, x = self._choose_fast_path(run, cached, x, half)
         except UnknownModelError as reason:
             self._choose_plain_path(str(reason))
+        # `_choose_fast_path` may have raised its error before it set the precision.
         self.network.half = half
+
         # An algorithm's own loss may train layers that the model's loss does not reach.
         own_loss = run.algorithm is not None and overrides_hook(run.algorithm, "client_update")
         warns_of_unused_layers = not own_loss
+        # The probe takes a trial step, and adds warnings about common mistakes to `self.notes`.
         ModelProbe(self, cached, x, unused_layers=warns_of_unused_layers).run()
-        # A closed-form classifier needs a linear output layer; `network.width` raises without one.
+        # A classifier that is solved from feature statistics needs a linear output layer.
+        # `network.width` is that layer's input size, and raises an error if there is no such layer.
         if run.head.from_statistics:
             self.width = self.network.width
 
@@ -268,28 +285,31 @@ class Stacked(Learner):
         self._direct = None
         self.one_by_one = True
         self.random = True
-        self.network.deep = False
+        self.network.deep = False  # This disables feature caching.
         self.network.spoils = True  # The model may modify its input, so it gets a copy.
 
     def _choose_fast_path(
         self, run: RunSettings, cached: Tensor, x: Tensor, half: bool
     ) -> tuple[Tensor, Tensor]:
-        """Set up the fastest path that is known to be right; return the samples as it takes them.
+        """Set up the fastest path that is known to be correct, and return the trial samples for it.
+
+        The result is `(cached, x)`. With feature caching, the samples' features replace both.
 
         Raises:
             UnknownModelError: the model needs the plain path.
         """
         network = self.network
-        if reason := _plain_reason(run):
+        if reason := _plain_reason(run):  # for example, the setting `fast_paths=false`
             raise UnknownModelError(reason)
         if self.part.alone:
             raise UnknownModelError("the backbone asks for it")
 
         # `deepen` enables feature caching and returns the features, or None if that is impossible.
-        # The frozen layers of a `pure` model need no inspection before their features are cached.
-        # `inspect_model` raises UnknownModelError if it finds anything that it does not know.
+        # It requires stateless frozen layers. A `pure` model is declared to have such layers,
+        # whereas any other model must pass the inspection first.
         features = network.deepen(x) if self.part.pure else None
-        if features is not None:
+        # `inspect_model` raises UnknownModelError if it finds anything that it does not know.
+        if features is not None:  # Only the head will be run by the fast path.
             findings = inspect_model(network, network._head_module, features)
         else:
             findings = inspect_model(network, network.module, network.inputs(x.clone()))
@@ -299,24 +319,32 @@ class Stacked(Learner):
         if features is not None:
             cached = features
             x = features
+
         network.half = half
         if findings.modifies_input:
-            network.spoils = True
+            network.spoils = True  # The model then gets a copy of each batch.
         self.random = findings.dropout or bool(network.lora.dropout)
-
-        # The fast paths are direct passes, vmap with grouped kernels, and plain vmap. `choose`
-        # returns None if it has nothing faster than vmap. With `together`, the clients of direct
-        # passes still share a forward pass.
-        direct = DirectPasses.choose(self, findings)
-        self._direct = direct
-        self.one_by_one = direct is not None and not direct.together
-        has_cpu_kernels = self.device.type == "cpu" and not network._uses_lora_or_bfloat16
-        self._grouped = has_cpu_kernels and direct is None and bool(network.convolutions)
-        if direct and direct.together:
-            self._direct = PerceptronPasses.of(self) or direct
+        self._use_direct_passes_or_vmap(DirectPasses.choose(self, findings))
+        # Clients that share forward passes need a model that works under vmap.
         if not self.one_by_one and (failure := ModelProbe(self, cached, x).vmap_failure()):
             raise UnknownModelError(f"vmap fails: {failure}")
         return cached, x
+
+    def _use_direct_passes_or_vmap(self, direct: DirectPasses | None) -> None:
+        """Train with `direct`, or with vmap if no direct passes are faster for this model."""
+        self._direct = direct
+        if direct is None:
+            network = self.network
+            has_cpu_kernels = self.device.type == "cpu" and not network._uses_lora_or_bfloat16
+            self.one_by_one = False
+            self._grouped = has_cpu_kernels and bool(network.convolutions)
+            return
+        # With `together`, the clients share a forward pass through batched linear layers.
+        self.one_by_one = not direct.together
+        self._grouped = False
+        if direct.together:
+            # `of` returns specialized passes for a multilayer perceptron, and otherwise None.
+            self._direct = PerceptronPasses.of(self) or direct
 
     @property
     def _is_stateless(self) -> bool:
@@ -337,7 +365,7 @@ class Stacked(Learner):
         how = "grouped convolutions" if self._grouped else "vmap"
         if direct := self._direct:
             how = "batched linear layers" if direct.together else "faster CPU kernels"
-        if self.network.deep:
+        if self.network.deep:  # `deep` says that feature caching is enabled.
             return f"fast path with cached features and {how} (the frozen layers are stateless)"
         return f"fast path with {how} (it has no hooks, and only known layers and operations)"
 
@@ -361,14 +389,16 @@ class Stacked(Learner):
         if any(id(layer) in template_layers for layer in module.modules()):
             module = copy_module(module)  # The factory returns layers that exist outside it.
         module.to(self.device)
+        # A tensor's path is its place in the module, such as `fc.bias`. The tensors of which each
+        # client has its own copy are left as the factory made them.
         per_client = self.network._client_paths
-        # Of the shared buffers, only those restored from a saved model need the template's values.
-        # They are copied, because a module may change its buffers.
-        buffers = {path: value for path, value in module.named_buffers() if path in self._loaded}
-        for path, value in (dict(module.named_parameters()) | buffers).items():
+        # The factory also recreates the buffers, except those that `fix` has restored from a saved
+        # model. Those are copied instead of shared, because a module may change its buffers.
+        restored = {path: value for path, value in module.named_buffers() if path in self._loaded}
+        for path, value in (dict(module.named_parameters()) | restored).items():
             if path not in per_client:
                 shared = _tensor_at(template, path).data
-                value.data = shared.clone() if path in buffers else shared
+                value.data = shared.clone() if path in restored else shared
         return module
 
     def inputs(self, images: np.ndarray) -> Tensor:
@@ -381,7 +411,9 @@ class Stacked(Learner):
         if not self.network.deep:
             return x
         batches = (self.view.ready(batch) for batch in x.split(self.body))
-        ahead = UNLIMITED_AHEAD if self.part.pure else 0  # Threads share only a `pure` model.
+        # Only a `pure` model is safe to run in several threads; `ahead=0` runs batches serially.
+        ahead = UNLIMITED_AHEAD if self.part.pure else 0
+        # `network.read` returns the features that enter the output layer.
         features = passes.parallel_map(self.network.read, batches, self.device, ahead=ahead)
         return torch.cat(list(features))
 
@@ -398,11 +430,13 @@ class Stacked(Learner):
 
         With `init="per_client"`, each client gets different random weights.
         """
+        # With a shared initialization, every client gets the weights of client 0.
         sources = [0 if init == "shared" else client for client in clients]
-        arrays = {}  # `held` returns a client's initial parameters and buffers, by name.
+        arrays = {}
         for client in dict.fromkeys(sources):
-            # The stream of round 0 initializes the module, and this one its LoRA factors.
+            # `_build_module` draws from the stream of round 0, so the LoRA factors use round 1.
             rng = seeds.stream(self.seed, "weights", round=1, client=client)
+            # `held` returns a client's initial parameters and buffers as arrays, by payload name.
             arrays[client] = self.network.held(self._build_module(client), rng)
         payload = Payload()
         for name in arrays[sources[0]]:
@@ -413,6 +447,8 @@ class Stacked(Learner):
     def normalization_entries(self) -> tuple[str, ...]:
         """Return the keys under which clients store BatchNorm parameters and buffers."""
         network = self.network
+        # `entries` (the trained parameters) and `buffers` map a tensor's name in the payload, such
+        # as `head.bias`, to its path in the module, such as `fc.bias`.
         return tuple(
             name
             for name, path in (network.entries | network.buffers).items()
@@ -437,13 +473,16 @@ class Stacked(Learner):
         Raises:
             ValueError: the saved tensors belong to a different architecture.
         """
+        # Only the names and shapes of these initial tensors are used, so any seed will do.
         expected = self.network.held(self.network.module, seeds.stream(0, "weights"))
         fixed = dict(fixed)
         for name, path in self.network.buffers.items():
             # A model from an earlier release may have saved this buffer among the frozen tensors.
             if name not in payload and path in fixed:
                 payload[name] = fixed.pop(path)[None].to(self.device, torch.float32)
-        residuals = self.network.added  # the names of updates that LoRA aggregation may add
+        # LoRA aggregation may add full-size updates of frozen weights (residuals) to a payload.
+        # An initial payload has none, so they are left out of the comparison.
+        residuals = self.network.added
         saved = {name: value[0] for name, value in payload.items() if name not in residuals}
         check_shapes_match(expected, saved)
         check_shapes_match(self.fixed(), fixed)
@@ -452,7 +491,7 @@ class Stacked(Learner):
             state[path].copy_(value)
         self._loaded = set(fixed)
         if self._plain:
-            self._plain.reset()
+            self._plain.reset()  # Its modules were built with the previous frozen weights.
 
     def one(self, payload: Payload) -> torch.nn.Module:
         """Return an eval-mode copy of the model with one client's weights from `payload`."""
@@ -463,6 +502,7 @@ class Stacked(Learner):
             module = self._new_module()
         for value in module.parameters():  # Loading must not overwrite the shared frozen weights.
             value.data = value.data.clone()
+        # `state` combines the frozen tensors and the client's own into an ordinary state dict.
         module.load_state_dict(network.state(payload))
         for name, path in network.buffers.items():  # The state dict omits non-persistent buffers.
             if name in payload:
@@ -491,11 +531,12 @@ class Stacked(Learner):
         """
         if self._plain:
             return self._plain.gradients(payload, inputs, labels, counts, chunk)
-        chunk = chunk or self._samples_per_training_pass()
+        chunk = chunk or self._samples_per_training_pass()  # the most samples per forward pass
         direct = self._compiled or self._direct
         if direct is None:
             return self._vmap_gradients(payload, inputs, labels, counts, chunk)
         grads = _zero_gradients(payload)
+        # This adds each gradient, multiplied by its entry in `scales`, to `totals` in place.
         losses = direct.add_gradients(
             totals=grads,
             scales=dict.fromkeys(grads, 1.0),
@@ -519,8 +560,9 @@ class Stacked(Learner):
         if direct is None:
             return None
         chunk = self._samples_per_training_pass()
-        if width > chunk and not self.uncut_batches:
-            return None  # The second pass of a batch would see the update of the first.
+        splits_batches = width > chunk and not self.uncut_batches
+        if splits_batches:  # The second part of a batch would see the update of the first.
+            return None
         return direct.sgd_steps(payload, batches, rates, chunk)
 
     def _compile(self, batch_size: int) -> str:
@@ -544,12 +586,15 @@ class Stacked(Learner):
     def _vmap_gradients(
         self, payload: Payload, inputs: Tensor, labels: Tensor, counts: Sequence[int], chunk: int
     ) -> tuple[Payload, Tensor]:
-        """Compute `gradients` in passes, each of which runs a group of batches or their parts."""
+        """Compute `gradients` under vmap, running several clients' batches in each pass."""
+        # A group lists the batches of one pass, which has at most `chunk` samples. A larger batch
+        # is split over several passes or, with `uncut_batches`, runs whole in a pass of its own.
         groups = list(passes.plan_training_passes(counts, chunk, self.uncut_batches))
         # If one pass holds all clients in order, nothing needs to be gathered or scattered.
         all_clients = False
         if len(groups) == 1:
             all_clients = [batch.client for batch in groups[0]] == list(range(len(counts)))
+        # The generator is lazy, so the forward passes run inside the `with` block below.
         forward = (
             self._forward(payload, inputs, labels, counts, group, all_clients) for group in groups
         )
@@ -566,6 +611,7 @@ class Stacked(Learner):
                     for name, grad in pass_grads.items():
                         grads[name].index_add_(0, index, grad)
                     losses.index_add_(0, index, loss)
+        # The entry `DRAWS` has each client's dropout seed, which must differ in the next step.
         if DRAWS in payload:
             payload[DRAWS] += 1
         return grads, losses
@@ -576,8 +622,8 @@ class Stacked(Learner):
             return []
         clients = [batch.client for batch in group]
         keys = payload[DRAWS][clients].tolist() if DRAWS in payload else [0] * len(group)
-        # `before` is the position of this part in its client's batch, so each part gets other
-        # masks.
+        # A batch may be split over several passes. `before` is the offset of this part within its
+        # client's batch, so adding it gives each part different masks.
         return [key + batch.before for key, batch in zip(keys, group, strict=True)]
 
     def _forward(
@@ -592,25 +638,29 @@ class Stacked(Learner):
         """Run one training forward pass for a group of clients.
 
         Return the clients' indices, the parameters to differentiate and the clients' losses.
+        `all_clients` says that the group consists of all of the payload's clients, in order.
         """
         clients = [batch.client for batch in group]
         index = to_device(clients, self.device)
-        params = payload.trained
+        params = payload.trained  # the trainable parameters, without buffers and other state
         if not all_clients:
             params = params.at(index)
         params = Payload(
             {name: value.detach().contiguous().requires_grad_() for name, value in params.items()}
         )
         buffers = self.buffers(payload, index)
-        x, y = gather_padded(inputs, labels, group)
+        x, y = gather_padded(inputs, labels, group)  # Both are (clients, batch, …).
         self.network.set_mode(training=True, batch=group[0].size)
         keys = self._dropout_keys(payload, group)
         kernels = self._kernels(len(group))
         logits = self._outputs(params, buffers, self.ready(x), keys, kernels=kernels).logits
         sums = self.network.losses(logits, y, [batch.size for batch in group])
+        # The forward pass has updated the copies in `buffers`, which are now written back.
         for name, path in self.network.buffers.items():
             if name in payload:
                 payload[name][index] = buffers[path].to(payload[name].dtype)
+        # Each sum is divided by the size of the client's whole batch, so that the parts of a split
+        # batch add up to its mean loss.
         batch_sizes = to_device([counts[client] for client in clients], self.device)
         return index, params, sums / batch_sizes
 
@@ -629,12 +679,14 @@ class Stacked(Learner):
     def _convolution_batch_size(self) -> int:
         """The evaluation batch size if a CPU convolves for one client at a time; otherwise 0."""
         network = self.network
-        any_batch_size = network.loss is None and self._is_stateless
+        # With a custom loss or hidden state, the results could depend on the batch size.
+        is_size_independent = network.loss is None and self._is_stateless
         alone_on_cpu = self.one_by_one and self.device.type == "cpu"
-        if not (any_batch_size and alone_on_cpu and network.convolutions):
+        if not (is_size_independent and alone_on_cpu and network.convolutions):
             return 0
-        # Evaluation keeps no earlier layers' activations, so only those of the `widest` layer
-        # count. oneDNN reorders the weights in every pass, so a large model needs a large batch.
+        # Evaluation frees each layer's activations, so memory depends only on the largest layer,
+        # which has `widest` activations per sample. oneDNN reorders the weights in every pass. To
+        # amortize that, a large model's batch has about as many activations as it has weights.
         weights = sum(parameter.numel() for parameter in network.module.parameters())
         return max(1, max(EVALUATED_LAYER_VALUES, weights) // network.widest)
 
@@ -649,7 +701,7 @@ class Stacked(Learner):
         network = self.network
         paths = (*network.entries.values(), *network.low)  # `low` has the LoRA-adapted weights.
         weights = sum(network.module.get_parameter(path).numel() for path in paths)
-        activations = len(batch) * network.values
+        activations = len(batch) * network.values  # `values` counts one sample's activations.
         values_per_client = weights + batch.numel() + activations
         budget = self._samples_per_pass() * network.values
         return max(self.sharing, budget // values_per_client)
@@ -686,6 +738,7 @@ class Stacked(Learner):
         keys = payload[DRAWS].tolist() if training and self.random else []
         with preserve_rng_state(self.device, needed=self.random):
             outputs = self._outputs(payload.trained, buffers, self.ready(inputs), keys)
+        # In training, the forward pass has updated the copies in `buffers`.
         for name, path in self.network.buffers.items():
             if training and name in payload:
                 payload[name].copy_(buffers[path])
@@ -712,13 +765,15 @@ class Stacked(Learner):
 
         The result also includes any updates that LoRA aggregation added to the frozen weights.
         """
+        # `network.call` looks up a LoRA residual by the prefix of its weight's factors,
+        # `lora.PATH`, and a buffer by its path in the module.
         residuals = self.network.added.items()
         buffers = {prefix: payload[name][who] for name, prefix in residuals if name in payload}
         for name, path in self.network.buffers.items():
             default = _tensor_at(self.network.module, path)
             if name in payload:
                 value = payload[name][who]
-            else:
+            else:  # Every client uses the module's own buffer.
                 value = default.expand(len(who), *default.shape)
             buffers[path] = value.to(default.dtype, copy=True)
         return buffers
@@ -736,12 +791,14 @@ class Stacked(Learner):
         """Run every client's model on `x` and return the stacked logits and features.
 
         `x` has one batch per client or, if `shared` is true, a single batch for all clients. `keys`
-        has the clients' dropout seeds, or is empty if no masks are drawn.
+        has the clients' dropout seeds, or is empty if no masks are drawn. `kernels` replaces
+        PyTorch's operators during the pass.
         """
 
         def forward(
             params: dict[str, Tensor], buffers: dict[str, Tensor], x: Tensor, position: Tensor
         ) -> Outputs:
+            """Run one client's model; `position` is the index of its seed in `keys`."""
             with ClientDropout(keys, position) if keys else nullcontext():
                 return self.network.call(params, buffers, x, kernels)
 
@@ -772,17 +829,22 @@ class Stacked(Learner):
         """Return the faster CPU operators for a call of `_outputs`, if the model has any."""
         if self._grouped and clients > 1:
             return GroupedKernels()
+        # `Kernels` is for passes without vmap: there is only one client, or they run one by one.
+        # `weights` is empty because `Kernels` collects no gradients here.
         if self._grouped or (self._direct and self.one_by_one):
             return Kernels(weights={}, channels_last=True)
         return None
 
     def _samples_per_training_pass(self) -> int:
-        # Dropout masks are seeded per pass, so a model with dropout has one size on all paths.
+        # Direct passes for one client at a time can be larger. A model with dropout keeps the
+        # common size, because its masks depend on where a batch is split.
         if self._direct and self.one_by_one and not self.random:
             return max(1, SINGLE_CLIENT_VALUES // self.network.values)
         return self._samples_per_pass()
 
     def _samples_per_pass(self) -> int:
+        """Return how many samples' activations fit into one forward pass on this device."""
+        # `pass_size` adapts the limit to the memory of this worker's GPU.
         values = pass_size(CHUNK_VALUES.get(self.device.type, CHUNK_VALUES["cuda"]), self.device)
         return max(1, values // self.network.values)
 
@@ -799,7 +861,10 @@ def _contiguous(grad: Tensor) -> Tensor:
     """
     if grad.is_contiguous() or grad.is_cuda or grad.ndim != 3 or not grad.mT.is_contiguous():
         return grad.contiguous()
-    # A channels-last channel shuffle is a batched transpose, and its CPU kernel is vectorized.
+    # `grad` is (clients, rows, columns), but its memory has the order (clients, columns, rows).
+    # `pixels` views that memory as channels-last images (clients, columns · rows, 1, 1). A channel
+    # shuffle with `columns` groups moves channel c · rows + r to r · columns + c. That is the
+    # required transpose, and its CPU kernel is vectorized.
     pixels = grad.mT.view(len(grad), 1, 1, -1).permute(0, 3, 1, 2)
     return F.channel_shuffle(pixels, grad.shape[2]).reshape(grad.shape)
 

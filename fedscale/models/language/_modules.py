@@ -1,11 +1,8 @@
 """Single-client modules for language models with LoRA, soft prompts or full fine-tuning.
 
-`learner` is the `LanguageLearner`, which trains many clients on one shared copy of the model. The
-factory here builds ordinary modules from it, for methods that are written in plain PyTorch. The
-learner's `lora` is set only for LoRA, and its `entries`, the trained parameters' paths by name, is
-non-empty only for full fine-tuning. With neither, clients tune soft prompts.
-
-The imported `_modules` is `fedscale.models._modules`, which has the helpers for all kinds of model.
+A `LanguageLearner` trains many clients on one shared copy of a pretrained model. Methods that are
+written in plain PyTorch need an ordinary module for each client instead. `LanguageModules` builds
+such modules, which share the learner's frozen weights.
 """
 
 from __future__ import annotations
@@ -17,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedscale.models import _modules
+from fedscale.models import _modules  # the helpers for all kinds of model, not this file
 from fedscale.models.full._lora_layers import add_factors, apply_factors
 from fedscale.models.language import frozen_linear, full, layers, library
 from fedscale.models.language.parameters import LoRAParameters
@@ -32,16 +29,20 @@ class NextTokenModel(nn.Module):
         super().__init__()
         self.model = model
         self.prompts = None if prompts is None else nn.Parameter(prompts)
+        # This hook lets `load_state_dict` change the number of prompts.
         self.register_load_state_dict_pre_hook(resize_prompts)
 
     def forward(self, tokens: Tensor) -> Tensor:
         """Map token IDs (batch, length) to next-token logits (batch, length − 1, vocabulary)."""
         tokens = tokens[:, :-1]  # The last token is only a target.
+        # Stored tokens also encode padding and a loss mask, which `token_ids` removes.
         inputs = {"input_ids": full.token_ids(tokens)}
         if self.prompts is not None:
             embedded = full.embed_with_prompts(self.model, tokens, self.prompts[None])
             inputs = {"inputs_embeds": embedded}
         length = tokens.shape[1]
+        # The prompts come first, so the last `length` positions belong to the text. The slice also
+        # covers a model that ignores `logits_to_keep`.
         logits: Tensor = self.model(**inputs, use_cache=False, logits_to_keep=length).logits
         return logits[:, -length:].float()
 
@@ -56,22 +57,20 @@ def _copy_parameters(source: nn.Module, target: nn.Module) -> None:
 
 def _add_adapters(model: Any, lora: LoRAParameters) -> None:
     """Add new LoRA matrices to every adapted layer of `model`."""
-    # The matrices of the layer at `path` are named PREFIX.a and PREFIX.b. `lora.frozen` has the A
-    # matrices if they are not trained.
+    # A client stores the two matrices of the layer at `path` under the names PREFIX.a and PREFIX.b.
     for path, prefix in lora.prefixes.items():
         layer = model.get_submodule(path)
-        # Index 0 removes the client axis.
+        # If A is not trained, `lora.frozen` has it with a leading client axis of length 1.
         frozen_a = lora.frozen[f"{prefix}.a"][0] if lora.frozen else None
+        # The layer gets the parameters `lora_A` and `lora_B`, and a forward hook that applies them.
         add_factors(layer, frozen_linear.weight_matrix(layer), lora.rank, lora.options, frozen_a)
         apply_factors(layer)
 
 
-def _state_dict_keys(learner: Any) -> dict[str, str]:
-    """Map the names of a client's trained tensors to state dict keys; empty for prompt tuning."""
-    lora = learner.lora
-    if not lora:
-        return dict(learner.entries)
-    # `lora.initial` has a client's tensors. Only the matrices are named differently in the module.
+def _lora_state_dict_keys(lora: LoRAParameters) -> dict[str, str]:
+    """Map the names of a client's trained tensors under LoRA to the module's state dict keys."""
+    # `lora.initial` has all of a client's tensors. Only the LoRA matrices have other names in the
+    # module.
     keys = {name: name for name in lora.initial}
     for path, prefix in lora.prefixes.items():
         keys[f"{prefix}.a"] = f"model.{path}.lora_A"
@@ -84,9 +83,12 @@ class LanguageModules(_modules.ModuleFactory):
 
     def __init__(self, learner: Any, entries: Mapping[str, Tensor]) -> None:
         """Prepare to build modules; `entries` holds one client's tensors, such as prompts."""
-        keys = _state_dict_keys(learner)
-        self.count: int | None = None  # the number of soft prompts
-        if not keys:  # prompt tuning
+        # `keys` maps the names of a client's trained tensors to the module's state dict keys. For
+        # full fine-tuning, `learner.entries` is that mapping; for prompt tuning, it is empty.
+        keys = _lora_state_dict_keys(learner.lora) if learner.lora else dict(learner.entries)
+        self.count: int | None = None  # the number of soft prompts, if clients tune any
+        is_prompt_tuning = not keys
+        if is_prompt_tuning:
             self.count = len(entries["prompts"])
             keys = {"prompts": "prompts"}
         super().__init__(learner, keys)
@@ -101,18 +103,20 @@ class LanguageModules(_modules.ModuleFactory):
         # The skeleton is the model on the meta device; it gets the memory of the loaded weights.
         model = copy.deepcopy(library.build_skeleton(backbone.model))
         _modules.share_tensors(model, pretrained)
-        if learner.entries:  # full fine-tuning
+        is_full_fine_tuning = bool(learner.entries)
+        if is_full_fine_tuning:
             _copy_parameters(pretrained, model)
             if learner.precision == "bfloat16":
                 _modules.use_autocast(model, learner.device)
         else:
-            frozen_linear.accelerate(model)
+            frozen_linear.accelerate(model)  # Frozen linear layers can use faster CPU kernels.
         if backbone.gradient_checkpointing:
             layers.enable_checkpointing(model)
         if learner.lora:
             _add_adapters(model, learner.lora)
 
-        # Wrap the model for its task. The attribute `OUTPUT_LAYER` marks the layer of the logits.
+        # The model is wrapped for its task. In both cases, the layer that computes the logits gets
+        # the attribute `OUTPUT_LAYER`, which identifies it as the model's head.
         if not learner.source.causal:  # a text encoder, which gets a classification head
             encoder = full.Encoder(model, learner.classes)
             setattr(encoder.head.to(learner.device), _modules.OUTPUT_LAYER, True)
@@ -120,7 +124,11 @@ class LanguageModules(_modules.ModuleFactory):
         prompts = None
         if self.count is not None:
             seed = int(torch.randint(2**31, ()))
-            prompts = sample_prompts(pretrained, [0], self.count, "shared", seed)[0]  # one client
+            # This samples the prompts of one client, and `[0]` removes the client axis.
+            prompts = sample_prompts(
+                pretrained, clients=[0], count=self.count, init="shared", seed=seed
+            )[0]
+            # As in the learner, the frozen model applies no dropout while prompts are trained.
             _modules.keep_in_eval_mode(model)
         setattr(model.get_output_embeddings(), _modules.OUTPUT_LAYER, True)
         return NextTokenModel(model, prompts).train()
