@@ -1,8 +1,7 @@
 """Build a run configuration from a method, a scale or benchmark, and overrides.
 
-A scale, such as "offline" or "paper", is a preset of the dataset and model, which the methods of
-one family share: `SCALES[family][scale]`. A slot, such as "merge", holds one component, and `BASES`
-and `DEFAULTS` give each slot's base class and default. `changes` are the user's overrides.
+A scale, such as "offline" or "paper", is a preset of the dataset and model. `preset` starts from a
+scale or a benchmark, adds the method's components and settings, and applies the user's overrides.
 """
 
 from __future__ import annotations
@@ -29,6 +28,7 @@ from fedscale.part import Part
 
 def scales(method: str = "dfrost") -> tuple[str, ...]:
     """Return the names of a method's dataset and model presets, such as "offline" and "paper"."""
+    # Related methods form a family and share its scales, `SCALES[family][scale]`.
     return tuple(SCALES[METHODS[method].family])
 
 
@@ -38,26 +38,29 @@ def check_method(method: str) -> None:
     Raises:
         ConfigError: suggests the closest name.
     """
-    if not custom_method(method) and method not in METHODS:
-        if "," in method:
-            raise ConfigError(
-                f"method={method}: a run takes one method; to compare several, use fedscale sweep "
-                f"{method}"
-            )
-        if method.endswith(".py"):
-            raise ConfigError(f"method={method}: {missing_class(method)}")
-        matches = difflib.get_close_matches(method, METHODS, n=1)
-        plain = re.sub(r"[\W_]", "", method.lower())  # "D-FROST" becomes "dfrost".
-        matches = [name for name in METHODS if name.replace("_", "") == plain] or matches
-        did_you_mean = f"did you mean {matches[0]}? " if matches else ""
+    # `custom_method` loads a custom `Algorithm`, and returns None for any other name.
+    if custom_method(method) or method in METHODS:
+        return
+    if "," in method:
         raise ConfigError(
-            f"method={method}: unknown method; {did_you_mean}`fedscale methods` lists all "
-            "available methods"
+            f"method={method}: a run takes one method; to compare several, use fedscale sweep "
+            f"{method}"
         )
+    if method.endswith(".py"):
+        raise ConfigError(f"method={method}: {missing_class(method)}")
+    similar_names = difflib.get_close_matches(method, METHODS, n=1)
+    plain = re.sub(r"[\W_]", "", method.lower())  # "D-FROST" becomes "dfrost".
+    other_spellings = [name for name in METHODS if name.replace("_", "") == plain]
+    matches = other_spellings or similar_names
+    did_you_mean = f"did you mean {matches[0]}? " if matches else ""
+    raise ConfigError(
+        f"method={method}: unknown method; {did_you_mean}`fedscale methods` lists all "
+        "available methods"
+    )
 
 
 def _check_scale(method: str, scale: str) -> None:
-    if scale not in scales():
+    if scale not in scales():  # The default method has every scale.
         raise ConfigError(
             f"scale={scale}: unknown scale (dataset and model preset); choose from "
             f"{', '.join(scales())}"
@@ -69,6 +72,7 @@ def _check_scale(method: str, scale: str) -> None:
         )
 
 
+# The decorator also accepts calls with the arguments of earlier releases.
 @backward_compatible("calls.preset")
 def preset(
     method: str | Algorithm | type[Algorithm],
@@ -107,6 +111,7 @@ def preset(
         (6, 0.1)
     """
     changes = {**(overrides or {}), **more}
+    # `scale` may also be the name of a benchmark. The result is None for an ordinary scale.
     chosen_benchmark = _benchmarks.choose(scale, benchmark)
     for key in ("method", "scale"):
         if key in changes:
@@ -114,22 +119,27 @@ def preset(
                 f"{key}={changes[key]}: the {key} is not a setting that can be overridden; change "
                 f"it in its own argument, as in `fedscale run {method} --scale {scale}`"
             )
-    # A custom `Algorithm` runs under its own name, as FedAvg with an override that selects it.
+
+    # A custom `Algorithm` runs as FedAvg with one override that selects it. For a class MyMethod,
+    # `custom_method` returns ("MyMethod", {"algorithm.name": MyMethod}). For the name of a built-in
+    # method, it returns None.
     name, algorithm_overrides = custom_method(method) or (str(method), {})
     base_method = "fedavg" if algorithm_overrides else name
     changes = {**algorithm_overrides, **changes}
     check_method(base_method)
     custom_class = _selected_class(algorithm_overrides)
-    # `protocol` returns what a class declares, such as "gossip", or "". Such a class is validated
-    # before its declarations are used.
+    # `protocol` returns the communication protocol that a class declares, such as "gossip", or "".
+    # Such a class determines its own preset, so its declarations are validated first.
     if custom_class and protocol(custom_class):
         custom_class._check_class()
+
     if chosen_benchmark is None:
         return _at_scale(base_method, name, custom_class, scale, changes, spare)
-    run = build(
-        _benchmarks.starting_values(chosen_benchmark, name, custom_class, changes), changes, spare
-    )
-    _check_prompts(run, SCALES[METHODS[base_method].family]["offline"]["backbone"])
+    values = _benchmarks.starting_values(chosen_benchmark, name, custom_class, changes)
+    run = build(values, changes, spare)  # This applies the overrides and validates the result.
+    # Whether a method tunes prompts is read from its usual backbone, not from the benchmark's.
+    usual_backbone = SCALES[METHODS[base_method].family]["offline"]["backbone"]
+    _check_prompts(run, usual_backbone)
     return run
 
 
@@ -148,19 +158,28 @@ def _at_scale(
     changes: Mapping[str, Any],
     spare: list[str] | None,
 ) -> RunConfig:
-    """Return the configuration of the built-in `method` at a scale, under the name `name`."""
+    """Return a method's configuration at a scale, with the user's overrides, `changes`.
+
+    The run is recorded under `name`, and its preset is that of the built-in `method`. A
+    `custom_class` that declares a protocol provides its own preset instead.
+    """
     _check_scale(method, scale)
     if custom_class and protocol(custom_class):
         definition = Method._from_algorithm(custom_class)
     else:
         definition = METHODS[method]
-    values: dict[str, Any] = {"backbone": DEFAULTS["backbone"]}
+
     # Later layers win: the family's scale, the method, and the method's settings for this scale.
-    for layer in (SCALES[definition.family][scale], definition.parts, definition.at.get(scale, {})):
+    layers = (SCALES[definition.family][scale], definition.parts, definition.at.get(scale, {}))
+    values: dict[str, Any] = {"backbone": DEFAULTS["backbone"]}
+    for layer in layers:
         for key, value in layer.items():
+            # The keys of `BASES` are the slots, such as "merge", each of which holds a component.
             # With `combine`, a component inherits the shared settings of the one that it replaces.
             values[key] = combine(values.get(key), value) if key in BASES else value
-    # Single settings, such as `merge.epsilon`, are applied like overrides, before the user's.
+
+    # `build` takes single settings of components, such as "merge.epsilon", only as overrides. They
+    # are therefore moved out of `values`, and placed before the user's overrides.
     dotted = {key: values.pop(key) for key in list(values) if "." in key}
     preset_settings = {
         key: value for key, value in dotted.items() if _still_applies(key, values, dotted, changes)
@@ -172,7 +191,8 @@ def _at_scale(
 
 def _check_prompts(run: RunConfig, preset_backbone: Part) -> None:
     """Reject a model without prompts in a prompt tuning method, unless it states what to train."""
-    states_what_to_train = "train" in run.backbone.model_fields_set
+    states_what_to_train = "train" in run.backbone.model_fields_set  # as in `backbone.train=all`
+    # The presets of prompt tuning methods are those with a frozen vision transformer.
     is_prompt_tuning = isinstance(preset_backbone, Frozen)
     if is_prompt_tuning and run.prompts is None and not states_what_to_train:
         modes = ""
@@ -189,16 +209,30 @@ def _still_applies(
 ) -> bool:
     """Return whether a preset's setting, such as `merge.epsilon`, survives the user's overrides.
 
-    If the overrides (`changes`) replace the setting's component, the preset's value is dropped. The
-    exception is a replacement object of the same class that leaves the setting unset. The preset
-    consists of its components by slot, `parts`, and its single settings, `dotted`.
+    The setting is dropped if the overrides select another component than the one it was meant for.
+
+    Args:
+        key: the setting's dotted key.
+        parts: the preset's components, by slot.
+        dotted: the preset's single settings, by dotted key.
+        changes: the user's overrides.
     """
     slot, _, name = key.partition(".")
     selector = f"{slot}.{BASES[slot].selector}"  # the key that chooses the class, as `merge.name`
+
+    # The user may pass a whole component, as in `merge=Trimmed()`. The setting then applies only if
+    # that object has the preset's class and does not set it itself.
     replacement = changes.get(slot)
-    if isinstance(replacement, Part):  # as in `merge=Trimmed()`
-        # `parts` has the preset's class only if `dotted` selects no other.
-        has_preset_class = selector not in dotted and type(replacement) is type(parts.get(slot))
+    if isinstance(replacement, Part):
+        if selector in dotted:  # The preset selects its class by name, so `parts` does not have it.
+            return False
+        has_preset_class = type(replacement) is type(parts.get(slot))
         return has_preset_class and name not in replacement.model_fields_set
+
+    # The user may also choose by name, as in `merge.name=trimmed`. The setting then applies only if
+    # that is the name of the preset's own component.
     preset_choice = dotted.get(selector, parts.get(slot, DEFAULTS[slot]).display_name)
-    return slot not in changes and changes.get(selector, preset_choice) == preset_choice
+    if slot in changes:  # The whole slot is replaced by something other than a component object.
+        return False
+    is_same_choice: bool = changes.get(selector, preset_choice) == preset_choice
+    return is_same_choice

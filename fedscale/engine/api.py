@@ -1,8 +1,11 @@
 """The Python entry point that executes a single run, and the result that it returns.
 
 `run` loads the `Problem` (the dataset and pretrained weights) and creates a pool of workers. A
-`_Session` then drives the orchestrator, which runs the rounds, in this process or in a Ray actor. A
-`Sink` says where the results are written. The payload is the clients' parameters and state.
+`_Session` then drives the orchestrator, which runs the rounds. The session lives in this process
+(`_run_inline`) or in a Ray actor (`_run_on_ray`), and `_drive_session` advances it in both cases.
+
+The session returns a `Run` with the result tables. The clients' final parameters and state (the
+payload) are added afterwards, from the in-process worker or from the run's checkpoint.
 """
 
 from __future__ import annotations
@@ -47,6 +50,7 @@ MAX_DEFAULT_CPUS = 8
 _OnMeasure = Callable[[dict[str, Any]], None] | None
 
 
+# The first decorator keeps the member names of earlier releases working.
 @with_earlier_names
 @dataclass(frozen=True)
 class Run:
@@ -87,6 +91,7 @@ class Run:
         return self._state(SERVER, client)
 
     def _state(self, name: str, client: int) -> dict[Any, Any]:
+        """Decode the state dictionary that the payload entry `name` stores for one client."""
         from fedscale.algorithms._runtime.values import decode  # This imports torch.
 
         if name not in self.payload or not 0 <= client < self.config.data.clients:
@@ -94,8 +99,9 @@ class Run:
                 f"client={client}: the run has no such state; use a run of an fs.Algorithm, and "
                 f"an ID from 0 to {self.config.data.clients - 1}"
             )
+        # A small payload is a plain dictionary. A large one may have a `store`, from which one
+        # client's row can be read without creating the rows of all other clients.
         store = getattr(self.payload, "store", None)
-        # Reading from the store avoids creating the rows of all other clients.
         row = store.read(np.array([client]), [name])[name] if store else self.payload[name][client]
         return dict(decode(row, {}, "cpu"))
 
@@ -107,7 +113,9 @@ class _Session:
         self, config: RunConfig, problem: tuple[Any], dataset: Dataset, pool: pools.Pool, sink: Sink
     ) -> None:
         self.config = config
-        (self.problem,) = problem  # The tuple keeps Ray from resolving a reference.
+        # The tuple holds the `Problem` or a Ray object reference to it. Ray would fetch a reference
+        # that is passed directly, but only the workers need the samples and weights.
+        (self.problem,) = problem
         self.dataset = dataset
         self.pool = pool
         self.sink = sink
@@ -143,11 +151,14 @@ class _Session:
 
         orchestrator = self.orchestrator
         config = orchestrator.config
+        # `run_record` is the run's row of the `runs` table. The summary omits its serialized
+        # configuration and its reason for a failure.
         record = {
             column: value
             for column, value in orchestrator.run_record.items()
             if column not in ("config", "reason")
         }
+        # These are the tables `rounds`, `clients` and `clusters`.
         frames = {
             name: pd.DataFrame([{"run_id": config.run_id, **row} for row in rows])
             for name, rows in orchestrator.tables.items()
@@ -156,10 +167,10 @@ class _Session:
             **frames,
             # A run without rounds has no checkpoint from which the caller could read its state.
             payload={} if config.total_steps else orchestrator.payload(),
-            summary=record | orchestrator.last(),
+            summary=record | orchestrator.last(),  # `last` returns the final round's metrics.
             config=config,
-            # `shares` has the sample and label counts, and "samples" describes the dataset.
-            client_stats=orchestrator.shares,
+            client_stats=orchestrator.shares,  # each client's sample and label counts
+            # `machine` is the first worker's setup report, which also describes the dataset.
             samples=orchestrator.machine["samples"],
         )
 
@@ -198,14 +209,18 @@ def run(
         >>> fs.run(fs.preset("fedavg", rounds=2, **small)).summary["status"]
         'completed'
     """
+    # The run's ID includes hashes of the code of custom components (`own_parts`), which may have
+    # been edited since `config` was created. `replace` builds a new configuration and hashes the
+    # code again, so it is called for such a run even if there is nothing to override.
     if workers is not None:
         config = config.replace({"workers": workers})
     elif config.own_parts:
-        # The code of these custom components may have changed, and a copy hashes it again.
         config = config.replace({})
     cluster_address = sessions.resolve_for_run(config, address or "auto")
+    # `preflight` checks that this machine has enough CPUs and GPUs. It returns the number of GPUs
+    # that the run uses if it trains in this process.
     gpu_share = sessions.preflight(config, cluster_address)
-    # The hashes of custom code, which are part of the run's ID, stay fixed while it runs.
+    # Pinning keeps the hashes of custom code, and thus the run's ID, fixed until the run ends.
     with fingerprint.pin_fingerprints(config.parts):
         return _run(config, cluster_address, gpu_share, results, on_measure)
 
@@ -213,33 +228,38 @@ def run(
 def _run(
     config: RunConfig, address: str, gpu_share: float, results: str | None, on_measure: _OnMeasure
 ) -> Run:
+    """Load and check the data and the model, then train in this process or on Ray."""
     # Import Ray or torch while the data loads.
     Thread(target=sessions.import_ray if config.uses_ray else pools.import_worker).start()
     problem = load_problem(config)
     check_partition(config, problem.dataset)
+    # A `Sink` says where results are written. Its `root` is the results folder, or "" to keep them
+    # in memory. Checkpoints then go to its temporary folder `scratch`, if it has one.
     sink = Sink() if results is None else Sink(files.absolute_path(results))
     inline_pool = _check_model_and_make_inline_pool(config, problem, gpu_share)
-    log_subset(config.data, problem.dataset)
+    log_subset(config.data, problem.dataset)  # This reports if only part of the dataset is used.
     try:
-        if inline_pool is not None:
+        if inline_pool is not None:  # The run has no Ray workers.
             return _run_inline(config, problem, inline_pool, sink, on_measure)
         with tempfile.TemporaryDirectory(prefix="fedscale-") as scratch:
             # Ray workers return their state through a checkpoint, which needs a folder even if the
             # results are kept in memory.
             sink = replace(sink, scratch=scratch)
-            with sessions.session(address):
+            with sessions.session(address):  # This starts Ray or connects to the cluster.
                 result = _run_on_ray(config, problem, address, sink, on_measure)
             return _with_saved_payload(result, sink)
     finally:
-        if sink.root:  # This is the results folder, or "" for results in memory.
-            with suppress(files.StoreError):  # Unpacked results remain readable.
-                # Compact the run's result files into a Parquet file of its own.
+        if sink.root:
+            # `pack` compacts the run's many result files in the subfolder `sink.sweep`. If that
+            # fails, the original files remain readable.
+            with suppress(files.StoreError):
                 packs.pack(sink.root, sink.sweep, [config.run_id], alone=True)
 
 
 def _run_inline(
     config: RunConfig, problem: Problem, pool: pools.InlinePool, sink: Sink, on_measure: _OnMeasure
 ) -> Run:
+    """Train in this process, and return the result with the clients' final parameters and state."""
     with ExitStack() as stack:
         stack.callback(pool.close)
         if config.early_stopping:  # Only a checkpoint keeps the models of the best round.
@@ -249,6 +269,7 @@ def _run_inline(
         result = _drive_session(lambda method: getattr(session, method)(), on_measure)
         if config.early_stopping:
             return _with_saved_payload(result, sink)
+        # The pool's only worker holds the parameters and state of all clients.
         state = PopulationPayload.from_store(pool.workers[0].state)
         return replace(result, payload=state.load())
 
@@ -268,7 +289,7 @@ def _check_model_and_make_inline_pool(
 
 def _with_saved_payload(result: Run, sink: Sink) -> Run:
     """Return `result` with the clients' final parameters and state loaded from the checkpoint."""
-    if not result.config.total_steps:
+    if not result.config.total_steps:  # Without rounds, `_Session.finish` has added the payload.
         return result
     folder = files.join(sink.root or sink.scratch, sink.sweep)
     saved = checkpoint.read(folder, result.config.run_id)
@@ -277,29 +298,34 @@ def _with_saved_payload(result: Run, sink: Sink) -> Run:
             f"{files.display_path(folder)}: the final checkpoint was deleted; run again to "
             "recreate the trained models"
         )
+    # `saved.result()` is the best round's checkpoint under early stopping, and otherwise `saved`.
     return replace(result, payload=PopulationPayload.of(saved.result().payload).load())
 
 
 def _run_on_ray(
     config: RunConfig, problem: Problem, address: str, sink: Sink, on_measure: _OnMeasure
 ) -> Run:
+    """Train on Ray, and return the result without the trained parameters and state."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    # Wait until the cluster has room for the workers.
+    # `admit` waits until the cluster has room for the workers, and returns the GPUs per worker.
     gpu_share = capacity.admit(config, address)
     strategy = None
     if "://" not in sink.root:  # The orchestrator must run on this node to write to a local folder.
         this_node = ray.get_runtime_context().get_node_id()
         strategy = NodeAffinitySchedulingStrategy(this_node, soft=False)
     actor = ray.remote(_Session).options(num_cpus=0, scheduling_strategy=strategy)
-    pool = pools.make_pool(config, gpu_share, capacity.GROWTH_S)  # Workers start in the background.
-    # Ray does not resolve a reference inside a tuple, so only the workers load the weights.
+    # The workers start in the background. The pool waits up to `GROWTH_S` seconds for the
+    # replacement of a lost worker, since the cluster may have to start a new node.
+    pool = pools.make_pool(config, gpu_share, capacity.GROWTH_S)
+    # If the cluster may have several nodes, `sent` includes the contents of files on this machine.
     problem_ref = ray.put(problem.sent(capacity.max_node_count(address)))
     # `problem.labels` is the dataset without its inputs, which suffices to partition it.
     session: Any = actor.remote(config, (problem_ref,), problem.labels, pool, sink)
 
     def call(method: str) -> Any:
+        """Call a method of the actor, unwrap its errors, and print its output in this process."""
         try:
             return ray.get(session.captured.remote(method))
         except ray.exceptions.RayTaskError as error:
@@ -312,7 +338,8 @@ def _run_on_ray(
         except ray.exceptions.RayError as error:  # The orchestrator's process died.
             raise pools.WorkerLostError(pools.summarize_ray_error(error)) from None
         finally:
-            if sys.exc_info()[0] is not KeyboardInterrupt:  # The actor would still be training.
+            # After Ctrl-C the actor is still training, so a request for its output would block.
+            if sys.exc_info()[0] is not KeyboardInterrupt:
                 with suppress(ray.exceptions.RayError):
                     print(ray.get(session.output.remote()), end="", flush=True)
 

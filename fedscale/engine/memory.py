@@ -28,44 +28,61 @@ def estimate(run: RunConfig, problem: Problem) -> MemoryEstimate:
     Raises:
         ConfigError: a component's `not_sent` method names a layer that does not exist.
     """
-    # Real-valued hyperparameters, which sweeps vary most, do not change the payload's size.
-    # `run.flat()` has all settings; those of components have dotted keys, such as "local.lr".
-    structure = [
-        (key, value)
-        for key, value in run.flat().items()
-        if "." in key and not isinstance(value, float) and not key.startswith(("data.", "graph."))
-    ]
-    # Neither the seed nor the precision, which is passed as "", distinguishes architectures.
-    key = (learner_key(run.model_copy(update={"seed": 0}), ""), *structure)
-    if key not in _sizes:
-        _sizes[key] = _measure_payload(run, problem)
-    # Pretrained weights reach the workers through shared memory, as the data does, unless each
-    # worker loads them from disk. `loaded_weight_bytes` is 0 in the first case.
+    architecture = _architecture_key(run)
+    if architecture not in _sizes:
+        _sizes[architecture] = _measure_payload(run, problem)
+    # Pretrained weights reach the workers in one of two ways. Either they are arrays in shared
+    # memory, like the data, or each worker loads them from disk. `loaded_weight_bytes` is the size
+    # in the second case, and 0 in the first.
     shared_weight_bytes = sum(array.nbytes for array in problem.weights.values())
+    # `footprint` counts `data` once in total, and `weights` once for every worker. Weights in
+    # shared memory count towards both.
     return footprint(
         run,
-        _sizes[key],
-        # Some runs with a server must keep a separate model for every client.
+        _sizes[architecture],
+        # `dense_reason` says why a run with a server must keep a separate model for every client.
+        # It is "" for most runs.
         dense=bool(dense_reason(run)),
         data=_data_bytes(run, problem.dataset) + shared_weight_bytes,
         weights=run.backbone.loaded_weight_bytes(run) or shared_weight_bytes,
     )
 
 
+def _architecture_key(run: RunConfig) -> tuple[Any, ...]:
+    """Return a cache key; runs with equal keys have client payloads of the same size."""
+    # `run.flat()` has all settings; those of components have dotted keys, such as "local.lr". The
+    # payload's size depends neither on real-valued hyperparameters, which sweeps vary most, nor on
+    # the communication graph. The dataset is covered by `learner_key` below.
+    component_settings = [
+        (key, value)
+        for key, value in run.flat().items()
+        if "." in key and not isinstance(value, float) and not key.startswith(("data.", "graph."))
+    ]
+    # `learner_key` identifies the dataset and the model. The seed and the precision do not affect
+    # the size, so they get fixed values.
+    model_key = learner_key(run.model_copy(update={"seed": 0}), precision="")
+    return (model_key, *component_settings)
+
+
 def _data_bytes(run: RunConfig, dataset: Dataset) -> int:
     """Return the main memory that the samples, their cached copies and the partition take."""
     from fedscale.local.ondemand import MAX_CACHE_BYTES  # This imports torch.
 
-    # The two splits may share an array, and a memory-mapped one stays on disk.
+    # `images` has one array of samples per source dataset. An array that both splits share counts
+    # once, and a memory-mapped one does not count, because it stays on disk.
     arrays = {id(array): array for split in (dataset.train, dataset.test) for array in split.images}
     total = sum(array.nbytes for array in arrays.values() if not isinstance(array, np.memmap))
 
     train_bytes = sum(array.nbytes for array in dataset.train.images)
+    # A protocol offers the tag "all clients" if it does not sample clients.
     all_clients_train = "all clients" in run.regime.offers
     if all_clients_train and train_bytes <= MAX_CACHE_BYTES:
-        total += 3 * train_bytes  # Workers gather, preprocess and cache all samples at once.
+        # Workers then hold up to three copies of the samples: gathered, preprocessed and cached.
+        total += 3 * train_bytes
 
-    indices = 4 * len(dataset.train)  # An allowance for each sample's label and positions
+    # The partition is allowed four integers per sample, for its label and its positions, and one
+    # per client and class.
+    indices = 4 * len(dataset.train)
     label_counts = run.data.clients * dataset.num_classes
     return total + np.dtype(np.int64).itemsize * (indices + label_counts)
 
@@ -79,7 +96,8 @@ def _measure_payload(run: RunConfig, problem: Problem) -> PayloadSizes:
     try:
         partition, client_stats = partition_data(run, problem.dataset)
         worker.setup(run, problem, range(run.data.clients), partition, client_stats)
-        return worker.probe(dense=False)  # This initializes only a few clients.
+        # `probe` initializes only a few clients, and measures the payload of one.
+        return worker.probe(dense=False)
     except ClientFailedError:  # The run itself reports and records the errors of custom code.
         return PayloadSizes(shapes={}, total=0, sent=0, private=0)
 

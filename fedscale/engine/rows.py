@@ -1,10 +1,8 @@
 """Combine the workers' training and evaluation metrics into rows of the result tables.
 
 Training produces `StageReport`s, from which `step_row` builds a row of the `rounds` table.
-Evaluation produces one dict per worker, whose "chunks" hold arrays for each group of clients:
-"score" is the task's main metric, "score_own" is that metric on data like the client's own, and
-"notes" has all further metrics by name. A `Step` is the plan of a round; its `mixing.row` has a
-server's weights, and is None in gossip.
+Evaluation produces one dictionary per worker. From these, `evaluation_columns` adds the test
+metrics to that row, and `client_rows` builds the rows of the `clients` table.
 """
 
 from __future__ import annotations
@@ -46,10 +44,13 @@ class StageReport:
         extra_scalars: how many numbers, such as its loss, a client sends besides its model.
         work: the inputs of the time simulation, one (4, clients) array per group. Its rows are the
             client IDs, the number of local training loops, and the bytes uploaded and downloaded.
-        links, delays: the rows of these fields of the time simulation's `Workload`.
+        links: (sender, receiver, bytes) for the clients whose messages differ by receiver.
+        delays: (ID, bytes sent, bytes received, operations) for further work of a client or server
+            after the exchange of messages. The time simulation reads `links` and `delays`.
         gradient_steps: the number of optimizer steps that the clients took.
-        effort: the backward passes of clients and servers, and the conditions that they applied.
-        has_own_weights: whether a node's `aggregate` has replaced the mixing weights.
+        effort: the samples and trainable weights in the backward passes of clients and servers.
+        has_own_weights: whether an algorithm's `aggregate` hook has chosen its own mixing weights.
+        bytes_prompts: the bytes of the prompts that the clients sent.
     """
 
     losses: list[np.ndarray] = field(default_factory=list)
@@ -89,13 +90,20 @@ def step_row(
 ) -> dict[str, Any]:
     """Combine the workers' reports into one round's training loss, traffic and timing metrics.
 
-    The result is a row of the `rounds` table, to which evaluation metrics are added later. In a
-    round with several `exchanges`, `step` is the last one.
+    The result is a row of the `rounds` table, to which evaluation metrics are added later.
+
+    Args:
+        step: the plan of the round or, if clients exchange messages several times in the round, of
+            the last exchange.
+        reports: all reports of the round.
+        always_rho: whether to compute the mixing factor ρ even where that is costly.
+        exchanges: the plan and the reports of each exchange. By default, the round has only one.
     """
     loss = np.concatenate([losses for report in reports for losses in report.losses])
     scalar_bytes = _scalar_bytes(exchanges or [(step, reports)])
     sent = sum(report.bytes_sent for report in reports) + scalar_bytes
     downloaded = sum(report.bytes_downloaded for report in reports)
+    # `mixing.row` has the weights of a server's average, and is None without a server.
     is_gossip = step.mixing.row is None
     if is_gossip:  # Neighbours receive the scalars too.
         downloaded += scalar_bytes
@@ -117,7 +125,7 @@ def step_row(
         "train_seconds": sum(report.train_seconds for report in reports),
         "merge_seconds": sum(report.merge_seconds for report in reports),
         **_mean_notes([notes for report in reports for notes in report.notes]),
-        **step.notes,
+        **step.notes,  # the columns that the protocol adds
         "active_clients": len(step.cohort.ids),
     }
 
@@ -125,9 +133,10 @@ def step_row(
 def _mixing_factor(step: Step, reports: Sequence[StageReport], always: bool) -> float | None:
     """Return a round's ρ, or None if it is unknown or too costly to compute in this round."""
     if any(report.links or report.has_own_weights for report in reports):
-        return None  # The nodes chose receivers or weights, so the matrix does not show the mixing.
+        # The clients chose their receivers or weights, so the planned matrix was not applied.
+        return None
     if step.mixing.row is not None:
-        return 0.0  # All clients get the same model.
+        return 0.0  # A server gives all clients the same model.
     is_evaluated = step.measure
     clients = step.mixing.shape[0]
     if always or is_evaluated or clients <= RHO_EVERY_ROUND:
@@ -179,29 +188,26 @@ def evaluation_columns(
     `reports` holds each worker's per-client metrics. `population` holds the metrics over all
     clients, such as the averaged model's score.
     """
-    chunks = _chunks_of(reports)
+    chunks = _chunks_of(reports)  # one dictionary of arrays per group of clients
     metric = population["measure"]  # the name of the task's main metric, such as "accuracy"
-    scores = _concatenated(chunks, "score")
+    # "score" is each client's value of that metric, and "score_own" its value on data that is
+    # distributed like the client's own.
+    all_scores = _concatenated(chunks, "score")
     own_scores = _concatenated(chunks, "score_own")
-    prompts = _concatenated(chunks, "prompts")
-    if "weight" in chunks[0]:  # Each client was scored on its own held-out samples.
+    prompts = _concatenated(chunks, "prompts")  # each client's number of prompts
+    uses_held_out_samples = "weight" in chunks[0]
+    if uses_held_out_samples:
+        # Each client was scored on its own held-out samples, and its weight is 0 if it has none.
         weights = _concatenated(chunks, "weight")
-        summaries = _held_out_means(metric, scores, weights, chunks)
-        # From here on, `scores` leaves out the clients that have no held-out samples.
-        scores = np.sort(scores[weights > 0])
+        summaries = _held_out_means(metric, all_scores, weights, chunks)
+        scores = np.sort(all_scores[weights > 0])
         worst_tenth = scores[: math.ceil(len(scores) / 10)]
         summaries[f"{metric}_worst_tenth"] = float(worst_tenth.mean())
         if "unseen" in population:  # The run has clients that never train and are only evaluated.
             summaries[f"{metric}_unseen"] = population["unseen"]
-    else:  # All clients were scored on the same test set.
-        # The confidence interval is over test samples, each with its mean score over the clients.
-        per_sample = sum(chunk["score_sum_per_sample"] for chunk in chunks) / len(scores)
-        test_size = population["images"]  # The key is the same for samples of any kind.
-        summaries = {f"{metric}_ci": metrics.confidence_half_width(per_sample, test_size)}
-        summaries |= _mean_notes([chunk["notes"] for chunk in chunks])
-        if "weight_own" in chunks[0]:  # The dataset gives each client its own test samples.
-            weights = _concatenated(chunks, "weight_own")
-            summaries[f"{metric}_own_weighted"] = weighted_mean(own_scores, weights)
+    else:
+        scores = all_scores
+        summaries = _shared_test_summaries(metric, len(scores), own_scores, chunks, population)
 
     copied = ("consensus_error", "disagreement", "prompt_norm", "prompt_spread", "head_error")
     return {
@@ -215,8 +221,31 @@ def evaluation_columns(
         "prompts_mean": float(prompts.mean()),
         "evaluated_clients": len(own_scores),
         "measure_seconds": population["seconds"] + sum(report["seconds"] for report in reports),
-        **summaries,  # With held-out samples, their weighted mean replaces the mean above.
+        # With held-out samples, `summaries` replaces the first column with a weighted mean.
+        **summaries,
     }
+
+
+def _shared_test_summaries(
+    metric: str,
+    num_clients: int,
+    own_scores: np.ndarray,
+    chunks: Sequence[dict[str, Any]],
+    population: dict[str, Any],
+) -> dict[str, float | None]:
+    """Return the further columns of a run in which all clients are scored on the same test set."""
+    # The confidence interval is over test samples, each with its mean score over the clients.
+    per_sample = sum(chunk["score_sum_per_sample"] for chunk in chunks) / num_clients
+    test_size = population["images"]  # The key is the same for samples of any kind.
+    summaries: dict[str, float | None] = {
+        f"{metric}_ci": metrics.confidence_half_width(per_sample, test_size)
+    }
+    # A chunk's "notes" are all further metrics, by name.
+    summaries |= _mean_notes([chunk["notes"] for chunk in chunks])
+    if "weight_own" in chunks[0]:  # The dataset also gives each client its own test samples.
+        weights = _concatenated(chunks, "weight_own")
+        summaries[f"{metric}_own_weighted"] = weighted_mean(own_scores, weights)
+    return summaries
 
 
 def _held_out_means(
@@ -224,7 +253,7 @@ def _held_out_means(
 ) -> dict[str, float | None]:
     """Average the clients' scores and other metrics, weighted by their held-out samples."""
     columns = {f"{name}_mean": scores, **_client_columns(chunks, "notes")}
-    # Some metrics use only part of the samples.
+    # A metric that uses only part of a client's samples has weights of its own.
     column_weights = _client_columns(chunks, "note_weights")
     return {
         column: weighted_mean(values, column_weights.get(column, weights))
@@ -233,12 +262,16 @@ def _held_out_means(
 
 
 def finetuning_columns(reports: Sequence[dict[str, Any]], row: dict[str, Any]) -> dict[str, Any]:
-    """Return the effort columns that change when an evaluation is added to a round's `row`."""
-    if row["gradient_samples"] is None:
+    """Return the columns on the training that an evaluation has done, such as local fine-tuning.
+
+    `row` is the round's row from `step_row`, which the caller updates with the result.
+    """
+    if row["gradient_samples"] is None:  # The round's backward passes could not be measured.
         return {}
     effort = Effort.total(chunk["effort"] for chunk in _chunks_of(reports) if "effort" in chunk)
-    weights = max(row["trained_weights"] or 0, effort.weights)
-    return {"finetuning_samples": effort.samples, "trained_weights": weights}
+    # This column is the largest number of trainable parameters in any backward pass of the round.
+    trained_weights = max(row["trained_weights"] or 0, effort.weights)
+    return {"finetuning_samples": effort.samples, "trained_weights": trained_weights}
 
 
 def _chunks_of(reports: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -293,10 +326,12 @@ def client_rows(
         clients: the columns `client`, `domain` and `samples` of each evaluated client.
     """
     chunks = _chunks_of(reports)
+    # This maps each result column to its key in the chunks.
     keys = {name: "score", f"{name}_own": "score_own", "loss": "loss", "prompts": "prompts"}
     columns = {column: _concatenated(chunks, key) for column, key in keys.items()}
-    # These groups hold descriptive columns, further metrics, and an algorithm's latest logs.
-    for kind in ("columns", "notes", "latest"):  # A later kind replaces a column of the same name.
+    # A chunk's "columns" describe the clients, its "notes" are further metrics, and "latest" has
+    # the values that an algorithm logged last. If names collide, the later of these wins.
+    for kind in ("columns", "notes", "latest"):
         columns |= _client_columns(chunks, kind)
     return [
         {

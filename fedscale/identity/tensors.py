@@ -25,9 +25,9 @@ def describe_tensor_like(value: Any) -> Description | None:
 
     Return None for any other kind of value.
     """
-    kind = type(value)
-    if kind.__module__ == "builtins" or "torch" not in sys.modules:
-        return _of_pandas(value)
+    may_be_from_torch = type(value).__module__ != "builtins" and "torch" in sys.modules
+    if not may_be_from_torch:
+        return _of_pandas(value)  # This returns None unless the value is a pandas object.
     import torch
 
     if isinstance(value, torch.Tensor):
@@ -53,8 +53,10 @@ def _of_tensor(value: torch.Tensor) -> Description:
     if value.layout is not torch.strided:
         value = value.to_dense()
     if value.is_quantized:
+        # The printed tensor includes the scale and the zero point, which its integers lack.
         label += f" {value.qscheme()} {value}"
         value = value.int_repr()
+    # PyTorch applies conjugation and negation lazily, so they are resolved before reading bytes.
     flat = value.resolve_conj().resolve_neg().contiguous().reshape(-1)
     content_hash = hashlib.sha256(flat.view(torch.uint8).numpy().data).hexdigest()
     return Description(f"{label} {content_hash}")
@@ -82,16 +84,19 @@ def _of_module(value: nn.Module) -> Description:
     parts: list[tuple[str, Any]] = [("its class", type(value))]
     for name, attribute in sorted(vars(value).items()):
         content = attribute
-        if name in _base_attributes() and name != "training":
-            if not attribute:  # empty bookkeeping attributes vary between PyTorch versions
-                continue
-            if "hook" in name and isinstance(attribute, dict):
-                content = list(attribute.values())  # hook keys come from a global counter
+        # These attributes, such as `_parameters` and `_forward_hooks`, are PyTorch's containers.
+        is_bookkeeping = name in _base_attributes() and name != "training"
+        if is_bookkeeping and not attribute:
+            continue  # PyTorch versions differ in which empty containers a module has.
+        if is_bookkeeping and "hook" in name and isinstance(attribute, dict):
+            content = list(attribute.values())  # The keys come from a global counter.
+        # The names of children are not hashed, so the attribute's name is also added as a value.
         parts += [("", name), (f".{name}", content)]
     return Description("network", parts)
 
 
 def _of_pandas(value: Any) -> Description | None:
+    """Return what to hash for a pandas table, column, index or array; None for any other value."""
     pandas = sys.modules.get("pandas")
     if pandas is None:
         return None
@@ -106,8 +111,10 @@ def _of_pandas(value: Any) -> Description | None:
             "column", [("", value.name), ("its index", value.index), ("", value.array)]
         )
     if isinstance(value, pandas.Index | pandas.api.extensions.ExtensionArray):
-        kind = str(value.dtype)
+        dtype = str(value.dtype)
         name = getattr(value, "name", None)
-        categories = list(value.categories) if kind == "category" else []
-        return Description(f"values {kind}", [("", name), ("", value.to_numpy()), ("", categories)])
+        categories = list(value.categories) if dtype == "category" else []
+        return Description(
+            f"values {dtype}", [("", name), ("", value.to_numpy()), ("", categories)]
+        )
     return None

@@ -1,10 +1,7 @@
 """The output of `--dry-run`: estimated duration and memory, number of runs, and settings.
 
-A `Plan` lists a sweep's runs: `grid` holds (configuration, label) pairs, `space` the search space
-or None, and `every` the configurations that stand for all runs. `base` is the first method's
-configuration without swept values, and `request` holds the options. A `Problem` is a run's loaded
-data and pretrained weights. A case is a named group of overrides, and a reference is a baseline
-with a label.
+`describe` prints these parts for a `Plan`, which lists a sweep's runs. The estimates load the data,
+build the models and time a few training steps. Time limits keep these measurements short.
 """
 
 from __future__ import annotations
@@ -34,6 +31,7 @@ if TYPE_CHECKING:
     from fedscale.engine.problems import Problem
 
 
+# The decorator adds warnings about saved runs that a bug in an earlier release may have affected.
 @backward_compatible("suspect_runs.warn_in_dry_run")
 def describe(plan: Plan, console: Console, tuning: TuningPlan | None = None) -> None:
     """Print a sweep's estimated duration, its runs and their resources, and then its settings."""
@@ -55,12 +53,15 @@ def _estimates(plan: Plan, tuning: TuningPlan | None) -> list[str]:
     """Return the lines on a sweep's duration, which comes first, and on its memory and GPUs."""
     resource_lines = []
     load = _cached_loader()
+    # The sweep runs on this machine unless it names a cluster or the machine is too small.
     runs_here = plan.address == "local"
     try:
         plan._preflight()  # Checks that the machine has enough CPUs and GPUs.
     except ConfigError as error:
         resource_lines.append(f"this sweep needs a larger machine or a cluster: {error}")
         runs_here = False
+    # `plan.every` has the unfinished grid runs and sample configurations of a search. `budget` is
+    # their memory estimate, or None if there is none.
     budget, memory_lines = _estimate_memory(plan.every, load)
     resource_lines += memory_lines
 
@@ -71,25 +72,28 @@ def _estimates(plan: Plan, tuning: TuningPlan | None) -> list[str]:
         max_parallel = budget.local_limit()
     timed_plan = _with_trials(plan, tuning) if tuning else plan
     if runs_here and (num_gpus := sessions.local_gpus()):
-        gpu_plan = plan_gpus(tuning or plan, [Machine(sessions.cpu_count(), num_gpus)], budget)
+        this_machine = Machine(sessions.cpu_count(), num_gpus)
+        # The GPU plan receives the memory estimate too, so its limit replaces the one above.
+        gpu_plan = plan_gpus(tuning or plan, [this_machine], budget)
         max_parallel = gpu_plan.parallel_runs
         if gpu_plan.share:  # The fraction of a GPU per worker is 0 for runs on CPUs.
             resource_lines.append(gpu_plan.description)
 
     # The preview has lines on completed runs and pending downloads, and ends with the duration.
-    preview = duration.preview(timed_plan, max_parallel, load)
-    duration_line = preview[-1:]
-    return [*duration_line, *preview[:-1], *resource_lines]
+    *status_lines, duration_line = duration.preview(timed_plan, max_parallel, load)
+    return [duration_line, *status_lines, *resource_lines]
 
 
 def _with_trials(plan: Plan, tuning: TuningPlan) -> Plan:
     """Return a copy of `plan` that also has the runs of all tuning trials, to estimate their time.
 
-    Every trial and winner is assumed to cost as much as the untuned run.
+    Every run with tuned hyperparameters is assumed to cost as much as the untuned run.
     """
     trial_runs: list[tuple[RunConfig, str]] = []
     for search in tuning.searches:
-        untuned_runs = search.runs({})  # One run per validation seed
+        # Without any overrides, `runs` returns the untuned run for each validation seed.
+        untuned_runs = search.runs({})
+        # An entry of the grid is (configuration, label), and trials need no label.
         trial_runs += [(run, "") for run in untuned_runs * search.trials]
     return replace(plan, grid=[*trial_runs, *plan.grid])
 
@@ -113,7 +117,7 @@ def describe_memory(runs: Sequence[RunConfig], address: str, console: Console) -
 
 
 def _cached_loader() -> Callable[[RunConfig], Problem]:
-    """Return a function that loads each dataset and set of weights only once."""
+    """Return a function that loads a run's data and weights (its `Problem`), each only once."""
     problems: dict[tuple[Any, ...], Problem] = {}
 
     def load(run: RunConfig) -> Problem:
@@ -131,8 +135,9 @@ def _estimate_memory(
     runs: Sequence[RunConfig], load: Callable[[RunConfig], Problem]
 ) -> tuple[MemoryBudget | None, list[str]]:
     """Return the runs' memory estimate, if there is one, and lines on it and on their models."""
-    # `duration.BUDGET` and `FIRST_BUDGET` are limits in seconds on a dry run's measurements.
-    if not duration.BUDGET:  # Without any time for measurements, no data is loaded.
+    # `duration.BUDGET` is the time in seconds for a dry run's measurements. With 0, no data or
+    # model may be loaded.
+    if not duration.BUDGET:
         return None, []
     if downloads.pending(runs):
         return None, ["memory can be estimated once the data and weights have been downloaded"]
@@ -142,6 +147,7 @@ def _estimate_memory(
     try:
         with downloads.hub_offline():
             load(runs[0])  # This precedes the time limit, which a large dataset could exceed.
+            # `FIRST_BUDGET` is the number of seconds after which a measurement is interrupted.
             with duration.time_limit(duration.FIRST_BUDGET):
                 budget = MemoryBudget.estimate(runs, load)
     except Exception as error:  # a real run reports the error in full
@@ -189,6 +195,8 @@ def _settings(plan: Plan) -> Iterator[str]:
     sweep = plan.sweep
     is_search = plan.space is not None
     yield "settings:"
+    # `plan.base` is the first method's configuration, and `sweep.axes` has the swept settings. A
+    # swept key that this configuration lacks is listed too; the placeholder "" is never printed.
     settings = {**plan.base.flat(), **dict.fromkeys(sweep.axes, "")}
     for key, value in settings.items():
         if key in sweep.axes:
@@ -202,20 +210,24 @@ def _settings(plan: Plan) -> Iterator[str]:
         yield f"  methods: {', '.join(sweep.methods)}"
     if is_search:
         yield f"  objective: {plan.mode}imize {plan.metric}"
-    else:  # A search ignores the cases.
+    else:  # A case is a named group of overrides. A search ignores the cases.
         for name, overrides in sweep.cases_at(plan.request.scale).items():
             changes = ", ".join(f"{key}={value}" for key, value in overrides.items())
             yield f"  case {name!r}: {changes}"
+    # A reference is a baseline that is run in addition to the grid.
     for label, (method, overrides) in sweep.references.items():
         changes = "".join(f", {key}={value}" for key, value in overrides.items())
         yield f"  reference {label!r}: {method}{changes}"
 
 
 def _describe_axis(axis: Axis, is_search: bool) -> str:
+    """Return a setting's list of values or its range, and how the sweep uses it."""
+    # With `search=True`, `text` shows the axis's range, if it has one, instead of its values.
     if is_search:
         return f"{axis.text(search=True)}  (searched)"
     if axis.values:
         return f"{axis.text(search=False)}  (swept)"
+    # A grid cannot use a range without values, so this range is searched by `--tune`.
     return f"{axis.text(search=True)}  (tuned)"
 
 

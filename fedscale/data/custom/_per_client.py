@@ -1,11 +1,13 @@
 """Recognize Python data that is already divided among clients.
 
-That is a list or dictionary with one dataset per client, or a partitioner or `FederatedDataset` of
-Flower Datasets. Lists hold clients, and tuples hold a training and a test set.
+In general, lists hold clients and tuples hold a training and a test set. With datasets a, b and c,
+`ClientFinder.find` accepts these forms:
 
-For example, [a, b, c], {"north": (a_train, a_test), "south": (b_train, b_test)} and ([a_train,
-b_train], test) all have clients. A "member" is one client's entry in such a collection, and a
-"side" is the training or the test half of data that is divided by split first.
+- Divided by client first: [a, b, c], or {"north": (a_train, a_test), "south": (b_train, b_test)}.
+  Each client's entry is a "member" of the collection.
+- Divided by split first: ([a_train, b_train], [a_test, b_test]), or ([a_train, b_train], test) with
+  a shared test set. The training half and the test half are the two "sides".
+- A partitioner or a `FederatedDataset` of Flower Datasets.
 """
 
 from __future__ import annotations
@@ -56,7 +58,8 @@ class ClientFinder:
         Raises:
             BadDataError: it is unclear which parts are clients and which are splits.
         """
-        if hasattr(value, "load_partition") and hasattr(value, "load_split"):
+        is_federated_dataset = hasattr(value, "load_partition") and hasattr(value, "load_split")
+        if is_federated_dataset:
             return _from_federated_dataset(value)
         sides = self._sides(value)
         if sides is not None:
@@ -67,6 +70,7 @@ class ClientFinder:
         if members is None:
             return None
         clients = self._from_members(members)
+        # The user may have meant [a, b, c] as [train, validation, test].
         if isinstance(value, list) and len(value) == 3 and not clients.test:
             clients.notes.append(_THREE_CLIENTS)
         return clients
@@ -80,12 +84,14 @@ class ClientFinder:
         clients.notes.append(sides.note)
         test_members = self._members(sides.test, side=True)
         if test_members is None:  # The test side is not divided among clients.
-            if sides.test is None or self._is_single(sides.test):
-                clients.shared = sides.test
-                return clients
-            return None
+            is_absent_or_shared = sides.test is None or self._is_single(sides.test)
+            if not is_absent_or_shared:
+                return None
+            clients.shared = sides.test
+            return clients
 
         test_clients = self._from_members(test_members)
+        # Within a side, a member must not be divided into (train, test) again.
         has_inner_splits = clients.test or test_clients.test
         pairs_by_position = isinstance(sides.train, list) and isinstance(sides.test, list)
         if has_inner_splits or (pairs_by_position and len(train_members) != len(test_members)):
@@ -94,7 +100,8 @@ class ClientFinder:
                 f"of {len(test_members):,} test clients; pass a dictionary of (train, test) pairs "
                 "by client"
             )
-        clients.test = test_clients.train  # Data without splits is filed under `train`.
+        # `_from_members` puts every undivided member into `train`, even those of the test side.
+        clients.test = test_clients.train
         return clients
 
     def _sides(self, value: Any) -> _Sides | None:
@@ -107,27 +114,30 @@ class ClientFinder:
             return None
         if isinstance(value, list) and not self._holds_sides(value):
             return None
-        if len(value) == 3 and all(self._members(member, side=True) for member in value):
+        if len(value) == 2:
+            return _Sides(train=value[0], test=value[1])
+        # Three collections of clients would be (train, validation, test).
+        if all(self._members(entry, side=True) for entry in value):
             raise BadDataError(
                 "three splits were passed for the clients, but only two are supported; pass "
                 "data=(train, test), and set data.validation if you need a validation set"
             )
-        return _Sides(value[0], value[1]) if len(value) == 2 else None
+        return None
 
     def _holds_sides(self, value: list[Any]) -> bool:
-        """Return whether a list of two or three entries holds splits, as [[a, b, c, d], test] does.
-
-        That requires its first entry to be a collection of clients.
-        """
+        """Return whether a list of two or three entries holds splits instead of clients."""
         first = value[0]
+        # In [a, b, c], the first entry is a dataset, so it cannot be a training side with clients.
         is_collection = isinstance(first, list | Mapping) and self._members(first, side=True)
         if not is_collection:
             return False
-        # A short entry, such as [a, b], could also be one client's splits.
+        # In [[a, b, c, d], test], the first entry is too long to be the splits of one client.
         if not self._is_client(first):
             return True
-        if len(value) == 3:  # A list of three is then read as three clients.
+        # [[a, b], [c, d], [e, f]] is read as three clients, each with [train, test].
+        if len(value) == 3:
             return False
+        # [[a, b], [c, d]] could be two such clients, or two sides with two clients each.
         raise BadDataError(
             "two lists of two datasets could be clients or splits; pass a dictionary of "
             "(train, test) pairs by client"
@@ -141,37 +151,50 @@ class ClientFinder:
         """
         if is_partitioner(value):
             return _from_partitioner(value)
+        members = self._candidate_members(value, side)
+        if members is None:
+            return None
+
+        # A collection has at least two clients, and all of its other entries are empty.
+        non_clients = {key: entry for key, entry in members.items() if not self._is_client(entry)}
+        num_clients = len(members) - len(non_clients)
+        is_collection = num_clients >= 2 and all(map(_is_empty, non_clients.values()))
+        if not is_collection:
+            return None
+        if non_clients:  # These empty entries were meant to be clients.
+            names = join_first([str(key) for key in non_clients])
+            raise BadDataError(f"client {names} has no samples; leave it out of the data")
+        return members
+
+    def _candidate_members(self, value: Any, side: bool) -> dict[Any, Any] | None:
+        """Return a container's entries by key or position, or None if they cannot be clients."""
         if isinstance(value, Mapping):
+            # Neither {"train": …, "test": …} nor {"x": …, "y": …} holds clients. `TRAINS` has the
+            # names of a training split.
             has_training_key = any(_splits_in(key) & set(TRAINS) for key in value)
             if has_training_key or _names_arrays(value):
                 return None
-            members = dict(value)
-        # A tuple of two or three entries holds splits, so only a longer one holds clients.
-        elif isinstance(value, list) or (isinstance(value, tuple) and len(value) > 3):
-            is_train_test_pair = len(value) == 2 and not side and not self._has_splits(value[0])
-            if is_train_test_pair:
-                return None
-            # Three entries suffice to rule out a long list of samples.
-            if not any(self._is_client(member) for member in value[:3]):
-                return None
-            members = dict(enumerate(value))
-        else:
-            return None
+            return dict(value)
 
-        # A collection has at least two clients, and nothing else but empty entries.
-        others = {key: member for key, member in members.items() if not self._is_client(member)}
-        if len(members) - len(others) < 2 or not all(map(_is_empty, others.values())):
+        # A tuple of two or three entries holds splits, so only a longer one holds clients.
+        may_hold_clients = isinstance(value, list) or (isinstance(value, tuple) and len(value) > 3)
+        if not may_hold_clients:
             return None
-        if others:
-            names = join_first([str(key) for key in others])
-            raise BadDataError(f"client {names} has no samples; leave it out of the data")
-        return members
+        # [a, b] is a (train, test) pair, but [(a_train, a_test), (b_train, b_test)] is two clients.
+        is_train_test_pair = len(value) == 2 and not side and not self._has_splits(value[0])
+        if is_train_test_pair:
+            return None
+        # A long list of samples is ruled out by its first three entries, without testing the rest.
+        if not any(self._is_client(entry) for entry in value[:3]):
+            return None
+        return dict(enumerate(value))
 
     def _from_members(self, members: Mapping[Any, Any]) -> Clients:
         """Sort the members of a collection into training and test data."""
         clients = Clients()
         for key, member in members.items():
-            # A member named "test" is the shared test set, but a name like "a_test" is ambiguous.
+            # A member whose whole name is in `TESTS`, such as "test" or "val", is the shared test
+            # set. A name that only contains such a word, such as "a_test", is ambiguous.
             is_named_test = whole_split(str(key)) in TESTS
             if is_named_test and clients.shared is None and self._is_single(member):
                 clients.shared = member
@@ -180,15 +203,15 @@ class ClientFinder:
                     f"{key} could be a client or a split; pass a dictionary of (train, test) pairs "
                     "by client"
                 )
-            elif self._is_single(member):
+            elif self._is_single(member):  # The client has only training data.
                 clients.train[key] = member
-            elif isinstance(member, Mapping):
+            elif isinstance(member, Mapping):  # as in {"train": a_train, "test": a_test}
                 train_key, test_key, note = choose_splits([str(name) for name in member])
                 clients.train[key] = member[train_key]
                 if test_key:
                     clients.test[key] = member[test_key]
                 clients.notes.append(note)
-            elif len(member) == 2:
+            elif len(member) == 2:  # as in (a_train, a_test)
                 clients.train[key], clients.test[key] = member
             else:
                 raise BadDataError(
@@ -210,11 +233,11 @@ class ClientFinder:
 
     def _is_single(self, value: Any) -> bool:
         """Return whether a value is one split: a dataset, or samples with as many labels."""
-        if isinstance(value, Mapping):
+        if isinstance(value, Mapping):  # as in {"x": samples, "y": labels}
             return _names_arrays(value) and all(map(_length, value.values()))
         if not isinstance(value, tuple | list):
             return self.is_dataset(value)
-        if _are_items(value):
+        if _are_items(value):  # as in [(sample, label), (sample, label), …]
             return True
         return len(value) == 2 and self._is_samples_and_labels(value)
 
@@ -285,7 +308,7 @@ def _names_arrays(value: Mapping[Any, Any]) -> bool:
 def _is_empty(value: Any) -> bool:
     """Return whether a value is None, has length 0, or is a tuple of only such values."""
     parts = value if isinstance(value, tuple) else [value]
-    with suppress(TypeError):
+    with suppress(TypeError):  # A value without a length is not empty.
         return all(part is None or len(part) == 0 for part in parts)
     return False
 
@@ -340,7 +363,8 @@ def _name_partitions(partitioner: Any, parts: list[Any]) -> dict[Any, Any]:
 
 def _from_federated_dataset(dataset: Any) -> Clients:
     """Return the partitions of a `FederatedDataset`. An unpartitioned test split is shared."""
-    partitioners = dataset.partitioners
+    partitioners = dataset.partitioners  # one partitioner per name of a split
+    # `train` and `test` are names of splits, or "" if no such split is partitioned.
     train, test, note = choose_splits(partitioners)
     if not train and len(partitioners) > 1:
         raise BadDataError(
@@ -360,6 +384,7 @@ def _from_federated_dataset(dataset: Any) -> Clients:
     if test:
         clients.test = partitions(test)
         return clients
+    # The first unpartitioned split with the name of a test set is shared by all clients.
     for name in TESTS:
         if clients.shared is None and name != train:
             with suppress(ValueError, KeyError):  # The dataset has no such split.

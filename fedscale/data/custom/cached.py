@@ -1,9 +1,16 @@
 """Content-addressed disk cache of decoded custom datasets, memory-mapped by all workers.
 
 A cache entry is a folder with the samples (items.npy), the labels and other values per sample
-(rows.npz) and the metadata (facts.json). Its name ends in .files. Some datasets have "two
-readings": their outer folders are clients if a run asks for natural clients, and classes otherwise.
-The first of these readings is cached in a second folder that ends in .natural.
+(rows.npz) and the metadata (facts.json). `ensure_cached` writes an entry, and `read` loads it.
+
+A dataset has up to three hashes:
+
+- The hash of all of its files is known before they are parsed, so it names the entry's folder.
+- The hash that runs record covers only the files that were read. It also changes if a bug fix
+  changes how they are read.
+- The hash that runs of earlier releases recorded covers the unread files too.
+
+Symbolic links that are named after the last two hashes point to the entry's folder.
 """
 
 from __future__ import annotations
@@ -49,20 +56,21 @@ def root() -> Path:
 
 def entry_path(sha: str, options: ReadOptions) -> Path:
     """Return the cache folder for the dataset with this content hash and these read options."""
-    columns = "\n".join([options.label, *filter(None, [options.text])])
+    # `label` and `text` are the column names that the user has chosen, or "".
+    columns = f"{options.label}\n{options.text}" if options.text else options.label
     columns_tag = hashing.hash_text(columns)[:8] if columns else ""
     option_tags = ""
     if options.amounts:  # Integer labels are regression targets.
         option_tags += "amounts"
-    if options.masks:
+    if options.masks:  # The labels are segmentation masks.
         option_tags += "masks"
-    if any(options._encoding):  # data.mask_classes and data.mask_ignore
+    if any(options._encoding):  # This is the pair (data.mask_classes, data.mask_ignore).
         option_tags += hashing.hash_text("\n".join(options._encoding))[:16]
     if options.client:
         option_tags += f"client{hashing.hash_text(options.client)[:8]}"
     if options.layout:
         option_tags += f"layout{hashing.hash_text(options.layout)[:16]}"
-    image_size_tag = str(options.side or "")
+    image_size_tag = str(options.side or "")  # `side` is 0 if images keep their size.
     tags = [CACHE_VERSION, sha[:32], columns_tag, image_size_tag, option_tags]
     return root() / "-".join(filter(None, tags))
 
@@ -82,23 +90,28 @@ def ensure_cached(
         name: the value of `data.name`.
         options: the settings that control reading.
         read: parses the training and test splits; it is called only on a cache miss.
-        natural: whether `read` is for a run with natural clients; see `RawSplit.two_readings`.
+        natural: whether the run uses the dataset's own (natural) division into clients.
         hash_read: returns the hash of the files with the given paths, if the dataset is a folder.
     """
     from filelock import FileLock
 
-    usual, by_client = (Path(f"{entry_path(sha, options)}.{end}") for end in ("files", "natural"))
-    if natural and (by_client / "facts.json").is_file():
-        return _link_by_hash(by_client, options)
-    if (usual / "facts.json").is_file():
-        needs_other_reading = natural and read_metadata(usual).two_readings
-        if not needs_other_reading:
-            return _link_by_hash(usual, options)
+    # Some datasets have `two_readings`: their outer folders are clients in a run with natural
+    # clients, and classes in any other run. The reading as clients then has an entry of its own.
+    usual_entry = Path(f"{entry_path(sha, options)}.files")
+    natural_entry = Path(f"{entry_path(sha, options)}.natural")
+    if natural and (natural_entry / "facts.json").is_file():
+        return _link_by_hash(natural_entry, options)
+    if (usual_entry / "facts.json").is_file():
+        needs_natural_entry = natural and read_metadata(usual_entry).two_readings
+        if not needs_natural_entry:
+            return _link_by_hash(usual_entry, options)
 
     train, test = read()
-    folder = by_client if natural and train.two_readings else usual
-    sha_of_read_files = hash_read(train.files | (test or train).files) if hash_read else sha
-    hashes = sha_of_read_files, sha
+    folder = natural_entry if natural and train.two_readings else usual_entry
+    sha_of_read_files = sha
+    if hash_read:
+        read_paths = (train.files | test.files) if test else train.files
+        sha_of_read_files = hash_read(read_paths)
     _reject_unused_options(options, train)
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
@@ -111,7 +124,15 @@ def ensure_cached(
                 with tempfile.TemporaryDirectory(".part", f".{folder.name}.", root()) as scratch:
                     complete = Path(scratch) / "complete"
                     complete.mkdir()
-                    _write(complete, hashes, name, options, train, test)
+                    _write(
+                        complete,
+                        name,
+                        options,
+                        train,
+                        test,
+                        sha_of_read_files=sha_of_read_files,
+                        sha_of_all_files=sha,
+                    )
                     os.rename(complete, folder)
     except OSError as error:
         raise BadDataError(
@@ -140,15 +161,14 @@ def _reject_unused_options(options: ReadOptions, train: RawSplit) -> None:
 def _link_by_hash(folder: Path, options: ReadOptions) -> DatasetMetadata:
     """Return a cached dataset's metadata, and make the dataset findable by its recorded hash.
 
-    A cache folder is named after the hash of all source files. Runs record another hash, which
-    covers only the files that are read, and changes if a bug fix changes how they are read. A
-    symbolic link named after that hash points to `folder`. It replaces a link to an older folder,
-    whose warnings about unread files may be out of date.
+    Each hash that a run may have recorded gets a symbolic link to `folder`. The link replaces any
+    link to an older folder, whose warnings about unread files may be out of date.
     """
     metadata = read_metadata(folder)
     for sha in metadata._hashes:  # the recorded hash, and that of earlier releases if it differs
         link = entry_path(sha, options)
         if not link.is_symlink() or link.readlink().name != folder.name:
+            # The link is created under a temporary name and renamed, which is atomic.
             new = link.with_name(f".{link.name}.{uuid.uuid4().hex}")
             new.symlink_to(folder.name)
             new.replace(link)
@@ -157,18 +177,20 @@ def _link_by_hash(folder: Path, options: ReadOptions) -> DatasetMetadata:
 
 def _write(
     folder: Path,
-    hashes: tuple[str, str],
     name: str,
     options: ReadOptions,
     train: RawSplit,
     test: RawSplit | None,
+    *,
+    sha_of_read_files: str,
+    sha_of_all_files: str,
 ) -> None:
-    """Write a cache entry. `hashes` are those of the files that were read, and of all files."""
+    """Convert the parsed splits, and write the three files of a cache entry into `folder`."""
     rows: dict[str, Any] = {}  # the arrays of rows.npz
 
     def store(items: np.ndarray | Decoder | Texts) -> np.ndarray | Texts:
         """Write the samples to items.npy. `convert_splits` calls this and keeps the result."""
-        if isinstance(items, Decoder):
+        if isinstance(items, Decoder):  # images that have not been decoded yet
             return _decode_to_file(folder / "items.npy", name, items)
         if isinstance(items, Texts):
             if options.side:
@@ -181,18 +203,19 @@ def _write(
         )
         return map_array(folder / "items.npy")
 
-    # `corrected` and `data.revision` say whether earlier releases read these files differently.
     data, corrected = convert_splits(
         train, test, store, options.text, options.amounts, options.side, options._encoding
     )
-    # Earlier releases identified the data by the hash of all files, including unread ones.
-    sha_of_read_files, sha_of_all_files = hashes
+    # `corrected` and `data.revision` say whether a bug fix has changed how these files are read.
     sha = _corrected_hash(sha_of_read_files, corrected, data.revision)
+    # Earlier releases identified the data by the hash of all files, including unread ones.
     earlier = _corrected_hash(sha_of_all_files, corrected, data.revision)
+
+    # `testing` is a Boolean mask that marks the test samples.
     rows |= {"labels": data.labels, "testing": data.testing}
     if data.clients is not None:
         rows |= {"clients": data.clients, "client_names": data.client_names}
-    if data.targets is not None:
+    if data.targets is not None:  # regression targets, multi-label indicators or masks
         rows["targets"] = data.targets
     np.savez(folder / "rows.npz", **rows)
     metadata = replace(data.metadata, sha256=sha, earlier_sha256="" if earlier == sha else earlier)
@@ -200,7 +223,11 @@ def _write(
 
 
 def _corrected_hash(sha: str, corrected: bool, revision: int) -> str:
-    """Give a corrected reading a new hash, so that runs on the misread data are not reused."""
+    """Return a new hash if a bug fix affects the data, so that runs on misread data are not reused.
+
+    `corrected` says that early releases misread the data. `revision` is the number of the latest
+    correction to the readers that affects these files, or 0 if there is none.
+    """
     # Released run IDs depend on the exact wording of both texts.
     sha = hashing.hash_text(f"{sha} read anew") if corrected else sha
     return hashing.hash_text(f"{sha} revision {revision}") if revision else sha

@@ -1,8 +1,7 @@
 """Plot the score difference between two methods, paired by seed, against a swept setting.
 
-The lead is one method's score minus the other's. `sweep_table` has one row per method and swept
-value. At each value, only the worse method has a `difference`, which is relative to the better one,
-so `leads` flips its sign where needed.
+The lead is one method's score minus the other's. `leads` computes it from the sweep's summary
+table, `lead_curve` plots it, and `lead_report` writes a report with that plot as its main figure.
 """
 
 from __future__ import annotations
@@ -36,7 +35,11 @@ def leads(table: pd.DataFrame, key: str, method: str) -> pd.DataFrame:
         One row per swept value, with the mean difference `lead` and the `half_width` of its 95 %
         confidence interval. Accuracies are fractions, not percentages.
     """
-    is_method = table["name"] == method  # The column "name" has each row's method.
+    # The table has one row per method ("name") and swept value. At each value, one method is the
+    # baseline, normally the better one. Its `difference` is NaN, so its row is dropped below. The
+    # other row has its own score minus the baseline's. For example, if `method` scores 0.8 and its
+    # rival 0.7, the rival's row has −0.1, and flipping the sign gives the lead of 0.1.
+    is_method = table["name"] == method
     sign = is_method.map({True: 1.0, False: -1.0})
     paired = pd.DataFrame(
         {key: table[key], "lead": sign * table["difference"], "half_width": table["difference_ci"]}
@@ -115,6 +118,8 @@ def lead_curve(
         axes.set_xlabel(axis_label(key))
         if paired[key].min() > 0:
             axes.set_xscale("log")
+        # `set_x_scale` places ticks at the swept values. It keeps a logarithmic scale, and may
+        # choose a symmetric logarithmic one for values that start at 0.
         values_and_coordinates = [(value, float(value)) for value in sorted(paired[key])]
         set_x_scale(axes, values_and_coordinates)
     heading = "left: paired by seed, simultaneous 95 % intervals; right: mean ± standard deviation"
