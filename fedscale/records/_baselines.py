@@ -3,9 +3,9 @@
 The file is JSON Lines: a summary, then one line per run. A sweep with `--baselines stored` keeps a
 copy in its folder, so that its reports need neither the benchmark nor its code.
 
-In `Baselines`, a row is one line of the leaderboard: a method, or a control that serves as a point
-of comparison. The result tables `runs`, `rounds` and `clients` have one row per run, per round, and
-per evaluated client and round. `Selection` holds the outcome of tuning one method.
+`Baselines` holds the contents of the file. `encode_run` converts a run's results for it, and
+`as_table` converts them back into the result tables `runs`, `rounds` and `clients`. These have one
+row per run, per round, and per evaluated client and round.
 """
 
 from __future__ import annotations
@@ -27,22 +27,27 @@ if TYPE_CHECKING:
 Value = TypeVar("Value")
 
 NAME = "_baselines.jsonl"
-"""The copy in a sweep's folder."""
+"""The file name of the copy in a sweep's folder."""
 STORED = "stored"
 """The column that is true in the rows of stored runs."""
 _RUN_FIELDS = ("run_id", "method", "seed", "status", "reason", "warnings", "precision", "steps")
+"""The columns of the `runs` table that are stored for every run."""
 _IGNORED = "ignored_conditions"
-"""A further field of a run, which the files of earlier releases lack."""
+"""A further column of `runs` that is stored, but that the files of earlier releases lack."""
 _TIMINGS = ("train_seconds", "merge_seconds", "measure_seconds")
 """These columns describe the machine that stored the runs, so they are left out."""
 
 
 @dataclass(frozen=True)
 class Baselines:
-    """The stored results of several methods on one benchmark."""
+    """The stored results on one benchmark, which make up its leaderboard.
+
+    An entry of the leaderboard is a method or a control. A control is only a point of comparison,
+    such as centralized training. `scores` and the dicts after it are keyed by the entries' names.
+    """
 
     command: str
-    """The command that computed them."""
+    """The command that computed the results."""
     version: str
     conditions: dict[str, Any]
     """The settings that define the experiment, as they enter run IDs."""
@@ -53,27 +58,31 @@ class Baselines:
     ranges: dict[str, str]
     seeds: list[int]
     scores: dict[str, list[float | None]]
-    """Each row's final `metric` for each seed; None if the run diverged."""
+    """Each entry's final `metric` for each seed; None if the run diverged."""
     doubled: dict[str, list[float | None]]
-    """The same with twice as many rounds, for the simplest and the best method."""
+    """The scores after twice as many rounds, only for the simplest and the best method."""
     selections: dict[str, dict[str, Any]]
-    """The fields of each tuned method's `Selection`."""
+    """The outcome of tuning each entry, as a dict with the fields of a `Selection`."""
     runs: list[dict[str, Any]] = field(default_factory=list)
     """The output of `encode_run` for each run."""
     controls: dict[str, bool] = field(default_factory=dict)
-    """The rows that are controls, each with whether it keeps the benchmark's experiment."""
+    """The entries that are controls.
+
+    The value is False if the control changes the experiment, for example by giving the clients IID
+    data, and True if it is directly comparable with the methods.
+    """
     second_gains: dict[str, float] = field(default_factory=dict)
-    """How much a second search has improved the validation score of some methods."""
+    """For some methods, the gain in validation score from tuning again with another seed."""
     notes: list[str] = field(default_factory=list)
-    """Sentences to show with the rows, such as the reason why a control is missing."""
+    """Sentences to show with the leaderboard, such as the reason why a control is missing."""
 
     @property
     def methods(self) -> list[str]:
-        """The rows that are not controls, starting with the simplest method."""
+        """The entries that are not controls, starting with the simplest method."""
         return [name for name in self.scores if name not in self.controls]
 
     def rows(self, names: Iterable[str]) -> Baselines:
-        """Return only the rows `names`, in that order."""
+        """Return a leaderboard with only the entries `names`, in that order."""
         names = list(names)
 
         def kept(by_name: dict[str, Value]) -> dict[str, Value]:
@@ -90,7 +99,7 @@ class Baselines:
         )
 
     def joined(self, other: Baselines) -> Baselines:
-        """Return these rows, followed by those of `other`, which must have other names."""
+        """Return these entries, followed by those of `other`, which must have other names."""
         return replace(
             self,
             scores=self.scores | other.scores,
@@ -104,8 +113,9 @@ class Baselines:
     def tuned(self, method: str) -> dict[str, Any]:
         """Return the hyperparameters of a method that tuning changed."""
         selection = self.selections.get(method, {})
-        # `defaults` has the untuned values of exactly those settings that tuning changed.
-        return {k: v for k, v in selection.get("chosen", {}).items() if k in selection["defaults"]}
+        chosen = selection.get("chosen", {})  # The selected value of each tuned setting
+        # "defaults" has the untuned values of exactly those settings that tuning changed.
+        return {key: value for key, value in chosen.items() if key in selection["defaults"]}
 
 
 def best_method(scores: Mapping[str, Sequence[float | None]], mode: str) -> str:
@@ -134,11 +144,13 @@ def read(folder: files.Place, name: str = NAME, with_runs: bool = True) -> Basel
     if (content := files.read_bytes(folder, name)) is None:
         return None
     try:
-        summary, *lines = filter(bytes.strip, content.splitlines())
+        summary, *run_lines = (line for line in content.splitlines() if line.strip())
         baselines = Baselines(**json.loads(summary))
-        if len(lines) != (expected := len(baselines.scores) * len(baselines.seeds)):
-            raise ValueError(f"it has {len(lines)} of {expected} runs")
-        baselines.runs.extend(map(json.loads, lines if with_runs else ()))
+        expected = len(baselines.scores) * len(baselines.seeds)  # one run per entry and seed
+        if len(run_lines) != expected:
+            raise ValueError(f"it has {len(run_lines)} of {expected} runs")
+        if with_runs:
+            baselines.runs.extend(map(json.loads, run_lines))
     except (ValueError, TypeError) as error:
         raise files.StoreError(
             f"{files.display_path(files.join(folder, name))}: this file of stored baselines is "
@@ -163,21 +175,29 @@ def notes(folder: files.Place) -> list[str]:
 def encode_run(
     run: Mapping[Any, Any], rounds: pd.DataFrame, clients: pd.DataFrame
 ) -> dict[str, Any]:
-    """Convert a run's row of `runs`, and its rows of two other tables, to plain JSON values."""
-    # Only NaN differs from itself; it is stored as null.
-    encoded = {key: run[key] if run[key] == run[key] else None for key in _RUN_FIELDS}
+    """Convert a run's rows of the tables `runs`, `rounds` and `clients` to plain JSON values."""
+    encoded = {key: _none_if_nan(run[key]) for key in _RUN_FIELDS}
     if isinstance(run.get(_IGNORED), str):
         encoded[_IGNORED] = run[_IGNORED]
     encoded["config"] = json.loads(run["config"])
     for table, rows in (("rounds", rounds), ("clients", clients)):
-        # The columns that repeat the run's own fields are restored by `as_table`.
+        # Columns that `run` has too, such as the settings, are left out; `as_table` restores them.
         names = [name for name in rows if name not in run and name not in _TIMINGS]
         encoded[table] = {name: _encode(rows[name]) for name in names if rows[name].notna().any()}
     return encoded
 
 
+def _none_if_nan(value: Any) -> Any:
+    return value if value == value else None  # Only NaN differs from itself.
+
+
 def _encode(column: pd.Series) -> Any:
-    """Return a list, a single value for a constant column, or {position: value} if it has gaps."""
+    """Return a column in one of three compact forms.
+
+    - A column with gaps, such as [NaN, 0.5], becomes a dict by position: {"1": 0.5}.
+    - A constant column, such as [3, 3], becomes the single value 3.
+    - Any other column becomes a list.
+    """
     present = column.reset_index(drop=True).dropna()
     values: list[Any]
     if _is_float(present):
@@ -189,7 +209,7 @@ def _encode(column: pd.Series) -> Any:
     if has_gaps:
         return dict(zip(map(str, present.index), values, strict=True))
     is_constant = len(set(values)) == 1
-    # The columns that identify a row always stay lists.
+    # The columns that identify a row stay lists; `_decode` counts the rows by the column "round".
     if is_constant and column.name not in ("round", "client"):
         return values[0]
     return values
@@ -214,23 +234,18 @@ def _decode(columns: Mapping[str, Any]) -> pd.DataFrame:
 def _run_row(run: Mapping[str, Any]) -> dict[str, Any]:
     """Return a stored run's row of the `runs` table, with a column for each setting."""
     # A run that an earlier release stored lacks the settings that have been added since.
-    tree = fill_added_settings(run["config"])
+    config = fill_added_settings(run["config"])
     row = dict[str, Any]()
-    for key, value in tree.items():
+    for key, value in config.items():
         if type(value) is dict:  # {"local": {"lr": 0.1}} becomes the column "local.lr".
             row |= {f"{key}.{name}": setting for name, setting in value.items()}
         else:
             row[key] = value
-    row |= {key: run[key] for key in _RUN_FIELDS} | {_IGNORED: run.get(_IGNORED)}
-    return row | {"label": "", "config": json.dumps(tree, sort_keys=True, separators=(",", ":"))}
-
-
-def own_rows(records: pd.DataFrame) -> pd.DataFrame:
-    """Return a result table without the rows that `append_stored` has added."""
-    # A custom metric may be called "stored" too, but its column holds numbers.
-    if STORED not in records or records[STORED].dtype != bool:
-        return records
-    return records[~records[STORED]].drop(columns=STORED)
+    row |= {key: run[key] for key in _RUN_FIELDS}
+    row[_IGNORED] = run.get(_IGNORED)
+    row["label"] = ""
+    row["config"] = json.dumps(config, sort_keys=True, separators=(",", ":"))
+    return row
 
 
 def as_table(stored: Baselines, table: str) -> pd.DataFrame:
@@ -241,8 +256,16 @@ def as_table(stored: Baselines, table: str) -> pd.DataFrame:
     if table == "runs":
         return runs
     parts = [_decode(run[table]).assign(run_id=run["run_id"]) for run in stored.runs]
+    # Every row of `rounds` and `clients` repeats the remaining columns of its run.
     settings = runs.drop(columns=["config", "reason", "warnings", "steps", _IGNORED])
     return pd.concat(parts).merge(settings, on="run_id")
+
+
+def _table_name(records: pd.DataFrame) -> str:
+    """Return which of the three result tables `records` is, judging by its columns."""
+    if "round" not in records:
+        return "runs"
+    return "clients" if "client" in records else "rounds"
 
 
 def append_stored(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
@@ -254,17 +277,19 @@ def append_stored(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
 
     if not (stored := read(folder)):
         return records
-    if "round" not in records:
-        table = "runs"
-    elif "client" in records:
-        table = "clients"
-    else:
-        table = "rounds"
-    added = as_table(stored, table)
+    added = as_table(stored, _table_name(records))
     added = added.dropna(axis=1, how="all")
-    # `_encode` has written whole numbers as integers.
+    # `_encode` has written whole numbers as integers, so the sweep's float types are restored.
     floats = [name for name in added if name in records and _is_float(records[name])]
     added = added.astype(dict.fromkeys(floats, float))
     return pd.concat(
         [records.assign(**{STORED: False}), added.assign(**{STORED: True})], ignore_index=True
     )
+
+
+def own_rows(records: pd.DataFrame) -> pd.DataFrame:
+    """Return a result table without the rows that `append_stored` has added."""
+    # A custom metric may be called "stored" too, but its column holds numbers.
+    if STORED not in records or records[STORED].dtype != bool:
+        return records
+    return records[~records[STORED]].drop(columns=STORED)

@@ -1,15 +1,9 @@
 """Find matching runs in other sweeps, and copy those that did not complete.
 
-Callers must hold the lock of the destination sweep.
-
-A sweep's folder holds the Parquet tables named in `SCHEMAS`: `runs`, `rounds`, `clients` and
-`clusters`. A run first writes its own files under `LIVE` (it is unpacked), and is later moved into
-a pack, a file that holds many runs. `packs.Rows` maps each table's name to the Arrow tables with
-one run's rows.
-
-The copying functions take the results folder `root`, the names of the sweeps to copy from
-(`sources`), and the name of the destination `sweep`. `configs` and `labels` give each wanted run
-ID's JSON configuration and baseline label in the destination sweep.
+A sweep's folder holds four Parquet tables: `runs`, `rounds`, `clients` and `clusters`. A run first
+writes its rows to files of its own ("unpacked"), and they are later moved into a pack, which holds
+many runs. `matching_runs` reads runs from both places, and the `copy_*` functions write them to
+the destination sweep as unpacked runs. Callers must hold the lock of the destination sweep.
 """
 
 from __future__ import annotations
@@ -37,6 +31,21 @@ from fedscale.records.provenance import OTHER_VERSIONS, versions
 from fedscale.records.schemas import SCHEMAS, STATUSES, update_run_row
 from fedscale.records.tables import concatenate_tables, read, read_file, select_runs
 
+_RunRows = packs.Rows
+"""One run's results, as a dict from a table's name to a list of Arrow tables with the run's rows.
+
+The list has one Arrow table per file that was read. The `runs` table has a single row per run.
+"""
+
+
+def adopt(rows: _RunRows, sweep: str, config: str, label: str, **changes: str) -> pa.Table:
+    """Return a run's row of the `runs` table, changed so that it belongs to the sweep `sweep`.
+
+    The row gets the JSON configuration `config`, the baseline label `label`, and any `changes`.
+    """
+    (row,) = rows["runs"][0].to_pylist()
+    return update_run_row(row, sweep=sweep, label=label, config=config, **changes)
+
 
 def copy_stopped(
     root: Place,
@@ -46,14 +55,23 @@ def copy_stopped(
     labels: Mapping[str, str],
     statuses: Collection[str],
 ) -> set[str]:
-    """Copy runs that ended with one of `statuses`, such as "diverged"; return their IDs."""
+    """Copy the runs that ended with one of `statuses`, and return their IDs.
+
+    Args:
+        root: the results folder, which contains all sweeps.
+        sources: the names of the sweeps to copy from. The first that has a run supplies it.
+        sweep: the name of the destination sweep.
+        configs: the JSON configuration of each wanted run, by run ID.
+        labels: the labels of the runs that are baselines of the destination sweep, by run ID.
+        statuses: the statuses of the runs to copy, such as "diverged".
+    """
     missing = set(configs)
     for source in sources:
-        for runs in matching_runs(root, source, configs, missing, statuses):
-            for run_id, rows in runs.items():
+        for batch in matching_runs(root, source, configs, missing, statuses):
+            for run_id, rows in batch.items():
                 rows["runs"] = [adopt(rows, sweep, configs[run_id], labels.get(run_id, ""))]
                 _write_unpacked(root, sweep, run_id, rows)
-            missing -= runs.keys()
+            missing -= batch.keys()
     return configs.keys() - missing
 
 
@@ -66,46 +84,53 @@ def copy_checkpoints(
 ) -> set[str]:
     """Copy each unfinished run's latest checkpoint, and its results up to it; return the run IDs.
 
-    If several sources have a run, the checkpoint of the latest round wins. A source may be running:
-    a checkpoint that it replaces meanwhile is skipped.
+    The arguments are those of `copy_stopped`. If several sources have a run, the checkpoint of the
+    latest round wins.
     """
     unfinished = set(STATUSES) - {"completed"}
-    copied_round: dict[str, int] = {}
+    copied_round: dict[str, int] = {}  # The round of each run's checkpoint that was copied last
+
+    def copy_if_later(source: str, run_id: str, rows: _RunRows) -> None:
+        saved = checkpoint.read(files.join(root, source), run_id)
+        if not saved:
+            return
+        is_later = saved.round > copied_round.get(run_id, 0)
+        has_results = saved.round <= _num_rounds(rows)
+        if not (is_later and has_results):
+            return
+        _drop_rounds_after(rows, saved.round)
+        config = configs[run_id]
+        label = labels.get(run_id, "")
+        rows["runs"] = [adopt(rows, sweep, config, label, status="running", reason="")]
+        checkpoint.write(root, sweep, run_id, saved)
+        _write_unpacked(root, sweep, run_id, rows)
+        copied_round[run_id] = saved.round
+
     for source in sources:
-        for runs in matching_runs(root, source, configs, set(configs), unfinished):
-            for run_id, rows in runs.items():
+        for batch in matching_runs(root, source, configs, set(configs), unfinished):
+            for run_id, rows in batch.items():
+                # A source that is still running may replace a checkpoint while it is being copied.
+                # That checkpoint is then skipped.
                 with suppress(StoreError):
-                    saved = checkpoint.read(files.join(root, source), run_id)
-                    if not saved:
-                        continue
-                    is_latest = saved.round > copied_round.get(run_id, 0)
-                    has_results = saved.round <= _num_rounds(rows)
-                    if not (is_latest and has_results):
-                        continue
-                    _drop_rounds_after(rows, saved.round)
-                    config = configs[run_id]
-                    label = labels.get(run_id, "")
-                    rows["runs"] = [adopt(rows, sweep, config, label, status="running", reason="")]
-                    checkpoint.write(root, sweep, run_id, saved)
-                    _write_unpacked(root, sweep, run_id, rows)
-                    copied_round[run_id] = saved.round
+                    copy_if_later(source, run_id, rows)
     return set(copied_round)
 
 
-def _num_rounds(rows: packs.Rows) -> int:
+def _num_rounds(rows: _RunRows) -> int:
     """Return the number of rounds whose results are stored."""
     return sum(map(len, rows["rounds"]))
 
 
-def _drop_rounds_after(rows: packs.Rows, last_round: int) -> None:
+def _drop_rounds_after(rows: _RunRows, last_round: int) -> None:
     for name in ("rounds", "clients"):
         is_kept = pc.field("round") <= last_round
         rows[name] = [part.filter(is_kept) for part in rows[name]]
 
 
-def _write_unpacked(root: Place, sweep: str, run_id: str, rows: packs.Rows) -> None:
+def _write_unpacked(root: Place, sweep: str, run_id: str, rows: _RunRows) -> None:
     """Replace a run's own files in `sweep` with `rows`."""
     system, folder = folder_of(root, sweep)
+    # `SCHEMAS` has the names of the four tables, and `LIVE` is the subfolder of the unpacked runs.
     tables = {name: concatenate_tables(rows[name]) for name in SCHEMAS if rows[name]}
     files.remove_folder(system, f"{folder}/{LIVE}/{run_id}")
     packs.unpack_run(system, f"{folder}/{LIVE}/{run_id}", run_id, tables)
@@ -115,15 +140,10 @@ def stored_run_ids(root: Place, sweep: str) -> set[str]:
     """Return the IDs of all runs in a sweep; none if its files are damaged."""
     with suppress(StoreError):
         listing = list_results(*folder_of(root, sweep))
-        unpacked = {file.run_id for file in listing.run_files["runs"]}
-        return unpacked.union(*packs.members(listing).values())
+        unpacked_ids = {file.run_id for file in listing.run_files["runs"]}
+        # `packs.members` maps each pack's file name to the IDs of its runs.
+        return unpacked_ids.union(*packs.members(listing).values())
     return set()
-
-
-def adopt(rows: packs.Rows, sweep: str, config: str, label: str, **changes: str) -> pa.Table:
-    """Return a copied run's row of the `runs` table, with its names in the destination sweep."""
-    (row,) = rows["runs"][0].to_pylist()
-    return update_run_row(row, sweep=sweep, label=label, config=config, **changes)
 
 
 def matching_runs(
@@ -132,14 +152,16 @@ def matching_runs(
     configs: Mapping[str, str],
     wanted: Set[str],
     statuses: Collection[str],
-) -> Iterator[dict[str, packs.Rows]]:
+) -> Iterator[dict[str, _RunRows]]:
     """Yield the results of the `wanted` runs that the sweep `source` has stored, in batches.
 
-    A run must have its configuration in `configs`, the installed package versions and one of
-    `statuses`. Damaged files are skipped; they are reported when that sweep itself is loaded.
+    A batch maps run IDs to their results. A stored run matches if it has the configuration that
+    `configs` gives for its ID, used the installed package versions, and has one of `statuses`.
+    Damaged files are skipped; they are reported when the source sweep itself is loaded.
     """
 
     def matching_ids(runs: pa.Table) -> list[str]:
+        """Return the IDs of the matching runs among some rows of the `runs` table."""
         return [
             row["run_id"]
             for row in runs.to_pylist()
@@ -150,52 +172,65 @@ def matching_runs(
 
     with suppress(StoreError):
         listing = list_results(*folder_of(root, source))
-        # `members` maps each pack's file name to the IDs of its runs.
-        members = packs.members(listing)
-        for pack_name, run_ids in members.items():
+        ids_by_pack = packs.members(listing)
+        for pack_name, run_ids in ids_by_pack.items():
             if not run_ids & wanted:
                 continue
             with suppress(StoreError):
-                # The small `runs` table shows whether the whole pack is worth reading.
+                # A pack has one file per table. Its small `runs` file shows whether the others are
+                # worth reading.
                 runs = read_file(listing.system, "runs", listing.packs["runs"][pack_name])
                 if found := matching_ids(runs):
                     pack = packs.read_pack(listing, pack_name)
                     yield {run_id: _rows_of(pack, run_id) for run_id in found}
-        packed_ids: set[str] = set().union(*members.values())
+        packed_ids: set[str] = set().union(*ids_by_pack.values())
         yield from _unpacked_runs(listing, wanted - packed_ids, matching_ids)
 
 
-def _rows_of(pack: Mapping[str, pa.Table], run_id: str) -> packs.Rows:
+def _rows_of(pack: Mapping[str, pa.Table], run_id: str) -> _RunRows:
+    """Return one run's results, given the tables of a pack by name."""
     return {name: [select_runs(pack[name], [run_id])] if name in pack else [] for name in SCHEMAS}
 
 
 def _unpacked_runs(
     listing: Listing, wanted: Set[str], matching_ids: Callable[[pa.Table], list[str]]
-) -> Iterator[dict[str, packs.Rows]]:
+) -> Iterator[dict[str, _RunRows]]:
     """Yield batches of the `wanted` runs that a killed or running sweep has in per-run files.
 
     `matching_ids` returns the IDs of those rows of a `runs` table that may be copied.
     """
-    batch: dict[str, packs.Rows] = {}
+    batch: dict[str, _RunRows] = {}
     for run_id, files_by_table in _live_files(listing, wanted).items():
         with suppress(StoreError):
-            run_tables = (
-                read_file(listing.system, "runs", file) for file in files_by_table["runs"]
-            )
-            if any(map(matching_ids, run_tables)):
-                rows = {
-                    name: read(listing.system, name, without_overlaps(table_files, [run_id]))
-                    for name, table_files in files_by_table.items()
-                }
-                # If the run completed after its files were listed, its last rounds are missing.
-                (row,) = rows["runs"][0].to_pylist()
-                if row["status"] != "completed" or _has_all_rounds(rows, row["steps"]):
-                    batch[run_id] = rows
-        if len(batch) == packs.SIZE:
+            if rows := _read_if_matching(listing, run_id, files_by_table, matching_ids):
+                batch[run_id] = rows
+        if len(batch) == packs.SIZE:  # The batch has as many runs as a full pack.
             yield batch
             batch = {}
     if batch:
         yield batch
+
+
+def _read_if_matching(
+    listing: Listing,
+    run_id: str,
+    files_by_table: Mapping[str, list[RunFile]],
+    matching_ids: Callable[[pa.Table], list[str]],
+) -> _RunRows | None:
+    """Return the results in an unpacked run's files, or None if they must not be copied."""
+    run_tables = (read_file(listing.system, "runs", file) for file in files_by_table["runs"])
+    if not any(map(matching_ids, run_tables)):
+        return None
+    # `without_overlaps` leaves out each file whose rounds are also in another file.
+    rows = {
+        name: read(listing.system, name, without_overlaps(table_files, [run_id]))
+        for name, table_files in files_by_table.items()
+    }
+    (row,) = rows["runs"][0].to_pylist()
+    # The column "steps" holds the run's total number of rounds.
+    if row["status"] == "completed" and not _has_all_rounds(rows, row["steps"]):
+        return None  # The run completed after its files were listed, so the last ones are missing.
+    return rows
 
 
 def _live_files(listing: Listing, wanted: Set[str]) -> dict[str, dict[str, list[RunFile]]]:
@@ -208,10 +243,12 @@ def _live_files(listing: Listing, wanted: Set[str]) -> dict[str, dict[str, list[
     return by_run
 
 
-def _has_all_rounds(rows: packs.Rows, steps: int) -> bool:
-    """Return whether all `steps` rounds of a run are stored, with an evaluation of the last."""
-    evaluated = [max(part["round"].to_pylist()) for part in rows["clients"]]
-    return _num_rounds(rows) == steps == max(evaluated, default=0)
+def _has_all_rounds(rows: _RunRows, total_rounds: int) -> bool:
+    """Return whether all rounds of a run are stored, with an evaluation of the last."""
+    # The `clients` table has rows only for the rounds that were evaluated.
+    last_round_by_file = [max(part["round"].to_pylist()) for part in rows["clients"]]
+    last_evaluated = max(last_round_by_file, default=0)
+    return _num_rounds(rows) == total_rounds and last_evaluated == total_rounds
 
 
 def _is_same_run(row: Mapping[str, Any], config: str) -> bool:

@@ -1,19 +1,14 @@
 """Save and load training checkpoints as safetensors files, which cannot contain code.
 
 The main file, `_state/RUN_ID.safetensors`, holds the tensors that all clients share. For a small
-run it also holds each client's private state and its sample and label counts. A large run stores
-those in additional files (shards) under `_state/RUN_ID.shards/`.
+run it also holds each client's private state, and the "facts", which are the clients' sample and
+label counts. A large run stores those in additional files (shards) under `_state/RUN_ID.shards/`.
 
 The main file lists the shards and is replaced last and atomically, so a crash always leaves a
-complete checkpoint. Older formats, which store every tensor once per client, can still be read.
+complete checkpoint.
 
-With early stopping, the best round's main file is kept as a further shard, along with its own
-shards.
-
-The arrays in these files are named `shared.NAME` (one value for all clients), `ids.N.NAME` and
-`rows.N.NAME` (the Nth group of clients with their own values, and those values), `facts.NAME` (the
-sample and label counts) and `simulation.NAME` (the state of the simulated clock). A
-`PopulationPayload` presents the shared and the private values as arrays with one row per client.
+With early stopping, the checkpoint of the best round is kept too. Its main file is stored as a
+further shard, and the shards that it lists are not deleted.
 """
 
 from __future__ import annotations
@@ -22,7 +17,7 @@ import json
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from safetensors import SafetensorError
@@ -35,20 +30,21 @@ from fedscale.records.state import PopulationPayload, Rows
 State = dict[str, np.ndarray]
 EXTENSION = ".safetensors"
 FACTS = "facts."
+"""The prefix of the arrays with the clients' sample and label counts."""
 SIMULATION = "simulation."
+"""The prefix of the arrays with the state of the simulated clock."""
 FORMAT = 4
 """The version of the file format, which is stored in the metadata."""
 
 
 @dataclass(frozen=True)
 class Shards:
-    """A large checkpoint's additional data files, as file name → size in bytes, oldest first.
-
-    `rows` hold the clients' private state, and `facts` their sample and label counts.
-    """
+    """A checkpoint's additional files. Each field maps file names to their sizes in bytes."""
 
     rows: dict[str, int] = field(default_factory=dict)
+    """The files with the clients' private state, oldest first."""
     facts: dict[str, int] = field(default_factory=dict)
+    """The file with the clients' sample and label counts."""
     best: dict[str, int] = field(default_factory=dict)
     """The main file of the best round, followed by the shards that it lists."""
 
@@ -84,7 +80,15 @@ class Checkpoint:
         return self.read_best() if self.read_best else self
 
 
-def _name(run_id: str) -> str:
+class _MainFile(NamedTuple):
+    """The contents of a main file that has not been written yet, and the shards that it lists."""
+
+    arrays: State
+    metadata: dict[str, Any]
+    shards: Shards
+
+
+def _main_file_name(run_id: str) -> str:
     return f"_state/{run_id}{EXTENSION}"
 
 
@@ -111,75 +115,86 @@ def write(
     folder = files.join(root, sweep)
     base = base or Shards()
     shard_folder = _shard_folder(folder, run_id)
-    arrays, metadata, shards = _write_shards(shard_folder, saved, base)
-    if saved.is_best:
-        best = _keep(shard_folder, arrays, metadata, shards)
-    elif saved.read_best:  # The checkpoint is being copied from another folder or run.
-        best = _keep(shard_folder, *_write_shards(shard_folder, saved.read_best(), Shards()))
-    else:  # An earlier best round, if there is one, remains the best.
-        best = base.best
-    if best:
-        metadata["best"] = best
-    files.write_bytes(folder, _name(run_id), _encode(arrays, metadata))
-    _remove_shards(shard_folder, keep=shards.rows | shards.facts | best)
-    return replace(shards, best=best)
+    main = _write_client_data(shard_folder, saved, base)
+    best_files = _keep_best_round(shard_folder, saved, main, base)
+    if best_files:
+        main.metadata["best"] = best_files
+    files.write_bytes(folder, _main_file_name(run_id), _encode(main.arrays, main.metadata))
+    _remove_shards(shard_folder, keep=main.shards.rows | main.shards.facts | best_files)
+    return replace(main.shards, best=best_files)
 
 
-def _keep(
-    folder: str, arrays: State, metadata: Mapping[str, Any], shards: Shards
+def _keep_best_round(
+    shard_folder: str, saved: Checkpoint, main: _MainFile, base: Shards
 ) -> dict[str, int]:
-    """Write the best round's main file as a shard; return it and the shards that it needs."""
-    return _write_shard(folder, arrays, metadata) | shards.rows | shards.facts
+    """Write the best round's files if they are new, and return the value of `Shards.best`."""
+    if saved.is_best:
+        best = main
+    elif saved.read_best:
+        # `saved` is being copied from another folder or run, so its best round is copied too.
+        best = _write_client_data(shard_folder, saved.read_best(), Shards())
+    else:
+        return base.best  # An earlier best round, if there is one, remains the best.
+    best_main_file = _write_shard(shard_folder, best.arrays, best.metadata)
+    return best_main_file | best.shards.rows | best.shards.facts
 
 
-def _write_shards(
-    shard_folder: str, saved: Checkpoint, base: Shards
-) -> tuple[State, dict[str, Any], Shards]:
-    """Write a checkpoint's shards; return the main file's arrays and metadata, and the shards."""
+def _write_client_data(shard_folder: str, saved: Checkpoint, base: Shards) -> _MainFile:
+    """Write the private state and the facts to shards if they are large; return the main file."""
+    # A `PopulationPayload` separates the values that all clients share (`payload.shared`) from
+    # the private values of single clients.
     payload = PopulationPayload.of(saved.payload)
-    shards = Shards(dict(base.rows), dict(base.facts))
-    private_arrays = _write_private_state(shard_folder, payload, shards)
+    row_files, unwritten_rows = _write_private_state(shard_folder, payload, base.rows)
     facts = {f"{FACTS}{name}": value for name, value in saved.facts.items()}
-    if _is_large(facts) and not shards.facts:  # A shard of counts is written only once.
+    fact_files = dict(base.facts)
+    if _is_large(facts) and not fact_files:  # A shard of counts is written only once.
         # Encoding copies the arrays twice, so the counts get the narrowest type that holds them.
         narrow = {k: v.astype(np.min_scalar_type(v.max())) for k, v in facts.items()}
-        shards.facts.update(_write_shard(shard_folder, narrow))
+        fact_files = _write_shard(shard_folder, narrow)
 
-    arrays = {f"shared.{name}": value for name, value in payload.shared.items()} | private_arrays
+    arrays = {f"shared.{name}": value for name, value in payload.shared.items()} | unwritten_rows
     arrays["round"] = np.array(saved.round)
-    if not shards.facts:
+    if not fact_files:
         arrays |= facts
     arrays |= {f"{SIMULATION}{name}": value for name, value in saved.simulation.items()}
     metadata = {
         "format": FORMAT,
         "clients": payload.clients,
-        "order": list(payload),  # Sums over entries depend on their order; safetensors sorts them.
+        # safetensors sorts the tensors by name, but floating-point sums over them need their order.
+        "order": list(payload),
         "past": {**saved.past},
         "samples": {**saved.samples},
-        "shards": {"rows": shards.rows, "facts": shards.facts},
+        "shards": {"rows": row_files, "facts": fact_files},
     }
-    return arrays, metadata, shards
+    return _MainFile(arrays, metadata, Shards(row_files, fact_files))
 
 
-def _write_private_state(shard_folder: str, payload: PopulationPayload, shards: Shards) -> State:
-    """Write the clients' private state to new shards, and add those to `shards.rows`.
+def _write_private_state(
+    shard_folder: str, payload: PopulationPayload, earlier_files: Mapping[str, int]
+) -> tuple[dict[str, int], State]:
+    """Write the clients' private state to new shards, unless it is small and has no shards yet.
 
-    If the state is small and has no shards yet, return it for the main file instead.
+    Return the earlier and the new shards, and the arrays that are left for the main file.
     """
-    pending: State = {}  # Groups of clients collect here until they fill a shard.
+    row_files = dict(earlier_files)
+    pending: State = {}  # Arrays collect here until they fill a shard.
+    # Despite its name, `payload.shards()` yields groups of clients and not files. For the tensor
+    # "w" in group 0, "ids.0.w" lists the clients with a private value, and "rows.0.w" has the
+    # values, with one row per client.
     for index, group in enumerate(payload.shards()):
         for name, (ids, values) in group.items():
             pending |= {f"ids.{index}.{name}": ids, f"rows.{index}.{name}": values}
         if _is_large(pending):
-            shards.rows.update(_write_shard(shard_folder, pending))
+            row_files |= _write_shard(shard_folder, pending)
             pending = {}
-    if pending and shards.rows:
-        shards.rows.update(_write_shard(shard_folder, pending))
+    if pending and row_files:  # Once the state has shards, all of it is stored in shards.
+        row_files |= _write_shard(shard_folder, pending)
         pending = {}
-    return pending
+    return row_files, pending
 
 
 def _is_large(arrays: State) -> bool:
+    """Return whether the arrays are large enough for a shard of their own."""
     return sum(value.nbytes for value in arrays.values()) > state.SHARD_BYTES // 2
 
 
@@ -205,10 +220,11 @@ def _read_shard(folder: str, name: str) -> State:
         raise _damaged_shard(folder) from None
 
 
-def _read_best(folder: str, name: str) -> Checkpoint:
-    best = _read_main_file(folder, name, folder)
+def _read_best(shard_folder: str, name: str) -> Checkpoint:
+    """Return the best round's checkpoint, whose main file `name` lies among the shards."""
+    best = _read_main_file(folder=shard_folder, name=name, shard_folder=shard_folder)
     if best is None:
-        raise _damaged_shard(folder)
+        raise _damaged_shard(shard_folder)
     return best
 
 
@@ -237,7 +253,7 @@ def read(folder: files.Place, run_id: str) -> Checkpoint | None:
     Raises:
         StoreError: the storage cannot be read at the moment.
     """
-    return _read_main_file(folder, _name(run_id), _shard_folder(folder, run_id))
+    return _read_main_file(folder, _main_file_name(run_id), _shard_folder(folder, run_id))
 
 
 def _read_main_file(folder: files.Place, name: str, shard_folder: str) -> Checkpoint | None:
@@ -254,23 +270,23 @@ def _decode(content: bytes, shard_folder: str) -> Checkpoint | None:
     """Return the checkpoint in a main file, or None if one of its shards is missing or damaged."""
     arrays, metadata = _safetensors.parse(content)
     shards = Shards(**metadata.get("shards", {}), best=metadata.get("best", {}))
-    listed = shards.rows | shards.facts | shards.best
-    # Every listed shard must exist and have its recorded size.
-    if listed and not listed.items() <= _file_sizes(shard_folder).items():
+    if not _has_all_shards(shard_folder, shards):
         return None
-    for name in shards.facts:
+    for name in shards.facts:  # The counts were stored in a narrower type.
         arrays |= {k: v.astype(np.int64) for k, v in _read_shard(shard_folder, name).items()}
 
     def private_rows() -> Iterator[Rows]:
+        """Read the private state; the payload calls this function only when it needs that state."""
         for name in shards.rows:
             yield from _rows_in(_read_shard(shard_folder, name))
         yield from _rows_in(arrays)
 
     payload: Mapping[str, np.ndarray]
-    if "format" in metadata:
+    stores_shared_tensors_once = "format" in metadata
+    if stores_shared_tensors_once:
         shared = {name: arrays[f"shared.{name}"] for name in metadata["order"]}
         payload = PopulationPayload(metadata["clients"], shared, private_rows)
-    else:  # an older format, with every tensor stored once per client
+    else:  # Older files have no format number, and store every tensor once per client.
         payload = {name: arrays[name] for name in metadata["order"]}
     facts = _with_prefix(arrays, FACTS)
     simulation = _with_prefix(arrays, SIMULATION)
@@ -281,6 +297,15 @@ def _decode(content: bytes, shard_folder: str) -> Checkpoint | None:
         best_main_file = next(iter(shards.best))
         saved = replace(saved, read_best=lambda: _read_best(shard_folder, best_main_file))
     return saved
+
+
+def _has_all_shards(shard_folder: str, shards: Shards) -> bool:
+    """Return whether every listed shard exists and has its recorded size."""
+    recorded_sizes = shards.rows | shards.facts | shards.best
+    if not recorded_sizes:
+        return True
+    actual_sizes = _file_sizes(shard_folder)
+    return recorded_sizes.items() <= actual_sizes.items()  # This is a subset test.
 
 
 def _with_prefix(arrays: State, prefix: str) -> State:
@@ -297,7 +322,8 @@ def _rows_in(arrays: State) -> list[Rows]:
     for key, values in arrays.items():
         if key.startswith("rows."):
             _, index, name = key.split(".", 2)
-            groups.setdefault(int(index), {})[name] = arrays[f"ids.{index}.{name}"], values
+            ids = arrays[f"ids.{index}.{name}"]
+            groups.setdefault(int(index), {})[name] = (ids, values)
     return [groups[index] for index in sorted(groups)]
 
 
@@ -309,7 +335,9 @@ def resumable(root: str, sweep: str, run_id: str) -> Checkpoint | None:
     Raises:
         StoreError: the checkpoint or the results cannot be read.
     """
-    saved = read(files.join(root, sweep), run_id) if root else None
+    if not root:  # The run does not save its results.
+        return None
+    saved = read(files.join(root, sweep), run_id)
     return saved if saved and reading.has_rounds(root, sweep, run_id, saved.round) else None
 
 
@@ -321,7 +349,7 @@ def branch(root: str, sweep: str, run_id: str, new: str) -> None:
     """
     saved = read(files.join(root, sweep), run_id)
     if saved:
-        # Of the run's warnings, only those about a change of package versions carry over.
+        # The notes are the run's warnings. Only those about changed package versions carry over.
         notes = [note for note in saved.past.get("notes", ()) if note.startswith(OTHER_VERSIONS)]
         notes.append(f"rounds 1 to {saved.round} are those of {run_id}")
         write(root, sweep, new, replace(saved, past={**saved.past, "notes": notes}))
@@ -358,5 +386,5 @@ def remove(root: str, sweep: str, run_id: str) -> None:
     Raises:
         StoreError: a file cannot be removed.
     """
-    files.remove(files.join(root, sweep), _name(run_id))
+    files.remove(files.join(root, sweep), _main_file_name(run_id))
     _remove_shards(_shard_folder(files.join(root, sweep), run_id))

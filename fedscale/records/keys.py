@@ -36,9 +36,11 @@ ALWAYS_OMITTED: dict[str, Any] = {
     "optimizer.weight_decay": 0.0,
     "prompts.start": "noise",
 }
-"""Settings that run IDs omit at these values, even if a custom component declares them.
+"""Settings that are left out of a run ID whenever they have these values.
 
-The table keeps the run IDs of release ad9028a valid. Add new settings to `LATER` instead.
+The rule goes by the key alone, so it also covers a user's component with a field of the same name.
+Release 0.1c (commit ad9028a) computed run IDs in this way, and this table keeps them valid. Add new
+settings to `LATER` instead.
 """
 
 LATER: dict[str, Any] = {
@@ -84,22 +86,24 @@ LATER: dict[str, Any] = {
 }
 """Settings added after the first release, each with the value that gives the previous behaviour.
 
-At that value the setting is omitted from the run ID, so stored runs keep their IDs. Outside
-`ALWAYS_OMITTED`, a custom component's unrelated field of the same name is never omitted.
+At that value the setting is omitted from the run ID, so stored runs keep their IDs. For the keys
+that are not in `ALWAYS_OMITTED`, only the built-in setting is omitted. If a user's component has
+an unrelated field of the same name, that field always enters the run ID.
 """
 
 ONLY_FOR: dict[str, tuple[str, ...]] = {
     "algorithm.finetune_lr": ("fedavg_ft", "fedbabu"),
     "algorithm.pretrain_epochs": ("fedmd",),
     "backbone.batch_norm": ("mlp",),
+    # These two settings of language models list no component, so they are never filled in.
     "backbone.gradient_checkpointing": (),
     "backbone.template": (),
     "regime.clients_per_round": ("server", "gossip"),
     "regime.mix_after": ("gossip", "ssdfl", "sdfl", "pdfl", "stc", "cstc", "tthf"),
 }
-"""For keys of `LATER` that only some components of a slot have: the names of those components.
+"""The keys of `LATER` that only some components have, each with the names of those components.
 
-`fill_added_settings` adds the setting only for them, and so never if the tuple is empty.
+For example, `fill_added_settings` adds `backbone.batch_norm` only to runs with `backbone.name=mlp`.
 """
 
 OPTIONAL_SLOTS = (
@@ -116,11 +120,6 @@ OPTIONAL_SLOTS = (
 )
 """Slots that stay empty unless a method or the user fills them."""
 
-SPELLINGS = {
-    "task.name": {"classification": "classes", "regression": "numbers", "causal_lm": "tokens"}
-}
-"""Documented values of a key → the equivalent values that results and run IDs store."""
-
 SOMETIMES_EMPTY_SLOTS = (
     "optimizer",
     "prompts",
@@ -131,10 +130,21 @@ SOMETIMES_EMPTY_SLOTS = (
     "metric",
     *OPTIONAL_SLOTS,
 )
-"""Slots that are empty in some runs."""
+"""The optional slots, and those that some runs do not need, such as `graph` with a server."""
+
+SPELLINGS = {
+    "task.name": {"classification": "classes", "regression": "numbers", "causal_lm": "tokens"}
+}
+"""Values that are documented under one name, but stored in results and run IDs under another.
+
+For example, a user writes `task.name=regression`, and the results store "numbers".
+"""
 
 ALWAYS_CONNECTED = ("barabasi_albert", "complete", "grid", "ring")
-"""Topologies that are always connected. Their run IDs treat `graph.connect` as `allow`."""
+"""Topologies that are always connected.
+
+`graph.connect` has no effect on them, so their run IDs are computed with `graph.connect=allow`.
+"""
 
 
 def spell_setting(key: str, value: str) -> str:
@@ -151,7 +161,8 @@ def selector_key(slot: str) -> str:
 def fill_added_settings(config: dict[str, Any]) -> dict[str, Any]:
     """Complete a configuration stored by an older release with the settings that it lacks.
 
-    Each added setting gets the value that reproduces the older release's behaviour.
+    Each added setting gets the value that reproduces the older release's behaviour. `config` is
+    nested by slot, as in {"rounds": 5, "local": {"lr": 0.1}}.
     """
     result = {**config}
     for key, value in LATER.items():
@@ -162,8 +173,8 @@ def fill_added_settings(config: dict[str, Any]) -> dict[str, Any]:
         if slot in SOMETIMES_EMPTY_SLOTS and slot not in result:
             continue  # The run has no component in this slot.
         settings = result.get(slot, {})
-        # The name of the selected component, such as "gossip" for `regime.name`.
-        component = settings.get(selector_key(slot).partition(".")[2])
+        selector = selector_key(slot).partition(".")[2]  # This is "name" or "partition".
+        component = settings.get(selector)  # For the slot "regime", this may be "gossip".
         if key in ONLY_FOR and component not in ONLY_FOR[key]:
             continue
         result[slot] = {name: value, **settings}  # A stored value takes precedence.

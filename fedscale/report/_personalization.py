@@ -2,18 +2,15 @@
 
 With `data.local_test`, each client keeps a fraction of its samples for testing. The stored
 `clients` table then shows how the scores spread over the clients, and who gains over training
-alone. `rounds` and `runs` are the tables from `fedscale.load`, with one row per round and per run.
-Their dotted columns, such as `local.lr`, hold the run's settings. `keys` are the swept settings,
-and a summary table has one row per configuration.
+alone. `add_columns` adds this to a sweep's summary table, and `client_figure` plots it.
 
-A `score` describes the task's primary metric: `score.mean` names its column of means over clients,
-and `score.factor` converts it for display (100 for percentages). `canvas` creates a figure with two
-panels, titled by `describe`, and `finish` adds the legend.
+`rounds` and `runs` are the tables from `fedscale.load`, with one row per round and per run. Their
+dotted columns, such as `local.lr`, hold the run's settings. `keys` are the swept settings.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -48,15 +45,17 @@ def with_local_test(records: pd.DataFrame) -> pd.DataFrame:
 
 
 def client_scores(folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
-    """Return each client's final `score` and its `gain` over local-only training, by `run_id`.
+    """Return each client's final `score` and its `gain` over local-only training.
 
-    A run is paired with a `local_only` run that has the same seed and data settings, and thus the
-    same samples. Of several, it is the best one among those that agree on most swept `keys`.
+    The result has one row per run and client, with the columns `run_id`, `client`, `score` and
+    `gain`. The gain is NaN if the sweep has no `local_only` run on the same samples.
     """
+    # `final_rounds` has one row per completed run, from its last or best evaluated round.
     finals = final_rounds(rounds).set_index("run_id")
     table = _final_client_scores(folder, finals["round"])
     partners = _local_only_partners(finals, keys)
-    # Look up the score of the same client in the partner run; it is NaN without a partner.
+    # Look up the score of the same client in the partner run. A run without a partner gets the ID
+    # "", which matches no row, so `reindex` gives NaN.
     partner_ids = table["run_id"].map(lambda run_id: partners.get(run_id, ""))
     partner_rows = pd.MultiIndex.from_arrays([partner_ids, table["client"]])
     score_alone = table.set_index(["run_id", "client"])["score"].reindex(partner_rows)
@@ -70,7 +69,8 @@ def _final_client_scores(folder: files.Place, final_round: pd.Series) -> pd.Data
     rows = _baselines.append_stored(folder, rows)
     # Runs may end in different rounds, and each keeps only the rows of its own final round.
     rows = rows[rows["round"] == rows["run_id"].astype(str).map(final_round)]
-    # A sweep may mix tasks, and each row has only the metric of its own task.
+    # A sweep may mix tasks with different primary metrics, such as accuracy and R². Each row has a
+    # value only in the column of its own metric, so these columns are merged into one.
     values = pd.Series(np.nan, rows.index)
     for metric in scores.primary_metrics(rows):
         values = values.fillna(rows[metric.name].astype(float))
@@ -78,14 +78,19 @@ def _final_client_scores(folder: files.Place, final_round: pd.Series) -> pd.Data
 
 
 def _local_only_partners(finals: pd.DataFrame, keys: Sequence[str]) -> dict[Hashable, Hashable]:
-    """Map the ID of each other run to that of its `local_only` run, or to "" if it has none."""
-    # A partner must agree in the `required` settings, and should agree in most `swept` ones.
+    """Map the ID of each run of another method to the ID of the `local_only` run to compare with.
+
+    A partner must have the same seed and data settings, and thus the same samples. Of several, the
+    one that agrees in most swept `keys` is chosen, and among those the one with the best score. A
+    run without a partner is left out.
+    """
     data_keys = [key for key in finals if str(key).startswith("data.") and key != "data.eval_size"]
     required = ["seed", *data_keys]
     swept = [key for key in keys if key != "method"]
     settings = finals[[*{*required, *swept}]].astype(object)
-    # The best run comes first, because `idxmax` returns the first of equal agreements.
     is_local_only = finals["method"] == BASELINE
+    # `round_scores` returns each row's primary metric. The best run comes first, because `idxmax`
+    # below returns the first of equal agreements.
     local_only_ids = scores.round_scores(finals)[is_local_only].sort_values(ascending=False).index
     candidates = settings.loc[local_only_ids]
     partners: dict[Hashable, Hashable] = {}
@@ -94,7 +99,8 @@ def _local_only_partners(finals: pd.DataFrame, keys: Sequence[str]) -> dict[Hash
         is_equal = candidates.eq(run_settings) | (candidates.isna() & run_settings.isna())
         has_same_samples = is_equal[required].all(axis=1)
         agreement = is_equal.loc[has_same_samples, swept].sum(axis=1)
-        partners[run_id] = agreement.idxmax() if len(agreement) else ""
+        if len(agreement):
+            partners[run_id] = agreement.idxmax()
     return partners
 
 
@@ -105,15 +111,21 @@ def add_columns(
     runs: pd.DataFrame,
     keys: Sequence[str],
 ) -> None:
-    """Add the `clients.*` columns, which are means over seeds, to a sweep's summary table."""
-    local = with_local_test(rounds)
-    if local.empty:
+    """Add the `clients.*` columns to a sweep's summary `table`, as means over the seeds.
+
+    The table has one row per configuration, and is changed in place.
+    """
+    local_test_rounds = with_local_test(rounds)
+    if local_test_rounds.empty:
         return
+    # `by_run` has one row per run, and `varying_keys` are the settings that differ between runs.
     by_run, varying_keys = compared_runs(rounds, keys, runs)
-    per_run = _client_statistics(folder, local, varying_keys)
-    columns = list(per_run.columns)
-    index = ["reference", "name", *varying_keys]  # These columns identify a row of `table`.
-    means = by_run.join(per_run, on="run_id").groupby(index, dropna=False)[columns].mean()
+    statistics = _client_statistics(folder, local_test_rounds, varying_keys)
+    columns = list(statistics.columns)
+    # These columns identify a configuration in both tables. "reference" is true for a labelled
+    # baseline, and "name" is that label or else the method.
+    index = ["reference", "name", *varying_keys]
+    means = by_run.join(statistics, on="run_id").groupby(index, dropna=False)[columns].mean()
     # Grouping can change a key's type, and `merge` refuses keys of different types.
     means = means.reset_index().astype(dict.fromkeys(index, object))
     table[columns] = table[index].astype(object).merge(means, how="left", on=index)[columns]
@@ -123,9 +135,9 @@ def _client_statistics(
     folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str]
 ) -> pd.DataFrame:
     """Return the `clients.*` columns with one row per run, indexed by run ID."""
-    finals = summarize_runs(rounds).set_index("run_id")
-    # These are the suffixes of the score's columns for the worst tenth of the clients, the clients
-    # that never trained, and the shared or averaged model.
+    finals = summarize_runs(rounds).set_index("run_id")  # Each row has one run's final metrics.
+    # `round_scores` reads columns such as `accuracy_worst_tenth`. These suffixes select the worst
+    # tenth of the clients, the clients that never trained, and the shared or averaged model.
     statistics = "worst_tenth", "unseen", "averaged"
     values = {name: scores.round_scores(finals, name) for name in statistics}
     gains = client_scores(folder, rounds, keys).dropna()
@@ -139,26 +151,30 @@ def client_figure(folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str]
 
     Without `local_only` runs, the second panel shows the worst tenth of the clients by round.
     """
-    done = completed_rounds(with_local_test(rounds))
-    score = scores.primary_metrics(done)[0]
-    clients = client_scores(folder, done, keys)
-    done = done[done[score.mean].notna()]
-    figure, (left, right) = canvas(describe(done), shared=False)
+    evaluated = completed_rounds(with_local_test(rounds))  # the evaluated rounds of completed runs
+    # `score` describes the first primary metric, such as accuracy. If the sweep mixes tasks, only
+    # the runs with a value in that metric's column, `score.mean`, are plotted.
+    score = scores.primary_metrics(evaluated)[0]
+    clients = client_scores(folder, evaluated, keys)
+    plotted = evaluated[evaluated[score.mean].notna()]
     has_gains = clients["gain"].notna().any()
-    named = done.assign(method=run_names(done))
-    line_key = "case" if "case" in keys else "method"
-    # `lines` groups the rows into one plotted line per configuration.
-    for index, (color, name, line_rounds) in enumerate(lines(named, line_key)):
+    title = describe(plotted)
+    figure, (left, right) = canvas(title, shared=False)  # The panels have separate x axes.
+
+    for name, look, line_rounds in _styled_lines(plotted, keys):
         line_clients = clients[clients["run_id"].isin(line_rounds["run_id"])]
-        style = STYLES[index // len(COLORS) % len(STYLES)]  # It changes when the colours repeat.
-        look: dict[str, Any] = {"color": color, "linestyle": style}
+        # `score.factor` converts a value for display, and is 100 for a percentage.
         left.ecdf(score.factor * line_clients["score"], label=name, **look)
-        if not has_gains:
+        if has_gains:
+            gains = line_clients["gain"].dropna()
+            if len(gains):  # The runs of `local_only` itself have no gains.
+                right.ecdf(score.factor * gains, complementary=True, **look)
+        else:
             worst = line_rounds.groupby("round")[f"{score.name}_worst_tenth"]
+            # `mean_band` plots each round's mean over the runs, and their standard deviation.
             mean_band(right, worst, score.factor, marker=".", **look)
-        elif line_clients["gain"].notna().any():
-            right.ecdf(score.factor * line_clients["gain"].dropna(), complementary=True, **look)
-    left.set(xlabel=split_label(score, done))
+
+    left.set(xlabel=split_label(score, plotted))  # For example, "accuracy on the test set (%)"
     left.set(ylabel="fraction of clients at or below")
     if has_gains:
         right.axvline(0, color="#555555", linewidth=0.8)
@@ -168,5 +184,18 @@ def client_figure(folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str]
     else:
         right.set(xlabel="round", ylabel=f"{score.label} of the worst tenth of clients")
     # With early stopping, a run's result is its best round, which later rounds may follow.
-    reported = "best" if _finals.is_after_best(done).any() else "final"
-    return finish(figure, left, f"clients of all seeds, after the {reported} round", "")
+    reported = "best" if _finals.is_after_best(plotted).any() else "final"
+    # `finish` adds a legend with this title for the lines of the left panel.
+    return finish(figure, left, title=f"clients of all seeds, after the {reported} round", note="")
+
+
+def _styled_lines(
+    rounds: pd.DataFrame, keys: Sequence[str]
+) -> Iterator[tuple[str, dict[str, Any], pd.DataFrame]]:
+    """Yield each configuration's name in the legend, its line style, and its rows of `rounds`."""
+    named = rounds.assign(method=run_names(rounds))  # A labelled baseline is named by its label.
+    # If the sweep has named cases, the legend shows those names instead of the methods.
+    line_key = "case" if "case" in keys else "method"
+    for index, (color, name, line_rounds) in enumerate(lines(named, line_key)):
+        style = STYLES[index // len(COLORS) % len(STYLES)]  # It changes when the colours repeat.
+        yield name, {"color": color, "linestyle": style}, line_rounds

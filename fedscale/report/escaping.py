@@ -13,6 +13,12 @@ _FORMULA = re.compile(r"\s*[=+\-@]|[\t\r]")
 """The beginnings of a cell that a spreadsheet evaluates."""
 _NUMBER = re.compile(r"-\d+(\.\d+)?(e[+-]?\d+)?")
 """A negative number, which begins like a formula but is harmless."""
+_MINUS_SIGN = re.compile(r"(?<![\w}-])-(?=\d)")
+"""A hyphen that begins a number, as in "lr=-1", but not in "top-5".
+
+A hyphen after "}" or another hyphen does not count, so the range "1--5", which `latex_text` has
+escaped to "1-{}-5", gets no minus sign.
+"""
 
 
 def csv_text(table: pd.DataFrame) -> str:
@@ -24,21 +30,26 @@ def csv_text(table: pd.DataFrame) -> str:
 
 
 def _quote_formula(value: object) -> object:
+    """Return a cell's value, with an apostrophe before any text that looks like a formula."""
     if not isinstance(value, str):
         return value
-    prefix = "'" if _FORMULA.match(value) and not _NUMBER.fullmatch(value) else ""
-    return prefix + re.sub(r"\r\n?", "\n", value)  # The CSV writer may not quote a lone "\r".
+    is_formula = _FORMULA.match(value) and not _NUMBER.fullmatch(value)
+    # The CSV writer may leave a lone "\r" unquoted, which would start a new row, but it always
+    # quotes "\n".
+    text = re.sub(r"\r\n?", "\n", value)
+    return "'" + text if is_formula else text
 
 
 def latex_text(text: str) -> str:
     """Escape LaTeX's special characters, prevent dash ligatures and typeset minus signs."""
     text = unicodedata.normalize("NFC", text)  # This joins letters with their accents.
     # LaTeX would join "--" into a dash, which an empty group after the first hyphen prevents.
+    # `translate` returns the LaTeX source of any other character, such as "\%" for "%".
     escaped = "".join(
         "-{}" if text.startswith("--", index) else _latex.translate(character)
         for index, character in enumerate(text)
     )
-    return re.sub(r"(?<![\w}-])-(?=\d)", "$-$", escaped)  # a hyphen that begins a number
+    return _MINUS_SIGN.sub("$-$", escaped)
 
 
 def plot_text(text: str) -> str:

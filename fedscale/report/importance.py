@@ -41,6 +41,7 @@ def importances(study: optuna.Study) -> Iterator[tuple[str, int, dict[str, float
     """
     trials = study.get_trials(states=[optuna.trial.TrialState.COMPLETE])
     yield "", len(trials), _estimate(study, trials)
+    # If the search also chooses the method, each trial has it as the hyperparameter "method".
     for method in dict.fromkeys(trial.params.get("method") for trial in trials):
         if method is not None:
             of_method = [trial for trial in trials if trial.params["method"] == method]
@@ -48,6 +49,7 @@ def importances(study: optuna.Study) -> Iterator[tuple[str, int, dict[str, float
 
 
 def _estimate(study: optuna.Study, trials: Sequence[optuna.trial.FrozenTrial]) -> dict[str, float]:
+    """Return the importance of each hyperparameter in `trials`, or {} if it cannot be estimated."""
     if len(trials) < MIN_TRIALS or len({trial.value for trial in trials}) == 1:
         return {}
     subset = optuna.create_study(direction=study.direction)
@@ -55,17 +57,26 @@ def _estimate(study: optuna.Study, trials: Sequence[optuna.trial.FrozenTrial]) -
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # Optuna warns about constant hyperparameters.
         fractions = optuna.importance.get_param_importances(subset, evaluator=evaluator())
-    if len({trial.params.get("method") for trial in trials}) == 1:
+    has_one_method = len({trial.params.get("method") for trial in trials}) == 1
+    if has_one_method:  # The choice of method then explains no variance.
         fractions.pop("method", None)
     return fractions
 
 
 def format_importances(study: optuna.Study, metric: str) -> list[str]:
-    """Format a study's hyperparameter importances as text, with one line per method."""
-    lines = [f"hyperparameter importance for {metric} (fANOVA, fraction of variance):"]
+    """Format a study's hyperparameter importances as a heading and one line per method.
+
+    The hyperparameters that all trials share get the line "all". The result is empty if there would
+    be only the heading.
+    """
+    lines = []
     for method, count, importance in importances(study):
-        fractions = ", ".join(f"{key} {value:.2f}" for key, value in importance.items())
-        if importance or method:
-            fallback = f"cannot be estimated from {count} trial{'s' if count != 1 else ''}"
-            lines.append(f"  {method or 'all'}: {fractions or fallback}")
-    return lines if len(lines) > 1 else []
+        if importance:
+            fractions = ", ".join(f"{key} {value:.2f}" for key, value in importance.items())
+            lines.append(f"  {method or 'all'}: {fractions}")
+        elif method:  # Without an estimate, only the line "all" is left out.
+            plural = "s" if count != 1 else ""
+            lines.append(f"  {method}: cannot be estimated from {count} trial{plural}")
+    if not lines:
+        return []
+    return [f"hyperparameter importance for {metric} (fANOVA, fraction of variance):", *lines]
