@@ -41,7 +41,7 @@ class FedALA(fs.Algorithm):
 
     def check_model(self, server: fs.Server) -> None:
         """Reject a model without an output layer."""
-        self.top(server.model)
+        self.top(server.model)  # `fs.output_layer` raises the error.
 
     def top(self, model: nn.Module) -> dict[str, Tensor]:
         """Return the trainable parameters of the top layers, by name."""
@@ -51,7 +51,8 @@ class FedALA(fs.Algorithm):
             if any(p.requires_grad for p in layer.parameters(recurse=False))
         ]
         head = fs.output_layer(model)
-        layers.sort(key=lambda layer: layer is head)  # A model may define its head first.
+        # A model may define its head first. This stable sort moves the head to the end.
+        layers.sort(key=lambda layer: layer is head)
         top_layers = layers[-self.layers :]
         chosen = {p for layer in top_layers for p in layer.parameters(recurse=False)}
         return {
@@ -62,7 +63,8 @@ class FedALA(fs.Algorithm):
 
     def client_update(self, client: fs.Client, message: dict[str, Any]) -> dict[str, Any]:
         """Train from the adaptively aggregated model, and keep its top layers."""
-        # Training and evaluation start from the same model, but only here is the new W kept.
+        # `eval_model` updates W in `client.state`. That change lasts when it is made here, but
+        # fedscale discards it when it calls `eval_model` for an evaluation.
         model = self.eval_model(client, message)
         client.train(model)
         client.state["local"] = self.top(model)
@@ -74,27 +76,33 @@ class FedALA(fs.Algorithm):
         state = client.state
         if "local" not in state:  # The client has not trained yet.
             return model
+        # The following dicts map the names of the top layers' parameters to tensors.
         local = state["local"]
-        received = self.top(model)
-        epochs = 1 if "W" in state else 50
+        received = self.top(model)  # `client.model` starts with the global weights.
+        is_first_time = "W" not in state
+        max_epochs = 50 if is_first_time else 1
         W = state.setdefault("W", {name: torch.ones_like(value) for name, value in local.items()})
 
         def aggregated() -> dict[str, Tensor]:
+            """Return local + W ⊙ (received − local), which is differentiable with respect to W."""
             return {name: local[name].lerp(received[name], W[name].requires_grad_()) for name in W}
 
+        # Learn W by projected gradient descent on a random subset of the client's samples.
         sample_size = math.ceil(self.sample_fraction * client.num_samples)
         sample = torch.randperm(client.num_samples)[:sample_size].tolist()
         previous_loss = math.inf
-        for _ in range(epochs):
+        for _ in range(max_epochs):
             epoch_loss = torch.zeros((), device=client.device)
             for x, y in client.loader(shuffle=False, indices=sample):
-                loss = client.loss(client.predict(model, x, aggregated()), y)
+                # `predict` runs the model with these tensors in place of its own top layers.
+                loss = client.loss(client.predict(model, x, weights=aggregated()), y)
                 grads = torch.autograd.grad(loss, list(W.values()), materialize_grads=True)
                 for name, grad in zip(W, grads, strict=True):
                     W[name] = (W[name].detach() - self.eta * grad).clamp(0, 1)
                 epoch_loss += loss.detach()
-            if epoch_loss.item() > 0.999 * previous_loss:
+            has_converged = epoch_loss.item() > 0.999 * previous_loss  # It fell by less than 0.1%.
+            if has_converged:
                 break
             previous_loss = epoch_loss.item()
-        model.load_state_dict(aggregated(), strict=False)
+        model.load_state_dict(aggregated(), strict=False)  # The lower layers stay global.
         return model

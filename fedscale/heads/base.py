@@ -1,8 +1,8 @@
 """Base class of classifier heads, and the default head trained by gradient descent.
 
-A head is a component (`Part`) in the configuration slot `head`, on top of the backbone, which
-computes the features. A `Payload` is a dict of tensors with a row per client. A `Step` is the plan
-of a round; with `describe`, clients compute feature statistics in that round.
+A head is the linear classifier on top of the backbone, which computes the features. Clients either
+train it, or send feature statistics from which it is computed in closed form. `head.name` selects
+the class, and its fields are the other `head.*` settings.
 """
 
 from __future__ import annotations
@@ -45,23 +45,25 @@ class Head(Part):
         A closed-form head on a frozen backbone without prompts needs no training, so the "local"
         and "optimizer" settings are unused.
         """
+        # The configuration is still being built, so `run` is a dict of its components by slot.
         backbone = run["backbone"]
         prompts = run["prompts"]
-        prompted = prompts.count and "prompts" not in backbone.unused_slots(run)
-        untrained = self.from_statistics and backbone.frozen and not prompted
-        return ("local", "optimizer") if untrained else ()
+        # Prompts are trainable input tokens, which only some backbones use.
+        trains_prompts = prompts.count and "prompts" not in backbone.unused_slots(run)
+        trains_nothing = self.from_statistics and backbone.frozen and not trains_prompts
+        return ("local", "optimizer") if trains_nothing else ()
 
     def check(self, run: RunSettings) -> None:
         """Reject backbones that do not provide frozen features when the head needs them."""
         if self.from_statistics and not run.backbone.frozen:
             compatible_settings = ["head.name=trained"]
-            if hasattr(run.backbone, "train"):
+            if hasattr(run.backbone, "train"):  # The setting `backbone.train` can freeze it.
                 compatible_settings.append("backbone.train=head")
             raise ValueError(
                 f"{self.as_setting}: this closed-form classifier needs a frozen backbone, not "
                 f"{run.backbone.display_name}; use {' or '.join(compatible_settings)}"
             )
-        # Only frozen transformers have prompt settings, even if they use no prompts.
+        # `run.prompts` is None unless the backbone is a frozen transformer.
         if self.normalise and run.prompts is None:
             raise ValueError(
                 "head.normalise=True: feature normalization needs a frozen transformer, not "
@@ -76,20 +78,23 @@ class Head(Part):
         return ("head.",) if self.from_statistics else ()
 
     def _downloads(self, step: Step, name: str) -> bool | None:
-        """Return whether a server sends clients the tensor `name`; None means if they upload it.
+        """Return whether a server sends clients the tensor `name`, for counting the traffic.
 
-        A server replaces the feature statistics by the classifier that it computes from them.
+        None leaves it to the default rule, by which clients download the tensors that they upload.
         """
         if name.startswith(STATS):
-            return False
-        return True if step.describe and name.startswith("head.") else None
+            return False  # The server uses the feature statistics, but does not send them back.
+        # `step` is the plan of a round, and `describe` says that clients send statistics in it.
+        if step.describe and name.startswith("head."):
+            return True  # The server sends the classifier that it has computed from them.
+        return None
 
     def feature_statistics(self, clients: Clients) -> Payload:
         """Return the feature statistics, e.g. Gram matrices, from which the head is computed.
 
         The tensors are named `sent.*` and have one row per client. The default returns none.
         """
-        return Payload()
+        return Payload()  # A `Payload` is a dict of tensors with one row per client.
 
     def measure(self, deployed: Payload, average: Payload) -> dict[str, float]:
         """Return metrics of the classifier heads for the per-round results table; none by default.

@@ -1,9 +1,11 @@
 """Turn a run's optimizer settings into a `torch.optim` optimizer for one client.
 
-`settings` is fedscale's own `Optimizer` component, which holds the `optimizer.*` settings and
-updates many clients at once. Its SGD, Adam and AdamW map to their `torch.optim` counterparts, and
-`_ComponentOptimizer` adapts any other. Such a component works on a `Payload`, a dict of tensors
-with one row per client.
+`parameter_groups` sorts the tensors to train into groups with learning rates, and `torch_optimizer`
+builds the optimizer for those groups.
+
+Throughout, `settings` is the run's `fs.Optimizer`, which holds the `optimizer.*` settings and has
+its own update rule for many clients at once. Its SGD, Adam and AdamW map to their `torch.optim`
+counterparts, and `_ComponentOptimizer` adapts any other.
 """
 
 from __future__ import annotations
@@ -34,26 +36,26 @@ def parameter_groups(
     Args:
         parameters: what a `torch.optim` optimizer accepts, or a dict of tensors.
         known: the names of the model's parameters, by `id`.
-        rates_of: returns the run's learning rates, given the last parts of parameter names.
+        rates_of: returns the run's learning rate for each of the given suffixes. A suffix is the
+            last part of a parameter's name, such as "weight" in "fc.weight".
         keep_frozen: whether to include frozen parameters, which the caller may unfreeze later.
     """
     given_groups = _listed(parameters)
     if not given_groups or not isinstance(given_groups[0], Mapping):
         given_groups = [{"params": given_groups}]  # Bare parameters form one group.
-    groups = []
+    groups: list[dict[str, Any]] = []
     names: dict[int, str] = {}
     has_trainable = False
     for group in given_groups:
         if not isinstance(group, Mapping) or "params" not in group:
             raise TypeError('a parameter group must be a dict, as in {"params": ..., "lr": 0.1}')
 
-        # First, check and name the group's tensors. A member is (suffix, tensor), where the suffix
-        # is the last part of the name. It selects the learning rate, so that prompts get their own
-        # rate also inside a module that wraps the model.
+        # First, check and name the group's tensors, and collect those to keep with their suffixes.
         members: list[tuple[str, Tensor]] = []
         in_earlier_groups = set(names)
         for item in _listed(group["params"]):
-            tensor = item[1] if isinstance(item, tuple) else item  # From `named_parameters`
+            # `named_parameters()` yields (name, tensor) pairs.
+            tensor = item[1] if isinstance(item, tuple) else item
             if not isinstance(tensor, Tensor):
                 raise TypeError(
                     f"a {type(tensor).__name__} cannot be trained; pass its parameters()"
@@ -62,16 +64,19 @@ def parameter_groups(
                 raise ValueError("a parameter is in two parameter groups; remove it from one")
             is_kept = tensor.requires_grad or (keep_frozen and type(tensor) is nn.Parameter)
             if is_kept and id(tensor) not in names:  # A repetition within the group is dropped.
-                name = known.get(id(tensor), str(len(names)))  # Other tensors are numbered.
+                # A tensor from outside the model is named by its number.
+                name = known.get(id(tensor), str(len(names)))
                 names[id(tensor)] = name
                 has_trainable |= tensor.requires_grad
-                members.append((name.rpartition(".")[2], tensor))
+                suffix = name.rpartition(".")[2]
+                members.append((suffix, tensor))
 
-        # Then, create one group per learning rate: the group's own, or else each of the rates that
-        # the run gives its members.
+        # Then, split the group into one group per learning rate, unless it has its own "lr". The
+        # run may give prompts another rate than other weights. Rates go by the suffix, so that this
+        # also works if a wrapping module has renamed "prompts" to "model.prompts".
         suffixes = list(dict.fromkeys(suffix for suffix, _ in members))
         rates = dict.fromkeys(suffixes, group["lr"]) if "lr" in group else rates_of(suffixes)
-        for lr in dict.fromkeys(rates.values()):
+        for lr in dict.fromkeys(rates.values()):  # Each distinct rate occurs once.
             tensors = [tensor for suffix, tensor in members if rates[suffix] == lr]
             groups.append({**group, "params": tensors, "lr": lr})
     if not has_trainable:
@@ -93,17 +98,23 @@ def torch_optimizer(
     clients: Callable[[], Clients],
     internal: bool,
 ) -> torch.optim.Optimizer:
-    """Return the run's optimizer for the result of `parameter_groups`.
+    """Return the run's optimizer for the given parameter groups.
 
-    An `internal` one is never seen by the user, so it need not be a real `torch.optim` optimizer.
-    `clients` returns the argument of a custom optimizer's `init`.
+    Args:
+        groups, names: the result of `parameter_groups`.
+        settings: the run's optimizer settings.
+        clients: returns the `clients` argument that a custom optimizer's `init` takes.
+        internal: whether only `client.train` uses the optimizer. The user's code then never sees
+            it, so it need not be a real `torch.optim` optimizer.
     """
     # These are the options, such as "weight_decay", that the user has set for single groups.
     group_options = sorted({key for group in groups for key in group} - {"params", "lr", "name"})
     options: dict[str, Any] = {"lr": groups[0]["lr"], "weight_decay": settings.weight_decay}
-    optimizer: torch.optim.Optimizer
+    # The types must match exactly, because a subclass of SGD or Adam may have another update rule.
     if internal and type(settings) is SGD and not group_options:
         return cast(torch.optim.Optimizer, _InternalSGD(groups, settings))
+
+    optimizer: torch.optim.Optimizer
     if type(settings) is SGD:
         optimizer = torch.optim.SGD(groups, momentum=settings.momentum, **options)
     elif type(settings) is Adam or type(settings) is AdamW:
@@ -128,8 +139,9 @@ def torch_optimizer(
 def _keep_scheduled_rates(optimizer: torch.optim.Optimizer) -> None:
     """Keep `load_state_dict` from restoring the learning rates of an earlier round.
 
-    A factor by which the user's code had changed a rate is restored. If the user halved the earlier
-    round's rate of 0.1, and this round's rate is 0.08, loading the state gives 0.04.
+    A hook may save an optimizer's state in one round and load it in the next. The loaded optimizer
+    gets this round's rate, times any factor by which the user's code had changed the earlier rate.
+    If the user halved a rate of 0.1 to 0.05, and this round's rate is 0.08, loading gives 0.04.
     """
     current_rates = [group["lr"] for group in optimizer.param_groups]
     for group in optimizer.param_groups:
@@ -140,6 +152,7 @@ def _keep_scheduled_rates(optimizer: torch.optim.Optimizer) -> None:
         for group, current in zip(loaded.param_groups, current_rates, strict=False):
             earlier = group.get(_SCHEDULED_RATE, group["lr"])
             if earlier != current:
+                # `group["lr"] / earlier` is the user's factor, which is unknown if `earlier` is 0.
                 group["lr"] = current * (group["lr"] / earlier) if earlier else current
             group[_SCHEDULED_RATE] = current
 
@@ -173,20 +186,23 @@ class _InternalSGD:
         _clip(self, settings)
         with torch.no_grad():
             for group in self.param_groups:
-                stepped = [tensor for tensor in group["params"] if tensor.grad is not None]
-                if not stepped:
+                parameters = [tensor for tensor in group["params"] if tensor.grad is not None]
+                if not parameters:
                     continue
-                # As lists, the tensors need only a few kernels on a GPU.
-                steps: Any = [parameter.grad for parameter in stepped]
+                # The update direction starts as the gradient, and then takes in weight decay and
+                # momentum. A `_foreach` operation handles a whole list with a few GPU kernels.
+                directions: Any = [parameter.grad for parameter in parameters]
                 if settings.weight_decay:
-                    steps = torch._foreach_add(steps, stepped, alpha=settings.weight_decay)
+                    directions = torch._foreach_add(
+                        directions, parameters, alpha=settings.weight_decay
+                    )
                 if settings.momentum:
-                    self._accumulate(stepped, steps)
-                    steps = [buffers[id(parameter)] for parameter in stepped]
-                torch._foreach_add_(stepped, steps, alpha=-group["lr"])
+                    self._accumulate(parameters, directions)
+                    directions = [buffers[id(parameter)] for parameter in parameters]
+                torch._foreach_add_(parameters, directions, alpha=-group["lr"])
 
     def _accumulate(self, parameters: list[Tensor], grads: Sequence[Tensor]) -> None:
-        """Add the gradients to the momentum, which starts as the first gradient."""
+        """Set each buffer to momentum · buffer + gradient, or at first to the gradient."""
         buffers = []
         added = []
         for parameter, grad in zip(parameters, grads, strict=True):
@@ -200,16 +216,17 @@ class _InternalSGD:
             torch._foreach_add_(buffers, added)
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the momentum buffers by the parameters' indices, as `torch.optim.SGD` does."""
         state = {}
-        if self._buffers:  # Plain SGD need not visit its parameters.
-            for place, parameter in enumerate(self._parameters):
+        if self._buffers:  # Without momentum, there are none.
+            for index, parameter in enumerate(self._parameters):
                 if id(parameter) in self._buffers:
-                    state[place] = {"momentum_buffer": self._buffers[id(parameter)]}
+                    state[index] = {"momentum_buffer": self._buffers[id(parameter)]}
         return {"state": state}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        for place, parameter in enumerate(self._parameters):
-            buffer = state["state"].get(place, {}).get("momentum_buffer")
+        for index, parameter in enumerate(self._parameters):
+            buffer = state["state"].get(index, {}).get("momentum_buffer")
             if buffer is not None:
                 self._buffers[id(parameter)] = buffer.to(parameter)
 
@@ -234,10 +251,12 @@ class _ComponentOptimizer(torch.optim.Optimizer):
         ]
         named = {self._names[id(parameter)]: parameter for parameter, _ in trained}
         rates = {self._names[id(parameter)]: lr for parameter, lr in trained}
-        # An `fs.Optimizer` works on tensors with one row per client. These are views with one row.
+        # An `fs.Optimizer` works on a `Payload`, a dict of tensors with one row per client. These
+        # are views with a single row, so changing them in place changes the parameters.
         params = Payload({name: value.detach()[None] for name, value in named.items()})
 
-        # SAM takes the gradient at `perturbed` parameters; other optimizers return None here.
+        # SAM moves the parameters to `perturbed`, recomputes the gradients there, and moves them
+        # back. For other optimizers, `perturb` returns None.
         perturbed = settings.perturb(params, _gradients(named))
         if perturbed is not None:
             if closure is None:
@@ -246,21 +265,24 @@ class _ComponentOptimizer(torch.optim.Optimizer):
                     "pass step() a function that recomputes the loss and its gradients"
                 )
             original = {name: value.clone() for name, value in params.items()}
-            # `write_back` copies the second payload of each pair into the first, in place.
+            # `write_back((target, source))` copies the tensors of `source` into those of `target`.
             write_back((params, perturbed))
             with torch.enable_grad():
                 closure()
             write_back((params, Payload(original)))
         _clip(self, settings)
 
-        # The state of all parameters is stored under the first one.
+        # `settings.init` returns one dict of state tensors ("moments") for all parameters, whereas
+        # PyTorch stores state per parameter. The whole dict is therefore stored under the first.
         first_parameter, _ = trained[0]
         state = self.state[first_parameter]
         if not state:
             state.update(settings.init(params, self._clients), step=0)
         state["step"] += 1
         moments = Payload({name: value for name, value in state.items() if name != "step"})
-        # `update` may replace the entries of these copies instead of changing them in place.
+
+        # A custom `update` may assign new tensors to its dicts instead of changing the tensors in
+        # place. It gets shallow copies of the dicts, from which any new tensors are copied back.
         new_params = Payload(params)
         new_moments = Payload(moments)
         # `decayed` adds the weight decay term to the gradients.

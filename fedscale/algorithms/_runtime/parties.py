@@ -1,18 +1,11 @@
 """The client and the server, as the hooks of an `Algorithm` see them.
 
-A hook is a method of the algorithm, such as `client_update`. The engine passes it a `Client` or a
-`Server`, whose common base is `Party`. A party builds its `model` and decodes its `state` only when
-the hook reads them, so `"model" in vars(party)` tells whether it has.
+A hook is a method of the algorithm, such as `client_update`. For each call, the engine builds a
+`Client` or a `Server`, whose common base is `Party`. An exchange is one pass of `broadcast`,
+`client_update` and `aggregate`, and a round may have several.
 
-The private methods serve three purposes: building optimizers (`Party._optimizer`), loading batches
-(`Client._samples`) and the training loop (`Client.train`). They use these terms:
-
-- An exchange is one pass of `broadcast`, `client_update` and `aggregate`. A round may have several.
-- `_step` is the engine's plan of the round, and `_step._position` the place within it. Its `batch`
-  numbers the mini-batches from 1 under `regime.mix_after=batch`, and is otherwise 0.
-- Conditions are the training settings that every method should follow, such as weight decay.
-  `_activity.effort.applied` records those that a hook has used, to warn about the others.
-- A live node is a gossip client that keeps its module between the exchanges of a round.
+A party gives the hook a model, a lasting `state`, optimizers and data loaders, all of which it
+builds on first use. It also records what the hook does, for the run's results and warnings.
 """
 
 from __future__ import annotations
@@ -50,7 +43,16 @@ from fedscale.tasks.base import as_targets
 from fedscale.updates._isolation import without_data
 
 Load = Callable[[np.ndarray], tuple[Any, Tensor]]
+"""A function that returns the batch `(x, y)` of the samples with the given indices."""
 
+_Groups = tuple[list[dict[str, Any]], dict[int, str], str]
+"""An optimizer's parameter groups, each tensor's name by its `id`, and a description.
+
+The description lists the tensors' names and shapes, and so identifies them in a later exchange.
+"""
+
+_ORDINARY_WEIGHT = ""
+"""A parameter name that selects the general learning rate, and not a special one as prompts do."""
 _BACK_IN_TRAINING_MODE = (
     "client.train() put BatchNorm or dropout layers back in training mode; to keep them in "
     "evaluation mode, call their eval() in the loss function"
@@ -62,9 +64,11 @@ class Setting:
     """What all clients and servers of a run share.
 
     Attributes:
+        run: the run's configuration.
+        models: builds the parties' modules. Its `factory` knows how to call them on a batch.
         public: the samples of `data.public`, or None.
         reserved: the result columns that `log` must not overwrite.
-        train: the training set, before any shift.
+        train: the training set, before any distribution shift is applied to the clients' samples.
         warnings: the run's warnings.
         context: the worker's `RunContext`, which has the clients' data.
         fixed: the names of the parameters that `initialize` has frozen.
@@ -82,12 +86,16 @@ class Setting:
 
     @cached_property
     def conditions(self) -> ConditionWatcher:
-        """Has the configuration that hooks see, and observes which settings they apply."""
+        """The watcher whose `config` is the copy of the configuration that hooks see.
+
+        Conditions are the training settings that every method should follow, such as weight decay.
+        The watcher notes which of them a hook reads, so that the run can warn about ignored ones.
+        """
         return ConditionWatcher(self.run)
 
     @cached_property
     def batches_per_round(self) -> int:
-        """The number of mini-batches after each of which clients mix, or 0 if they mix once."""
+        """The number of mini-batches per round under `regime.mix_after=batch`, and otherwise 0."""
         max_samples = int(self.context.client_stats["samples"].max(initial=0))
         return int(self.run.regime._batches_per_round(self.run, max_samples))
 
@@ -112,11 +120,12 @@ class Setting:
         return {}
 
     def require(self, feature: str) -> None:
-        """Raise a ValueError if the run cannot support a feature of the interface."""
-        if feature not in self._supported:
-            if text := features.obstacle(self.run, feature):
-                raise ValueError(text)
-            self._supported.add(feature)
+        """Raise a ValueError if the run cannot support a feature, such as `count_bytes`."""
+        if feature in self._supported:
+            return
+        if reason := features.obstacle(self.run, feature):
+            raise ValueError(reason)
+        self._supported.add(feature)
 
     @cached_property
     def _supported(self) -> set[str]:
@@ -132,12 +141,16 @@ class TrainResult(NamedTuple):
 
 
 class _PendingResult(TrainResult):
-    """A result whose loss is still on a GPU, for which only the code that reads it has to wait."""
+    """A `TrainResult` that stores its loss as a GPU tensor, and converts it when it is read.
+
+    The conversion waits for the GPU, so a hook that ignores the result saves that wait.
+    """
 
     __slots__ = ()
 
     def _fetched(self) -> TrainResult:
-        loss, steps = tuple.__iter__(self)  # The overrides below would call this method again.
+        # Unpacking `self` would call `__iter__` below, and thus this method again.
+        loss, steps = tuple.__iter__(self)
         return TrainResult(float(loss), int(steps))
 
     @property
@@ -186,6 +199,29 @@ class Update(dict[str, Any]):
         self.staleness = staleness
 
 
+class _Call(nn.Module):
+    """A module whose forward pass is `call(model, x)`.
+
+    `functional_call` can only call a module, but the run passes batches to a model through the
+    function `call`, which also handles models with several inputs.
+    """
+
+    def __init__(self, model: nn.Module, call: Callable[[nn.Module, Any], Any]) -> None:
+        super().__init__()
+        self.model = model
+        self.call = call
+
+    def forward(self, x: Any) -> Any:
+        return self.call(self.model, x)
+
+
+class _Round(NamedTuple):
+    """The only two attributes that `learning_rates` reads from its `clients` argument."""
+
+    run: RunSettings
+    step: Step
+
+
 class Party:
     """What a client and a server have in common.
 
@@ -206,19 +242,27 @@ class Party:
     config: Any
     _setting: Setting
     _step: Step
-    """The exchange in which the hook runs."""
+    """The engine's plan of the current exchange; it is not a gradient step.
+
+    `_step.train` is False during evaluation. `_step._position` is the exchange's place in the
+    round. Its `batch` numbers the mini-batches from 1 under `regime.mix_after=batch`, and is
+    otherwise 0.
+    """
     _activity: Activity
-    """What the hook has done besides returning a value."""
+    """The record of what the hook has done, such as its logs, which the engine reads afterwards."""
     _stored: np.ndarray
     """The encoded `state` from before the hook."""
     _weights: Callable[[], Mapping[str, Tensor]]
     """Returns the tensors that replace the run's initial weights in `model`."""
     _moments: Mapping[Any, Any] = MappingProxyType({})
     """The optimizers' states ("moments"), such as momentum, from an earlier round or exchange."""
+
+    # A live node is a gossip client that keeps its state and module on the device between the
+    # exchanges of a round. The engine sets the next two attributes only for such a node.
     _kept: values.KeptValue | None = None
-    """Holds the `state` of a live node; None for all other parties."""
+    """Holds the `state` of a live node."""
     _module: ReusedModule | None = None
-    """Holds the `model` of a live node, and resets it for each hook; None for all other parties."""
+    """Holds the `model` of a live node; `lend` resets it to given weights for each hook."""
 
     def __init__(
         self,
@@ -227,7 +271,8 @@ class Party:
         state: np.ndarray,
         weights: Callable[[], Mapping[str, Tensor]],
     ) -> None:
-        members = vars(self)  # `__setattr__` refuses these names.
+        # `__setattr__` below refuses these names, so this file sets attributes through `vars`.
+        members = vars(self)
         members.update(setting.members)
         members.update(round=step.round, exchange=step._position.exchange, _activity=Activity())
         members.update(_setting=setting, _step=step, _stored=state, _weights=weights)
@@ -261,20 +306,21 @@ class Party:
 
         It holds tensors, arrays, numbers and strings, also in lists and dicts.
         """
-        kept = self._kept
-        if kept is None:
-            kept = values.KeptValue(self._stored, self._setting.models.frozen, self.device)
-        state: dict[Any, Any] = kept.value()
+        holder = self._kept
+        if holder is None:  # A new `KeptValue` decodes the stored state onto the device.
+            holder = values.KeptValue(self._stored, self._setting.models.frozen, self.device)
+        state: dict[Any, Any] = holder.value()
         return state
 
     @property
     def lr(self) -> float:
         """The clients' learning rate in this round, after warm-up, decay and scheduling."""
+        # `applied` lists the settings that the hook has followed; the run warns about the others.
         self._activity.effort.applied.update((LEARNING_RATE, SCHEDULE))
         rates = self._setting.rates
         key = (self.round, self._step.cycle)
         if key not in rates:
-            rates[key] = self._rates([""])[""]  # The empty name stands for an ordinary weight.
+            rates[key] = self._rates([_ORDINARY_WEIGHT])[_ORDINARY_WEIGHT]
         return rates[key]
 
     @property
@@ -299,24 +345,30 @@ class Party:
         return seeds.component_stream(self.config.seed, "<shared>", self.step)
 
     def _rates(self, names: Sequence[str]) -> dict[str, float]:
-        """Return the current learning rate for each parameter name; "" is an ordinary weight."""
+        """Return the current learning rate for each parameter name."""
         run = self._setting.run
         clients: Any = _Round(run, self._step)
+        # `initialize` runs in round 0, and gets the rates of round 1.
         return learning_rates(run.local, names, max(1, self.round), clients)
 
     def _applied_rates(self, names: Sequence[str]) -> dict[str, float]:
-        """Return the rates of a parameter group that has none of its own, and record their use."""
+        """Return `_rates(names)`, and record that the hook follows the run's rate and schedule."""
         self._activity.effort.applied.update((LEARNING_RATE, SCHEDULE))
         return self._rates(names)
 
     def _is_earlier_rate(self, rate: float) -> bool:
         """Return whether `rate` is the learning rate of an earlier round, but not of this one."""
         run = self._setting.run
-        # Without a cycle in the step, `learning_rates` uses the round or cycle that it is given.
+        # The rate changes once per cycle if the protocol has cycles, and otherwise once per round.
+        current_period = self._step.cycle or self.round
+        # `learning_rates` would use the step's cycle instead of `period`, so that cycle is cleared.
         clients: Any = _Round(run, self._step.replace(cycle=0))
-        rounds = range(1, self._step.cycle or self.round)
-        earlier = (learning_rates(run.local, [""], round, clients)[""] for round in rounds)
-        return rate != self._rates([""])[""] and rate in earlier
+        earlier_rates = (
+            learning_rates(run.local, [_ORDINARY_WEIGHT], period, clients)[_ORDINARY_WEIGHT]
+            for period in range(1, current_period)
+        )
+        current_rate = self._rates([_ORDINARY_WEIGHT])[_ORDINARY_WEIGHT]
+        return rate != current_rate and rate in earlier_rates
 
     def loss(self, outputs: Any, y: Tensor) -> Tensor:
         """Return the task's mean loss, given a model's `outputs` and the targets `y`."""
@@ -335,13 +387,17 @@ class Party:
         factory = self._setting.models.factory
         if weights is None:
             return factory.logits(factory.call(model, x))
+        # `_Call` holds the model as its attribute `model`, so the names need that prefix.
         named = {f"model.{key}": value for key, value in weights.items()}
         return factory.logits(torch.func.functional_call(_Call(model, factory.call), named, (x,)))
 
     def new_model(self, **factory_arguments: Any) -> nn.Module:
         """Return a newly initialized model; `factory_arguments` go to the model's function."""
-        with self._activity.uncounted():  # This may run the model, which a client would not do.
+        # Building may run the model, and those operations must not count as simulated time.
+        with self._activity.uncounted():
             model = self._setting.models.factory.build(**factory_arguments)
+        # `is_watched` enables the checks for a user's mistakes, which run on only a few calls. In
+        # an evaluation, one of them compares the evaluated model with these untrained weights.
         if self._activity.is_watched and not self._step.train:
             self._activity.new_models.append(copy.deepcopy(model.state_dict()))
         return model
@@ -355,14 +411,15 @@ class Party:
         if not self.round:
             raise ValueError("initialize() belongs to no round; call log() in another hook")
         # Of the reserved columns, only "loss" may be logged, and only in `client_update`.
-        reserved = name in self._setting.reserved and not (name == "loss" and self._trains())
-        if not isinstance(name, str) or not name.isidentifier() or reserved:
+        is_taken = name in self._setting.reserved and not (name == "loss" and self._trains())
+        if not isinstance(name, str) or not name.isidentifier() or is_taken:
             raise ValueError(
                 f"the column name {name!r} is invalid or taken; use another Python identifier"
             )
         number = value.detach() if isinstance(value, Tensor) else np.asarray(value)
         if number.reshape(-1).shape != (1,):
             raise ValueError(f"log({name!r}) got the shape {tuple(number.shape)}; pass one number")
+        # `Activity.number` returns a float, but leaves a GPU tensor on the GPU to avoid a wait.
         self._activity.logs.setdefault(name, []).append(self._activity.number(number))
 
     def count_bytes(self, sent: float = 0, received: float = 0) -> None:
@@ -391,77 +448,94 @@ class Party:
         Args:
             parameters: tensors, or parameter groups with their own options, as in `torch.optim`.
         """
+        # `model` is a cached property, so `vars` has it only if the hook has already built it.
         return self._optimizer(parameters, vars(self).get("model"))
 
     def _parameter_groups(
         self, parameters: Iterable[Any] | None, model: nn.Module | None, internal: bool
-    ) -> tuple[list[dict[str, Any]], dict[int, str], str]:
-        """Return parameter groups, each tensor's name by `id`, and a text that identifies them.
+    ) -> _Groups:
+        """Sort the tensors to train into parameter groups with learning rates.
 
-        `parameters=None` stands for all parameters of `model`. `internal` marks the optimizer of
-        `train`. Only the other optimizers keep frozen parameters, which a hook may unfreeze later.
+        Args:
+            parameters: the tensors or groups to train; None stands for all parameters of `model`.
+            model: the module that gives the tensors their names, if there is one.
+            internal: whether the groups are for the optimizer of `train`. It leaves out frozen
+                parameters, whereas a hook's own optimizer keeps them in case they are unfrozen.
         """
         known = {}
         if model is not None:
             known = {id(parameter): name for name, parameter in model.named_parameters()}
         if parameters is None:
             parameters = () if model is None else model.parameters()
-        groups, names = parameter_groups(parameters, known, self._applied_rates, not internal)
+        groups, names = parameter_groups(
+            parameters, known, self._applied_rates, keep_frozen=not internal
+        )
         shapes = [tuple(tensor.shape) for group in groups for tensor in group["params"]]
         return groups, names, f"{[*names.values()]} {shapes}"
 
     def _cached_groups(
         self, parameters: Iterable[Any] | None, model: nn.Module | None, internal: bool
-    ) -> tuple[list[dict[str, Any]], dict[int, str], str]:
-        """Return `_parameter_groups`, which a live node computes once for its own parameters."""
-        # Only the module of a live node lasts long enough for a cache.
+    ) -> _Groups:
+        """Return the result of `_parameter_groups`, from a cache if possible.
+
+        Only the module of a live node lasts long enough for a cache, and only plain selections of
+        that module's trainable parameters are cached.
+        """
         if self._module is None or model is None or model is not self._module.module:
             return self._parameter_groups(parameters, model, internal)
-        own = trainable_parameters(model)  # by `id`
+        trainable = trainable_parameters(model)  # This dict maps each tensor's `id` to the tensor.
         if isinstance(parameters, GeneratorType):
             parameters = list(parameters)
         if parameters is None:
-            selection = None
-        elif isinstance(parameters, list) and all(id(item) in own for item in parameters):
-            selection = tuple(id(item) for item in parameters)
+            selected_ids = None
+        elif isinstance(parameters, list) and all(id(item) in trainable for item in parameters):
+            selected_ids = tuple(id(item) for item in parameters)
         else:  # Parameter groups and other tensors may change from call to call.
             return self._parameter_groups(parameters, model, internal)
 
         cache = self._module.parameter_groups
-        key = (internal, tuple(own), selection)
-        if key not in cache:  # The entry keeps the parameters, and therefore their IDs, alive.
-            cache[key] = own, self._parameter_groups(parameters, model, internal)
-        _, (groups, names, text) = cache[key]
+        # The key has the IDs of all trainable parameters, because a hook may freeze some of them.
+        key = (internal, tuple(trainable), selected_ids)
+        if key not in cache:
+            # Storing `trainable` keeps its tensors alive, so that no other tensor gets their IDs.
+            cache[key] = trainable, self._parameter_groups(parameters, model, internal)
+        _, (groups, names, description) = cache[key]
+        # An optimizer changes its groups in place, so it gets copies.
         copies = [{**group, "params": list(group["params"])} for group in groups]
-        return copies, names, text
+        return copies, names, description
 
     def _optimizer(
         self, parameters: Iterable[Any] | None, model: nn.Module | None, internal: bool = False
     ) -> torch.optim.Optimizer:
-        """Create the run's optimizer, with its state from earlier calls if that lasts.
+        """Create the run's optimizer, and load any state that it has from an earlier call.
 
-        An `internal` optimizer is that of `train`, which the user's code never sees.
+        The arguments are those of `_parameter_groups`.
         """
         groups, names, description = self._cached_groups(parameters, model, internal)
         optimizer = torch_optimizer(
             groups, names, self._setting.run.optimizer, self._view, internal
         )
-        # An optimizer's earlier state is stored under a key: the order in which the hook creates
-        # it. If a round has several exchanges, each may train other parameters, so the key is
-        # their description instead.
-        created = self._activity.optimizers
-        key: int | str = len(created)
-        if self._step._position.is_split:
+        # A hook may create several optimizers, so each needs a key under which its state is stored.
+        created = self._activity.optimizers  # The optimizers of this call so far, by key
+        key: int | str
+        has_several_exchanges = self._step._position.is_split
+        if has_several_exchanges:
+            # Each exchange may train other parameters, so the key describes the parameters.
             key = description
             while key in created:  # Another optimizer of this call has the same parameters.
                 key += "'"
-        if key in self._moments:  # The state of an earlier round or exchange lasts.
+        else:
+            key = len(created)  # The optimizers are numbered in the order of their creation.
+        if key in self._moments:
             optimizer.load_state_dict(optimizer.state_dict() | {"state": self._moments[key]})
         created[key] = optimizer
         return optimizer
 
     def _new_moments(self) -> dict[Any, Any]:
-        """Return the state of all optimizers by key, or {} if this call has not used any state."""
+        """Return the `_moments` for the next call, which the engine stores after the hook.
+
+        The result is {} if none of this call's optimizers has any state.
+        """
         new = {}
         for key, optimizer in self._activity.optimizers.items():
             if state := optimizer.state_dict()["state"]:
@@ -474,6 +548,7 @@ class Party:
         `Clients` is the engine's view of the data and models of a group of clients. A server gets
         the view of client 0.
         """
+        # The arguments are the clients' IDs, their model tensors (none here) and the step.
         clients: Clients = self._setting.context.view(np.zeros(1, int), Payload(), self._step)
         return without_data(clients) if self.config.privacy else clients
 
@@ -502,37 +577,11 @@ class Party:
             raise ValueError(
                 "the run has no public data; set data.public to a number of samples or a dataset"
             )
+        # The engine seeds NumPy's global generator for each hook call, so this is reproducible.
         rng = np.random.default_rng(np.random.randint(2**32)) if shuffle else None
         size = self.config.local.batch_size if batch_size is None else batch_size
+        # The loader calls `drawn` with the size of each batch that it yields.
         return Loader(samples.subset(indices), size, rng, drawn=self._activity.count_batch)
-
-
-def _layers_in_eval_mode(model: nn.Module) -> list[nn.Module]:
-    """Return the BatchNorm and dropout layers that were switched to evaluation mode one by one."""
-    layers = (child for parent in model.modules() if parent.training for child in parent.children())
-    kinds = "BatchNorm", "Dropout"
-    return [
-        layer for layer in layers if not layer.training and type(layer).__name__.startswith(kinds)
-    ]
-
-
-class _Call(nn.Module):
-    """Lets `functional_call` pass a batch to a model in the way that the run does."""
-
-    def __init__(self, model: nn.Module, call: Callable[[nn.Module, Any], Any]) -> None:
-        super().__init__()
-        self.model = model
-        self.call = call
-
-    def forward(self, x: Any) -> Any:
-        return self.call(self.model, x)
-
-
-class _Round(NamedTuple):
-    """Stands in for the `clients` of `learning_rates`, which reads only these two attributes."""
-
-    run: RunSettings
-    step: Step
 
 
 class Server(Party):
@@ -549,9 +598,11 @@ class Server(Party):
         {'rounds': 2}
     """
 
-    # The engine sets these: the default aggregation, and in gossip a factory of the node's client.
+    # The engine sets these two attributes.
     _aggregate: Callable[[Sequence[Update]], None] | None = None
+    """The default aggregation, which `Algorithm.aggregate` calls."""
     _node: Callable[[], Client] | None = None
+    """In gossip, the function that builds the node's own client."""
 
     @cached_property
     def client(self) -> Client:
@@ -563,6 +614,7 @@ class Server(Party):
         if self._node is None:
             raise ValueError("server.client does not exist before round 1; use it in another hook")
         client = self._node()
+        # Whatever the hook does through the client counts as part of the server's call.
         vars(client).update(_activity=self._activity, _moments=self._moments)
         return client
 
@@ -570,6 +622,15 @@ class Server(Party):
         """Return the size of the training set of the client `client_id`; 1 under privacy."""
         samples = int(self._setting.context.client_stats["samples"][client_id])
         return 1 if self.config.privacy else samples
+
+
+def _layers_in_eval_mode(model: nn.Module) -> list[nn.Module]:
+    """Return the BatchNorm and dropout layers in evaluation mode whose parent is training."""
+    layers = (child for parent in model.modules() if parent.training for child in parent.children())
+    kinds = "BatchNorm", "Dropout"
+    return [
+        layer for layer in layers if not layer.training and type(layer).__name__.startswith(kinds)
+    ]
 
 
 class Client(Party):
@@ -609,10 +670,14 @@ class Client(Party):
     ) -> None:
         super().__init__(setting, step, state, weights)
         sizes = setting.context.client_stats["samples"]
-        is_unseen = id >= len(sizes)  # Clients that are only evaluated come after the others.
+        # An unseen client is evaluated but never trains. Its ID follows those that `sizes` covers,
+        # so its size is the number of its rows in the dataset.
+        is_unseen = id >= len(sizes)
         size = len(setting.context._rows_of(id)) if is_unseen else int(sizes[id])
         vars(self).update(id=id, num_samples=size, _hook=hook)
         if self._has_one_batch:
+            # This configuration has `local.epochs=1` and `local.steps=0`, so that a hook's own loop
+            # over the epochs takes one step.
             vars(self)["config"] = setting.conditions.batch_config
 
     @property
@@ -635,7 +700,10 @@ class Client(Party):
 
     @cached_property
     def _own_view(self) -> Clients:
-        """A group that consists of this client, so that `rows[0]` lists its samples."""
+        """The engine's view of a group of clients that consists of only this client.
+
+        Its lists have one item per client, so `rows[0]` has this client's rows in the dataset.
+        """
         view = self._setting.context.view
         clients: Clients = view(np.array([self.id]), Payload(), self._step, uses_data=True)
         return clients
@@ -645,46 +713,57 @@ class Client(Party):
 
     @cached_property
     def _data(self) -> tuple[Any, Tensor, np.ndarray]:
-        """The worker's preprocessed inputs and labels, and this client's rows in them."""
+        """The worker's stored inputs and labels, and the indices of this client's samples in them.
+
+        The tensors may hold other clients' samples too.
+        """
         if cached := self._setting.context._cached_samples(self.id):
             return cached
-        stored = self._own_view.data.stored
+        stored = self._own_view.data.stored  # Without a cache, the view loads the samples.
         return stored.inputs, stored.labels, stored.rows[0]
 
     def _trains(self) -> bool:
         return self._hook == "client_update"
 
     def _model_from(self, message: Any) -> nn.Module:
-        """Return `model`, with the tensors that a subclass has replaced in `message["model"]`."""
+        """Return `model`, with the weights in `message["model"]`, for the default hooks.
+
+        `model` already has the weights that the engine delivered. A subclass may have replaced some
+        tensors in the message before it called `super()`, and only those need to be loaded.
+        """
         given = message.get("model", {}) if isinstance(message, Mapping) else {}
         replaced = {
             key: tensor for key, tensor in given.items() if tensor is not self._delivered.get(key)
         }
-        if replaced:
-            models = self._setting.models
-            received = self._weights()
-            replaced = models.checked(replaced, 'message["model"]', received)
-            # Only the tensors that differ from the received ones and are not frozen are loaded.
-            same = {
-                key
-                for key, tensor in replaced.items()
-                if key in received and received[key].equal(tensor.to(received[key]))
-            }
-            skipped = same | models.frozen.keys()
-            changed = {key: replaced[key] for key in replaced.keys() - skipped}
-            self.model.load_state_dict(changed, strict=False)
+        if not replaced:
+            return self.model
+        models = self._setting.models
+        received = self._weights()
+        # `checked` raises an error for an unknown key or a wrong shape, and returns the tensors.
+        replaced = models.checked(replaced, 'message["model"]', received)
+        # Only the tensors that differ from the received ones and are not frozen are loaded.
+        same = {
+            key
+            for key, tensor in replaced.items()
+            if key in received and received[key].equal(tensor.to(received[key]))
+        }
+        skipped = same | models.frozen.keys()
+        changed = {key: replaced[key] for key in replaced.keys() - skipped}
+        self.model.load_state_dict(changed, strict=False)
         return self.model
 
     @cached_property
     def label_counts(self) -> Tensor:
         """The number of the client's training samples in each class, on the device."""
-        data = self._own_view.dataset
-        labels = data.train.labels[self._own_view.rows[0]]
-        has_class_labels = data.train.targets is None and self._own_view.data.labels.ndim == 1
-        if has_class_labels:
-            # These are the labels that training sees, which an attack may have flipped.
-            labels = self._own_view.data.labels[self._own_view.data.rows[0].tolist()].cpu().numpy()
-        return torch.from_numpy(np.bincount(labels, minlength=data.num_classes)).to(self.device)
+        view = self._own_view
+        dataset = view.dataset
+        # The default is the labels in the dataset. If the targets of training are class labels,
+        # those in `view.data` are counted instead, because an attack may have flipped them.
+        labels = dataset.train.labels[view.rows[0]]
+        trains_on_classes = dataset.train.targets is None and view.data.labels.ndim == 1
+        if trains_on_classes:
+            labels = view.data.labels[view.data.rows[0].tolist()].cpu().numpy()
+        return torch.from_numpy(np.bincount(labels, minlength=dataset.num_classes)).to(self.device)
 
     @cached_property
     def dataset(self) -> Samples:
@@ -697,11 +776,12 @@ class Client(Party):
         return self._new_load(augment=True)
 
     def _new_load(self, augment: bool) -> Load:
-        """Return a function from positions among the client's stored samples to their batch."""
+        """Return a function that loads a batch, given indices from 0 to `num_samples` − 1."""
         setting = self._setting
         local = setting.run.local
         device = self.device
-        activity = self._activity  # A reference to the client would keep its tensors alive.
+        # `batch` below must not refer to `self`, which would keep the client's tensors alive.
+        activity = self._activity
         inputs, labels, rows = self._data
         load_augmented = None
         if augment and (local.random_crop or local.random_flip):
@@ -712,14 +792,16 @@ class Client(Party):
                 stored, np.zeros(1, bool), local, iter([self._rng]), self._own_view
             )
 
-        def batch(positions: np.ndarray) -> tuple[Any, Tensor]:
-            chosen = rows[positions]
+        def batch(indices: np.ndarray) -> tuple[Any, Tensor]:
+            chosen = rows[indices]  # These index `inputs` and `labels`.
             if load_augmented:
+                # The second argument has the batch size of each client, of which there is one.
                 x, y = load_augmented(chosen, [len(chosen)])
                 activity.effort.applied.update(("local.random_crop", "local.random_flip"))
             else:
                 x = load_rows(inputs, chosen)
                 y = load_rows(labels, chosen)
+            # `factory.inputs` turns the stored samples into the inputs that the model takes.
             return setting.models.factory.inputs(x), as_targets(y.to(device))
 
         return batch
@@ -732,22 +814,25 @@ class Client(Party):
         load = self._load if augment else self._new_load(augment=False)
         is_augmented = augment and (local.random_crop or local.random_flip)
         dataset_rows = setting.context._rows_of(self.id)
-        # `arrange` gives the order in which the dataset lists the stored samples.
+        # `arrange` returns the order of the samples. It shuffles them if they are stored by class.
         arrange = partial(sample_order, self.config, setting.train, dataset_rows, self.id)
-        # Preprocessing that is neither random nor lazy is the same for any number of samples, so a
-        # loader may start by loading `at_once` samples, as many as fit into FIRST_BLOCK_BYTES.
-        is_plain = isinstance(inputs, Tensor) and not is_augmented and len(inputs) > 0
-        at_once = FIRST_BLOCK_BYTES * len(inputs) // max(1, inputs.nbytes) if is_plain else 0
-        return Samples(len(rows), load, arrange, self._activity.count, at_once)
+        # A loader is faster if it loads several batches at once. It may do so from the start if the
+        # samples are in a tensor and are not augmented. `at_once` is then the number of samples
+        # that fit into FIRST_BLOCK_BYTES, where one sample takes `nbytes / len(inputs)` bytes.
+        can_load_ahead = isinstance(inputs, Tensor) and not is_augmented and len(inputs) > 0
+        at_once = FIRST_BLOCK_BYTES * len(inputs) // max(1, inputs.nbytes) if can_load_ahead else 0
+        return Samples(len(rows), load, arrange, drawn=self._activity.count, at_once=at_once)
 
     @cached_property
     def _rng(self) -> np.random.Generator:
         """The generator that shuffles and augments batches; each hook has its own stream."""
-        round = self._step.seed_round
-        run = self.config
-        if self._step.train and not self._trains():  # Another hook, such as a node's `aggregate`
-            return seeds.component_stream(run.seed, f"<{self._hook} batches>", round, self.id)
-        return seeds.stream(run.seed, "batches" if self._trains() else "evaluation", round, self.id)
+        round = self._step.seed_round  # This number also differs between the exchanges of a round.
+        seed = self.config.seed
+        if self._trains():
+            return seeds.stream(seed, "batches", round, self.id)
+        if self._step.train:  # Another hook runs during training, such as a node's `aggregate`.
+            return seeds.component_stream(seed, f"<{self._hook} batches>", round, self.id)
+        return seeds.stream(seed, "evaluation", round, self.id)
 
     def loader(
         self,
@@ -773,90 +858,101 @@ class Client(Party):
         size = self.config.local.batch_size if batch_size is None else batch_size
         drawn = self._activity.count_batch
         if self._has_one_batch and shuffle and batch_size is None and indices is None:
+            # This loader's dataset consists of the current mini-batch, which needs no shuffling.
             rows = self._current_rows()
             load = self._load if augment else self._new_load(augment=False)
             batch = Samples(len(rows), lambda chosen: load(rows[chosen]))
-            return Loader(batch, size, None, drop_last, drawn)
+            return Loader(batch, size, rng=None, drop_last=drop_last, drawn=drawn)
         samples = self.dataset if augment else self._samples(augment=False)
         samples = samples.subset(indices)
         rng = self._rng if shuffle else None
         return Loader(samples, size, rng, drop_last, drawn)
 
     def _current_rows(self) -> np.ndarray:
-        """Return the positions of the mini-batch after which the clients mix next."""
-        orders = self._setting.context._batch_orders
-        vars(self)["_has_drawn_batch"] = True  # A hook that ignores it may get a warning.
+        """Return the indices of the current mini-batch's samples under `regime.mix_after=batch`."""
+        orders = self._setting.context._batch_orders  # This caches each client's shuffled epoch.
+        # The engine reads this flag to warn about a hook that ignores the current mini-batch.
+        vars(self)["_has_drawn_batch"] = True
         return current_batch(self.config, self._step, self.id, self.num_samples, orders)
 
     def _repeat_current_batch(self, count: int) -> Iterator[tuple[Any, Tensor]]:
         """Yield the current mini-batch `count` times, or never if it is empty."""
         rows = self._current_rows()
-        for _ in range(count if len(rows) else 0):
+        if not len(rows):
+            return
+        for _ in range(count):
             self._activity.count_batch(len(rows))
             yield self._load(rows)
 
     def _left_out(
         self, loss: Tensor, model: nn.Module, trained: list[Tensor]
     ) -> list[tuple[Tensor, int]]:
-        """Return the parameters of `loss` that belong neither to a model nor to `trained`.
+        """Return the parameters in a custom `loss` that the user may have forgotten to train.
 
-        The user may have forgotten to train them. Each comes with its version counter, from which
-        a later check sees whether the hook has updated it in place.
+        They belong neither to `trained`, nor to `model`, nor to the client's own model. Each comes
+        with its version counter, from which a later check sees whether the hook has updated it.
         """
-        own = list(vars(self).get("model", model).parameters())
+        own = list(vars(self).get("model", model).parameters())  # `self.model` may not be built.
         known = {id(parameter) for parameter in (*trained, *own, *model.parameters())}
+        # `leaves_of` yields the leaf tensors of the loss's autograd graph.
         leaves = (leaf for leaf in leaves_of([loss]) if isinstance(leaf, nn.Parameter))
         others = [leaf for leaf in leaves if id(leaf) not in known]
-        # Parameters with the model's shapes belong to a copy of it, which serves as a teacher.
+        # A loss may use a copy of the model as a teacher, which is not meant to be trained. Such a
+        # copy is recognized by the shape of the model's first trainable parameter.
         shapes = [parameter.shape for parameter in own if parameter.requires_grad]
-        if shapes and any(parameter.shape == shapes[0] for parameter in others):
+        uses_model_copy = shapes and any(parameter.shape == shapes[0] for parameter in others)
+        if uses_model_copy:
             others = [parameter for parameter in others if parameter.shape not in shapes]
         return [(parameter, parameter._version) for parameter in others]
 
     def _shortcut(
         self, model: nn.Module, trained: list[Tensor], epochs: int | None
     ) -> tuple[nn.Module, Loader] | None:
-        """Return a model's last layers and a loader of their cached inputs, or else None.
+        """Return a model's last layers and a loader of their inputs, to train only those layers.
 
         If the first layers are not trained, their outputs are the same in every epoch, and are
-        computed once. This needs several whole epochs without random augmentation.
+        computed once. This needs several whole epochs without random augmentation. The result is
+        None if the whole model must run instead.
         """
         run = self._setting.run
         local = self.config.local
-        is_repeated = (local.epochs if epochs is None else epochs) > 1 and self.num_samples
-        is_limited = local.steps or self._step.step_limits or self._step._position.batch
-        is_random = run.local.random_crop or run.local.random_flip
-        if not run.fast_paths or not is_repeated or is_limited or is_random:
+        num_epochs = local.epochs if epochs is None else epochs
+        repeats_samples = num_epochs > 1 and self.num_samples
+        has_step_limit = local.steps or self._step.step_limits or self._step._position.batch
+        is_augmented = run.local.random_crop or run.local.random_flip
+        if not run.fast_paths or not repeats_samples or has_step_limit or is_augmented:
             return None
         if run.devices:  # Simulated time counts the operations of the method as it is written.
             return None
         split = split_off_fixed_layers(model, trained, self.dataset, local.batch_size)
         if split is None:
             return None
-        last_layers, features = split
+        last_layers, cached_inputs = split
         drawn = self._activity.count_batch
-        return last_layers, Loader(features, local.batch_size, self._rng, drawn=drawn)
+        return last_layers, Loader(cached_inputs, local.batch_size, self._rng, drawn=drawn)
 
     def _batches(self, loader: Iterable[Any] | None, epochs: int | None) -> Iterator[Any]:
         """Return the batches of all epochs of `train`, up to the run's limits on its steps."""
         local = self.config.local
         limits = [local.steps]  # A limit of 0 means that there is none.
-        if self._step.step_limits:  # A late client may stop early.
+        if self._step.step_limits:  # The protocol may limit single clients, such as slow ones.
             limits.extend(self._step.step_limits.at([self.id]))
         max_steps = min((int(limit) for limit in limits if int(limit)), default=None)
 
         # If clients mix after every mini-batch, an epoch is by default one step on that mini-batch.
         # This also holds for a node that trains in `aggregate`.
-        if self._step._position.batch:
+        mixes_every_batch = self._step._position.batch > 0
+        if mixes_every_batch:
             epochs = 1 if epochs is None else epochs
             if loader is None:
                 count = epochs if max_steps is None else min(epochs, max_steps)
                 return self._repeat_current_batch(count)
         if loader is None:
             loader = self.loader()
-        elif isinstance(loader, Iterator):  # It would end after one epoch.
+        elif isinstance(loader, Iterator):  # An iterator would be exhausted after one epoch.
             loader = list(loader)
-        batches = chain(*repeat(loader, local.epochs if epochs is None else epochs))
+        num_epochs = local.epochs if epochs is None else epochs
+        batches = chain(*repeat(loader, num_epochs))
         return islice(batches, max_steps)
 
     def train(
@@ -883,25 +979,29 @@ class Client(Party):
         optimizer = self._optimizer(parameters, model, internal=True)
         trained = [tensor for group in optimizer.param_groups for tensor in group["params"]]
         uses_defaults = loss is None and loader is None
-        layers = model
+        module_to_run = model  # The shortcut replaces it by the model's last layers.
         if uses_defaults and (shortcut := self._shortcut(model, trained, epochs)):
-            layers, loader = shortcut
-        # `is_watched` enables the checks for a user's mistakes, for one client per round.
+            module_to_run, loader = shortcut
+        # A hook may have put single layers in evaluation mode, which `set_mode` undoes. A watched
+        # call notes those layers, and warns if they are still in training mode at the end.
         eval_mode_layers = _layers_in_eval_mode(model) if activity.is_watched else []
         set_mode(model, training=True)
 
         steps_before = activity.steps
-        # The meter observes how many samples each backward pass has. With the task's loss and the
-        # client's loader, that is the batch size, which `_take_steps` counts more cheaply.
+        # The run reports how many samples each method backpropagates. With a custom loss or loader,
+        # the meter finds that out by watching autograd. With the defaults, it is simply the batch
+        # size, so the meter's watching is turned off and `_take_steps` reports the sizes to it.
         previous_meter = backward.use_meter(None if uses_defaults else activity.meter)
         try:
             batches = self._batches(loader, epochs)
             losses = self._take_steps(
-                layers, loss, optimizer, trained, batches, counts_passes=uses_defaults
+                module_to_run, loss, optimizer, trained, batches, counts_passes=uses_defaults
             )
         finally:
             backward.use_meter(previous_meter)
-            activity.meter.unclaimed = 0  # A later backward pass must not count the last batch.
+            # `unclaimed` is the size of the last loaded batch, which the meter would otherwise
+            # attribute to a later backward pass of the hook.
+            activity.meter.unclaimed = 0
 
         # Record the steps, trained weights and loss for the run's results and warnings.
         activity.steps = steps_before + len(losses)
@@ -910,10 +1010,12 @@ class Client(Party):
             self._setting.warnings.add(_BACK_IN_TRAINING_MODE)
         if not losses:
             return TrainResult(float("nan"), 0)
+        # This marks the optimizer settings that the steps have followed, such as weight decay.
         activity.record_step(self._setting.conditions.active, optimizer)
+        # The meter keeps the largest number of weights that `count_weights` is given. If only some
+        # `parameters` are trained, the whole model counts too, as it would in a hand-written loop
+        # that computes all gradients but applies only some.
         activity.meter.count_weights(sum([tensor.numel() for tensor in trained]))
-        # The largest count is kept. Training only some parameters counts as the whole model, like a
-        # hand-written loop that computes all gradients but applies some.
         if parameters is not None:
             trainable = trainable_parameters(model).values()
             activity.meter.count_weights(sum(parameter.numel() for parameter in trainable))
@@ -946,17 +1048,19 @@ class Client(Party):
             value = loss(model, x, y) if loss else factory.loss(factory.call(model, x), y)
             if not isinstance(value, Tensor) or value.numel() != 1:
                 raise TypeError("the loss function must return a scalar tensor; use .mean()")
-            if loss and not losses and activity.is_watched:  # Check a custom loss's first batch.
+            is_first_batch = not losses
+            if loss and is_first_batch and activity.is_watched:
                 activity.left_out += self._left_out(value, model, trained)
             value.backward(inputs=trained)
             if counts_passes:
                 activity.meter.count_samples(y.shape[0])
             return value.detach()
 
-        closure = (gradients,) if self._setting.perturbs else ()  # SAM needs a second pass.
+        # SAM computes the gradients a second time, so its `step` gets `gradients` as a closure.
+        step_arguments = (gradients,) if self._setting.perturbs else ()
         with torch.enable_grad():
             for x, y in batches:  # noqa: B007
                 losses.append(gradients())
-                optimizer.step(*closure)
+                optimizer.step(*step_arguments)
         optimizer.zero_grad()
         return losses

@@ -1,14 +1,11 @@
 """Let an `Algorithm` choose the clients or neighbours of an exchange with its `select` hook.
 
 An exchange is one pass of training, sending and aggregating, and a `Step` is its plan: the active
-clients (`cohort`) and the mixing weights. These are a sparse matrix with one row per receiver
-(`mixing.matrix`), or a single row that all receivers share (`mixing.row`). The choice becomes a new
-`Step`, so training, bytes and simulated time follow from it.
+clients and the mixing weights. The choice becomes a new `Step`, so training, bytes and simulated
+time follow from it.
 
-`selected_step` runs in the orchestrator, and the functions that take a `worker` run on the workers.
-`workers.layout` has the range of client IDs that each worker stores. `pool.call` starts a function
-on the worker with a given index and returns a future for each of its results, and `pool.get` waits
-for one. Each call's report, which has its logs, is appended to `reports`.
+`selected_step` and its two helpers run in the orchestrator, the process that coordinates the run.
+They start the functions that take a `worker` on the workers, which store the clients' state.
 """
 
 from __future__ import annotations
@@ -34,14 +31,19 @@ RECENT_REPORTS = 8
 
 
 def selected_step(workers: Workers, step: Step, reports: list[Future]) -> Step:
-    """Return the plan of an exchange after the algorithm's choice, for which this call waits."""
+    """Wait for the algorithm's choice, and return the plan of the exchange that follows from it.
+
+    `reports` has a future for the report of each earlier call on a worker. A report holds the
+    call's logs. The calls that this function starts append theirs.
+    """
     algorithm = workers.run.algorithm
     has_select_hook = algorithm is not None and algorithm._selects
     if not (has_select_hook and step.train):
         return step
-    # If an earlier call has failed, waiting for its report raises that error. Otherwise, `select`
-    # could fail first, with an error that only follows from it.
-    for report in reports[-RECENT_REPORTS * len(workers.layout) :]:
+    # `pool.get` waits for a future, and raises the error of a failed call. Waiting here reports an
+    # earlier failure itself, instead of an error in `select` that only follows from it.
+    num_workers = len(workers.layout)
+    for report in reports[-RECENT_REPORTS * num_workers :]:
         workers.pool.get(report)
     if workers.run.regime.server:
         return _with_chosen_clients(workers, step, reports)
@@ -53,22 +55,28 @@ def _with_chosen_neighbours(workers: Workers, step: Step, reports: list[Future])
     from scipy.sparse import csr_array, diags_array
 
     pool = workers.pool
+    # The weights are either a sparse `matrix` with one row per receiver and one column per sender,
+    # or a single `row` that all receivers share, which is expanded here.
     matrix = step.mixing.matrix if step.mixing.row is None else csr_array(step.mixing.toarray())
-    kept_links = []
-    for index, ids in enumerate(workers.layout):
+    masks = []
+    # `layout` has the range of client IDs that each worker stores.
+    for worker_index, ids in enumerate(workers.layout):
         rows = matrix[ids.start : ids.stop]
-        kept, report = pool.call(index, choose_neighbours, step, rows, returns=2)
-        kept_links.append(kept)
+        # `pool.call` starts the function on that worker, and returns a future for each result.
+        mask, report = pool.call(worker_index, choose_neighbours, step, rows, returns=2)
+        masks.append(mask)
         reports.append(report)
 
-    # The workers' masks have one element per stored weight, in the order of `matrix.data`.
-    matrix = matrix.copy()
-    matrix.data *= np.concatenate([pool.get(kept) for kept in kept_links])
-    has_no_weights = matrix.sum(axis=1) == 0
-    matrix = matrix + diags_array(has_no_weights.astype(float))  # Such a node keeps its model.
-    weights = Mixing.of(diags_array(1 / matrix.sum(axis=1)) @ matrix)
-    # `_position.graph` keeps the weights before the choice, so that nodes know all neighbours.
-    return step.replace(weights=weights, _position=step._position._replace(graph=step.mixing))
+    # Together, the masks have one element per stored weight, in the order of `matrix.data`.
+    kept = matrix.copy()
+    kept.data *= np.concatenate([pool.get(mask) for mask in masks])
+    # A node whose row is now zero gets the weight 1 for itself, so that it keeps its model.
+    has_no_weights = kept.sum(axis=1) == 0
+    kept = kept + diags_array(has_no_weights.astype(float))
+    weights = Mixing.of(diags_array(1 / kept.sum(axis=1)) @ kept)  # Each row sums to 1 again.
+    # `client.neighbours` reads `_position.graph`, so it still lists the links before the choice.
+    position = step._position._replace(graph=step.mixing)
+    return step.replace(weights=weights, _position=position)
 
 
 def _with_chosen_clients(workers: Workers, step: Step, reports: list[Future]) -> Step:
@@ -78,14 +86,15 @@ def _with_chosen_clients(workers: Workers, step: Step, reports: list[Future]) ->
     # `select` ran on worker 0 and may have changed the server's state, which every worker needs.
     reports += [report, *workers.call_all(share, server_state)]
 
-    assert step.mixing.row is not None
-    # `SparseVector(size, ids, values)` has one element per client, which is 0 except at `ids`.
-    population = step.cohort.size
+    assert step.mixing.row is not None  # With a server, all clients share one row of weights.
     weights = step.mixing.row.at(ids)
+    # A `SparseVector(size, ids, values)` has one element per client, which is 0 except at `ids`.
+    # `step.cohort` is such a vector, and marks the active clients.
+    num_clients = step.cohort.size
     return step.replace(
-        weights=Mixing(row=SparseVector(population, ids, weights / weights.sum())),
-        active=SparseVector(population, ids, np.ones(len(ids), bool)),
-        messages=SparseVector(population, ids, np.ones(len(ids), np.int64)),
+        weights=Mixing(row=SparseVector(num_clients, ids, weights / weights.sum())),
+        active=SparseVector(num_clients, ids, np.ones(len(ids), bool)),
+        messages=SparseVector(num_clients, ids, np.ones(len(ids), np.int64)),  # one upload each
     )
 
 
@@ -94,29 +103,32 @@ def _call_select(
 ) -> tuple[np.ndarray, Block]:
     """Call `select` on the candidates with samples; return its choice and the state it changed.
 
-    The hook takes a `Server`. In gossip, each node has its own, and `id` is the node. For a central
-    server, `id` is 0. A `Block` maps the names of state arrays to their values.
+    In gossip, every node acts as the server of its neighbours, and `id` is the node that chooses.
+    For a central server, `id` is 0. The changed state is a `Block`, a dict of arrays by name.
     """
-    runner = worker.algorithm
+    runner = worker.algorithm  # The runner calls the algorithm's hooks on this worker.
     assert runner is not None
     has_samples = worker.context.client_stats["samples"][candidates] > 0
     candidates = candidates[has_samples]
     if not len(candidates):
         return candidates, {}
-    # During some rounds, the nodes are loaded: their state stays on the device, where the hook
-    # changes it directly, so there is nothing to write back to `worker.state`.
-    live = worker.nodes
-    if live is not None and live.nodes:
-        return live.select(step, id, candidates.tolist(), report), {}
+    # A worker may keep its nodes' state on the device between the exchanges of a round. The hook
+    # then changes that state directly, so there is nothing to write back to `worker.state`.
+    on_device = worker.nodes
+    if on_device is not None and on_device.nodes:
+        return on_device.select(step, id, candidates.tolist(), report), {}
 
-    block = worker.state.read(np.array([id]))
-    server = runner.server(step, block, "select", id)
+    stored_state = worker.state.read(np.array([id]))
+    server = runner.server(step, stored_state, hook="select", node=id)  # The hook's `fs.Server`
     with runner.counting_operations(server):  # The operations may count as simulated time.
+        # `choice` calls `select`, and checks and sorts the IDs that it returns.
         chosen = runner.hooks.choice(server, id, candidates.tolist())
-    if runner.hooks.changed_model("select", server, block):
+    # `select` may read the model, but must not change it.
+    if runner.hooks.changed_model("select", server, before=stored_state):
         from fedscale.algorithms._runtime import advice  # This imports torch.
 
         raise runner.hooks.error("select", advice.CHANGED_IN_SELECT)
+    # `finish` adds the hook's logs to `report`, and returns the state that the hook has changed.
     changed_state = runner.finish("select", server, id, report)
     return chosen, changed_state
 
@@ -124,6 +136,7 @@ def _call_select(
 def choose_clients(worker: ClientWorker, step: Step) -> tuple[np.ndarray, Block, StageReport]:
     """Return the clients that a central server chooses, its changed state, and its logs."""
     report = StageReport()
+    # `error_context` adds the round and the clients to the message of any error.
     with error_context(f"round {step.round}", step.cohort.ids):
         chosen, state = _call_select(worker, step, 0, step.cohort.ids, report)
     return chosen, state, report
@@ -137,19 +150,27 @@ def share(worker: ClientWorker, block: Block) -> None:
 def choose_neighbours(
     worker: ClientWorker, step: Step, rows: csr_array
 ) -> tuple[np.ndarray, StageReport]:
-    """Return which weights in a worker's `rows` of the mixing matrix remain, and the logs."""
+    """Let each of a worker's nodes choose whom it receives from; return a mask and the logs.
+
+    `rows` has the nodes' rows of the mixing matrix. The mask has one element per weight in
+    `rows.data`, and is True for the chosen senders and for a node's own weight.
+    """
     assert worker.algorithm is not None
     report = StageReport()
     kept = np.ones(len(rows.data), bool)
+    # A session restores the global random generators once at its end, not after every hook call.
     with worker.algorithm.hooks.session():
         for row, node_id in enumerate(worker.context.clients):
             if not worker.context.client_stats["samples"][node_id]:
                 continue  # A node without samples cannot judge its neighbours.
-            links = slice(rows.indptr[row], rows.indptr[row + 1])  # The row's part of `rows.data`
+            # In CSR format, this slice selects the row's weights in `rows.data`, and their column
+            # numbers in `rows.indices`.
+            links = slice(rows.indptr[row], rows.indptr[row + 1])
             senders = rows.indices[links]
             is_self = senders == node_id
             with error_context(f"round {step.round}", [node_id]):
                 chosen, state = _call_select(worker, step, node_id, senders[~is_self], report)
+            # `as_rows` labels each array with the node's ID, so that only its state is replaced.
             worker.state.write(as_rows(state, np.array([node_id])))
             kept[links] = np.isin(senders, chosen) | is_self
     return kept, report

@@ -1,8 +1,11 @@
 """Run several clients' convolutional networks on a CPU as one network with grouped convolutions.
 
-vmap also turns each client into a group, but in the channels-first layout, and it pools the clients
-as separate images. The rules here keep the clients' channels side by side in the channels-last
-layout. Layers of a few channels then fill the CPU's vector registers.
+The clients' channels are placed side by side in one image, and a convolution with one group per
+client applies each client's filters to its own channels.
+
+PyTorch's default vmap rules do this too, but in the channels-first layout, and they pool each
+client's images separately. The rules here use the channels-last layout for convolutions and max
+pooling. Even layers with few channels per client then fill the CPU's vector registers.
 """
 
 from __future__ import annotations
@@ -27,6 +30,26 @@ class GroupedKernels(TorchFunctionMode):
         """Call the replacement of `func`, if there is one."""
         replacement = _REPLACEMENTS.get(func, func)
         return replacement(*args, **(kwargs or {}))
+
+
+def _client_axis(tensor: Tensor, source: int | None, destination: int, clients: int) -> Tensor:
+    """Move a tensor's client axis from `source` to `destination`.
+
+    If `source` is None, all clients share the tensor, which is expanded along a new client axis.
+    """
+    if source is None:
+        return tensor.expand(clients, *tensor.shape).movedim(0, destination)
+    return tensor.movedim(source, destination)
+
+
+def _side_by_side(images: Tensor) -> Tensor:
+    """Turn (batch, clients, C, H, W) into (batch, clients · C, H, W) in channels-last layout."""
+    batch, _, _, height, width = images.shape
+    # In memory, the order of the axes becomes (batch, H, W, clients, C).
+    pixels = images.permute(0, 3, 4, 1, 2).contiguous().view(-1)
+    # `contiguous` leaves the stride of an axis of size 1 arbitrary. A view of the flat memory has
+    # the strides of the channels-last layout even if there is only one channel.
+    return pixels.view(batch, height, width, -1).permute(0, 3, 1, 2)
 
 
 class _VmapRule(torch.autograd.Function):
@@ -54,18 +77,26 @@ class _Convolution(_VmapRule):
         x, weight, bias, options, groups = args
         x_axis, weight_axis, bias_axis = in_dims[:3]
         clients = info.batch_size  # vmap's batch is the clients, not the samples.
+
+        # The weights (clients, C_out, C_in / groups, kH, kW) become one bank of clients · C_out
+        # filters, and the biases become one vector of that length.
         weight = _client_axis(weight, weight_axis, destination=0, clients=clients).flatten(0, 1)
         if bias is not None:
             bias = _client_axis(bias, bias_axis, destination=0, clients=clients).flatten()
-        if x_axis is None and groups == 1:  # Shared images need only more output channels.
+
+        clients_share_images = x_axis is None
+        if clients_share_images and groups == 1:
+            # Every filter reads the same channels, so one copy of the images is enough.
             images = _side_by_side(x[:, None])
+            total_groups = 1
         else:
             images = _side_by_side(_client_axis(x, x_axis, destination=1, clients=clients))
-            groups *= clients
-        if _onednn.needs_channels_first(weight, options["stride"]):  # avoids a faulty kernel
+            total_groups = groups * clients
+        # oneDNN's channels-last kernel is faulty for some strided 1 × 1 convolutions.
+        if _onednn.needs_channels_first(weight, options["stride"]):
             images = _onednn.to_channels_first(images)
-        outputs = F.conv2d(images, weight, bias, groups=groups, **options)
-        # The result is (batch, clients, channels, H, W), so its client axis is 1.
+        outputs = F.conv2d(images, weight, bias, groups=total_groups, **options)
+        # The result is (batch, clients, C_out, H, W), so its client axis is 1.
         return outputs.unflatten(1, (clients, -1)), 1
 
 
@@ -77,23 +108,10 @@ class _MaxPooling(_VmapRule):
     @staticmethod
     def vmap(info: Any, in_dims: Sequence[int | None], *args: Any) -> tuple[Tensor, int]:
         x, pool = args
+        # Pooling treats each channel separately, so the clients need no groups.
         pooled = pool(_side_by_side(x.movedim(in_dims[0], 1)))
+        # The result is (batch, clients, C, H, W), so its client axis is 1.
         return pooled.unflatten(1, (info.batch_size, -1)), 1
-
-
-def _client_axis(tensor: Tensor, source: int | None, destination: int, clients: int) -> Tensor:
-    """Move a tensor's client axis; a tensor that the clients share (`source` None) gets one."""
-    if source is None:
-        return tensor.expand(clients, *tensor.shape).movedim(0, destination)
-    return tensor.movedim(source, destination)
-
-
-def _side_by_side(images: Tensor) -> Tensor:
-    """Merge the clients and channels of (batch, clients, channels, H, W), channels-last."""
-    batch, _, _, height, width = images.shape
-    pixels = images.permute(0, 3, 4, 1, 2).contiguous().view(-1)
-    # Viewing flat memory also gives a single channel the strides of the channels-last layout.
-    return pixels.view(batch, height, width, -1).permute(0, 3, 1, 2)
 
 
 def _conv2d(
@@ -113,13 +131,13 @@ def _max_pool2d(input: Tensor, *args: Any, **kwargs: Any) -> Tensor:
     def pool(images: Tensor) -> Tensor:
         return F.max_pool2d(images, *args, **kwargs)
 
-    if input.ndim != 4:
+    if input.ndim != 4:  # `_MaxPooling` needs a batch of images, (batch, C, H, W).
         return pool(input)
     return _MaxPooling.apply(input, pool)  # type: ignore[no-untyped-call, unused-ignore]
 
 
 def _view(input: Tensor, *shape: Any) -> Tensor:
-    """Copy if necessary, because channels-last activations cannot be flattened in place."""
+    """Replace `view` by `reshape`, because `view` cannot flatten channels-last activations."""
     return input.reshape(*shape)
 
 

@@ -1,20 +1,17 @@
 """Test a custom model on a few samples to detect common mistakes.
 
-`learner` is the `Stacked` object that will train the model for many clients. It uses either the
-plain path (`learner._plain`: one client at a time on an ordinary module) or a fast one. A test here
-can rule out a fast path, but never admits one; `_inspection` decides that from the code.
-
-`learner.part` is the backbone component; if it is `pure`, the model is declared to be stateless and
-most tests are skipped. `learner.network` holds the shared module, and its `entries` maps the names
-of the trained parameters to their paths. A `Payload` is a dictionary of tensors with one row per
-client, so `payload.at(slice(1))` is the first client.
+The tests run on the `learner`, the `Stacked` object that will train the model for many clients. It
+either takes the plain path, which trains one client at a time on an ordinary module, or a fast
+path such as vmap. `ModelProbe.run` warns about mistakes in the model, and `ModelProbe.vmap_failure`
+finds out whether vmap fails on it. A test can only rule out a fast path. Whether one is allowed at
+all is decided by `_inspection`, from the model's code.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -36,15 +33,16 @@ _VALUE_READERS |= {"nonzero", "unique", "equal", "allclose"}
 _MAX_LISTED_NAMES = 3
 _MAX_QUOTED_CHARACTERS = 150
 """These two limits keep a warning short."""
+_FIRST_CLIENT = slice(1)
+"""Selects the first trial client's row of each tensor, and keeps the client axis."""
 
 
 def probe_model(learner: Any, kept: Tensor, x: Tensor) -> None:
-    """Run a custom model on a few samples to check for common bugs.
+    """Run a custom model on a few samples, and store warnings about common bugs on `learner`.
 
-    The warnings are stored on `learner`, the object that will train the model. `kept` holds the
-    samples before preprocessing, and `x` the same samples after preprocessing.
+    `kept` holds the samples before preprocessing, and `x` the same samples after preprocessing.
     """
-    ModelProbe(learner, kept, x).run()
+    ModelProbe(learner, cached=kept, x=x).run()
 
 
 class _ValueReads(TorchFunctionMode):
@@ -60,8 +58,17 @@ class _ValueReads(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
+class _TrialStep(NamedTuple):
+    """What a model did in the forward pass of a trial step."""
+
+    uses_rng: bool
+    """Whether it drew random numbers, other than for dropout."""
+    reads_values: bool
+    """Whether its Python code read the values of a tensor, and so may branch on them."""
+
+
 class ModelProbe:
-    """Tests a custom model with two dummy clients, on the path that will train it."""
+    """Tests a custom model with two trial clients, on the path that will train it."""
 
     def __init__(self, learner: Any, cached: Tensor, x: Tensor, unused_layers: bool = True) -> None:
         """Create two trial clients with the model's initial weights.
@@ -77,9 +84,10 @@ class ModelProbe:
         self.cached = cached
         self.x = x
         self.unused_layers = unused_layers
-        self.network: Network = learner.network
+        self.network: Network = learner.network  # It holds the module that all clients share.
         self.device: torch.device = learner.device
         self.payload = Payload()
+        """The trial clients' parameters and buffers by name, each with one row per client."""
         rng = seeds.stream(0, "weights")
         # `held` returns one client's initial parameters and buffers.
         for name, array in self.network.held(self.network.module, rng).items():
@@ -93,50 +101,62 @@ class ModelProbe:
             UnsupportedModelError: the model cannot be trained.
         """
         learner = self.learner
-        stateful = False  # A model on a fast path is known to be stateless.
-        if path := learner._plain:
-            # Load trial client 0 into a real module, and restore the random generators afterwards.
-            with path.keeping_generators(), path.open(self.payload, 0) as client:
-                stateful = self._check_training(path, client)
+        plain_path = learner._plain  # It is None if the learner takes a fast path.
+        # A `pure` backbone is declared to be stateless, and is spared the search for mistakes.
+        is_pure = learner.part.pure
+        has_hidden_state = False  # Only models without hidden state take a fast path.
+        if plain_path:
+            # `open` loads trial client 0 into an ordinary module, and `keeping_generators` restores
+            # the global random generators afterwards.
+            with plain_path.keeping_generators(), plain_path.open(self.payload, 0) as client:
+                step = self._trial_step(plain_path, client)
+                if not is_pure:
+                    has_hidden_state = self._warn_after_step(plain_path, client, step)
         labels = self._trial_labels()[: len(self.x)]
-        _, losses = learner.evaluate(self.payload.at(slice(1)), self.cached, labels)
+        _, losses = learner.evaluate(self.payload.at(_FIRST_CLIENT), self.cached, labels)
         if not losses.isfinite().all():
             raise _not_finite()
-        if not learner.part.pure:
-            self._check_common_mistakes(stateful)
+        if not is_pure:
+            self._check_common_mistakes(has_hidden_state)
 
     def vmap_failure(self) -> str:
         """Return the error that PyTorch raises for a step under vmap, or "" if it raises none."""
         learner = self.learner
         labels = self._trial_labels()
-        payload = self.payload | {DRAWS: torch.tensor([1, 2])}  # Any two dropout seeds
+        # The entry `DRAWS` holds each client's dropout seed; any two seeds will do.
+        payload = self.payload | {DRAWS: torch.tensor([1, 2])}
         try:
-            trains_with_vmap = not learner._direct  # `_direct` replaces vmap where it is faster.
-            if trains_with_vmap:  # The second client gets the samples in reverse order.
+            # If the learner has `_direct`, that faster implementation replaces vmap in training.
+            trains_with_vmap = not learner._direct
+            if trains_with_vmap:
+                # The two clients' batches are concatenated. The second is the first in reverse.
                 inputs = torch.cat([self.cached, self.cached.flip(0)])
-                learner.gradients(payload, inputs, labels, [len(self.x)] * 2)
+                batch_sizes = [len(self.x)] * 2
+                learner.gradients(payload, inputs, labels, batch_sizes)
             learner.logits(payload, self.cached)
         except Exception as error:  # vmap lacks a rule for some options of known operators.
             return _first_sentence(error)
         return ""
 
     def _trial_labels(self) -> Tensor:
-        """Return targets for the samples and then for the same samples in reverse order."""
+        """Return the targets of both trial clients' batches, concatenated."""
         learner = self.learner
-        # Targets other than classes come from the data; class labels simply cycle.
+        # `learner.labels` has the samples' real targets, which masks and regression need.
         if learner.labels.ndim > 1 or learner.labels.is_floating_point():
             return torch.cat([learner.labels, learner.labels.flip(0)])
+        # Any valid class labels will do, so they cycle through the classes.
         return torch.arange(2 * len(self.x), device=self.device) % int(learner.classes)
 
-    def _check_training(self, path: PlainPath, client: ClientModule) -> bool:
-        """Take a step on a real module; return whether it keeps state outside its buffers."""
+    def _trial_step(self, path: PlainPath, client: ClientModule) -> _TrialStep:
+        """Run a forward and a backward pass, which leaves the gradients in `client.module`."""
         labels = self._trial_labels()[: len(self.x)]
         batch_size = len(self.cached)
         path.set_mode(client, training=True, size=batch_size)
         before = rng_state(self.device)
         with torch.enable_grad(), _ValueReads() as reads:
-            # Dropout gets a generator of its own (one client, with its batch in one piece), so that
-            # only other random draws advance the global one.
+            # `ClientDropout` gives dropout its own generator, so that only other random draws
+            # advance the global one. The arguments describe one client with the seed 0, without
+            # vmap, whose batch is not split into parts.
             with ClientDropout(keys=[0], place=None, parts=(batch_size, 0)):
                 logits = path.forward(client.module, self.cached, training=True)
             if not logits.requires_grad:
@@ -144,42 +164,46 @@ class ModelProbe:
                     "the model's output does not depend on any trainable parameter; remove "
                     "detach() or torch.no_grad() from forward()"
                 )
-            loss = path.total(client.module, logits, labels)
+            loss = path.total(client.module, logits, labels)  # The loss is summed over the batch.
         uses_rng = rng_state(self.device) != before
         if not loss.isfinite():
             raise _not_finite()
         with torch.enable_grad():
             loss.backward()
-        if self.learner.part.pure:
-            return False
-        return self._warn_after_step(path, client, uses_rng, reads_values=reads.found)
+        return _TrialStep(uses_rng, reads_values=reads.found)
 
-    def _warn_after_step(
-        self, path: PlainPath, client: ClientModule, uses_rng: bool, reads_values: bool
-    ) -> bool:
-        """Warn about what the trial step revealed; return whether the model has hidden state."""
+    def _warn_after_step(self, path: PlainPath, client: ClientModule, step: _TrialStep) -> bool:
+        """Warn about what the trial step revealed; return whether the model has hidden state.
+
+        Hidden state is an attribute that changes from batch to batch, but is not a buffer.
+        """
+        # `entries` maps the payload's name of each trained parameter to its path in the module.
         entries = self.network.entries
         grads = client.gradients()
         unused = [entries[name] for name, grad in grads.items() if grad is None and name in entries]
-        if state := self._hidden_state(path, client):
+        hidden_state = self._hidden_state(path, client)
+        if hidden_state:
             self._warn(
-                f"{_abbreviate(state)} changes from batch to batch, but only buffers are averaged "
-                "and last beyond a round; make it a buffer: self.register_buffer(NAME, tensor)"
+                f"{_abbreviate(hidden_state)} changes from batch to batch, but only buffers are "
+                "averaged and last beyond a round; make it a buffer: "
+                "self.register_buffer(NAME, tensor)"
             )
-        if uses_rng and self.learner.task._target_type == "masks":
+        # The targets are masks if the task is segmentation.
+        if step.uses_rng and self.learner.task._target_type == "masks":
             self._warn(
                 "the model draws random numbers; if it crops or flips images, the masks do not "
                 "move with them, so use local.random_crop and local.random_flip instead"
             )
-        # Other batches, other random numbers or later steps may reach further layers.
-        may_use_them_later = state or uses_rng or reads_values
+        # A layer without a gradient is not necessarily a mistake. If the model has state, is random
+        # or branches on its data, a later step may use that layer.
+        may_use_them_later = hidden_state or step.uses_rng or step.reads_values
         if unused and self.unused_layers and not may_use_them_later:
             layers = dict.fromkeys(f"self.{_layer_path(weight) or weight}" for weight in unused)
             self._warn(
                 f"{_abbreviate(list(layers))} is never trained: its output is not used, is "
                 "detached or is computed under torch.no_grad()"
             )
-        return bool(state)
+        return bool(hidden_state)
 
     def _hidden_state(self, path: PlainPath, client: ClientModule) -> list[str]:
         """Return the model's attributes that carry state from one batch to the next."""
@@ -190,16 +214,19 @@ class ModelProbe:
             client.load(self.payload, 0)  # Reset the parameters and buffers, but no other state.
             return path.forward(client.module, x, training=True).detach()
 
+        # `find_hidden_state` calls `logits` repeatedly, and compares the attributes in between.
         return find_hidden_state(client.module, logits, self.cached)
 
-    def _check_common_mistakes(self, stateful: bool) -> None:
+    def _check_common_mistakes(self, has_hidden_state: bool) -> None:
         """Warn about common bugs in a custom model, such as unregistered layers."""
+        # `_unregistered` names the weights that the model keeps in plain lists or attributes.
         if unregistered := self.learner._unregistered:
             self._warn(
                 f"{_abbreviate(unregistered)} is never trained because it is not registered with "
                 "the module; use nn.ModuleList, nn.ModuleDict or nn.Parameter"
             )
-        if self.network.loss is None and (symptom := self._final_activation()):
+        uses_task_loss = self.network.loss is None  # A custom loss may expect a final activation.
+        if uses_task_loss and (symptom := self._final_activation()):
             regression = self.learner.task._target_type == "continuous"
             reason = "labels are standardised" if regression else "the loss takes logits"
             self._warn(f"the model's outputs {symptom}; {reason}, so remove the final activation")
@@ -208,7 +235,8 @@ class ModelProbe:
                 "the model applies dropout in eval mode, so fedscale disables it during "
                 "evaluation; make it depend on the mode, as in F.dropout(x, p, self.training)"
             )
-        if self.learner._plain and not stateful:
+        # Hidden state alone could change the predictions that `_check_evaluation` compares.
+        if self.learner._plain and not has_hidden_state:
             self._check_evaluation()
 
     def _check_evaluation(self) -> None:
@@ -228,9 +256,12 @@ class ModelProbe:
     def _final_activation(self) -> str:
         """Detect a final softmax, sigmoid or ReLU by scaling up the output layer's weights.
 
+        With huge weights of both signs, a linear output layer gives huge outputs of both signs. If
+        the outputs stay bounded, an activation follows that layer.
+
         Return a description of the outputs' bounds for a warning, or "" if they are unbounded.
         """
-        params = self.payload.trained.at(slice(1))
+        params = self.payload.trained.at(_FIRST_CLIENT)
         head = [name for name in params if name.startswith("head.")]
         if not head:  # The output layer is unknown, so scale all layers.
             head = list(params)
@@ -251,11 +282,12 @@ class ModelProbe:
 
     def _eval_logits(self, cached: Tensor, params: Payload | None = None) -> Tensor:
         """Return the first trial client's logits, with `params` instead of its own if given."""
-        payload = self.payload.at(slice(1)) | (params or {})
+        payload = self.payload.at(_FIRST_CLIENT) | (params or {})
         logits: Tensor = self.learner.logits(payload, cached)
         return logits[0]
 
     def _warn(self, text: str) -> None:
+        """Add a warning, which starts with the model's setting, such as `backbone.name=mlp`."""
         self.learner.notes += (f"{self.learner.part.as_setting}: {text}",)
 
 

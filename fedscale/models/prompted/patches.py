@@ -21,20 +21,24 @@ _BATCH_SIZE = 128
 
 
 def initial_prompts(clients: Clients) -> Tensor:
-    """Initialize the prompts of a worker's clients, `clients`, from embeddings of image patches.
+    """Return the initial prompts of a worker's clients, made from embeddings of image patches.
 
     The result has shape (clients, prompts, width).
     """
     settings = clients.run.prompts
     ids = list(clients.ids)
-    distinct_ids = ids[:1] if settings.init == "shared" else ids
-    streams = seeds.initialization_streams(clients.run.seed, "prompts", distinct_ids, settings.init)
-    learner: Any = clients.model  # Only prompt learners have a frozen `model`.
-    # `held` is the number of prompts that each client stores.
-    samples = [sample_prompts(learner.model, settings.held, rng) for rng in streams]
-    if settings.init == "shared":
-        samples *= len(ids)
-    return torch.stack(samples)
+    learner: Any = clients.model  # The learner trains the prompts, and holds the frozen `model`.
+
+    def sample_for(client_ids: list[int]) -> list[Tensor]:
+        streams = seeds.initialization_streams(
+            clients.run.seed, "prompts", client_ids, settings.init
+        )
+        # `held` is the number of prompts that each client stores.
+        return [sample_prompts(learner.model, settings.held, rng) for rng in streams]
+
+    if settings.init == "shared":  # All clients start from copies of the same prompts.
+        return torch.stack(sample_for(ids[:1]) * len(ids))
+    return torch.stack(sample_for(ids))
 
 
 def sample_prompts(model: Any, count: int, rng: np.random.Generator) -> Tensor:
@@ -46,9 +50,10 @@ def sample_prompts(model: Any, count: int, rng: np.random.Generator) -> Tensor:
     patch_count = (model.spec.image_size // model.spec.patch) ** 2
 
     def embed_patches(images: np.ndarray, positions: np.ndarray) -> Tensor:
-        """Return the embedding of one patch per image."""
-        tokens: Tensor = model.tokens(images)[:, -patch_count:]  # without CLS and register tokens
-        return tokens[torch.arange(len(positions)), torch.from_numpy(positions)].float().cpu()
+        """Return the embedding of patch `positions[i]` of each image i, as (images, width)."""
+        # `tokens` returns (images, tokens, width), with the patches after any special tokens.
+        patches: Tensor = model.tokens(images)[:, -patch_count:]
+        return patches[torch.arange(len(positions)), torch.from_numpy(positions)].float().cpu()
 
     # The model's resizing turns these 2 × 2 images into smooth gradients.
     images = rng.integers(256, size=(count, 2, 2, 3), dtype=np.uint8)
@@ -58,7 +63,9 @@ def sample_prompts(model: Any, count: int, rng: np.random.Generator) -> Tensor:
     batches = [slice(start, start + _BATCH_SIZE) for start in range(0, count, _BATCH_SIZE)]
     prompts = torch.cat([embed_patches(images[batch], positions[batch]) for batch in batches])
 
-    # Prompts will pass through `norm_pre`, as these patches already have: undo its affine map.
+    # Some models apply a LayerNorm, `norm_pre`, before their first block. The patch embeddings are
+    # its outputs, but the prompts will be its inputs. Undoing its shift and scale here keeps them
+    # from being applied twice.
     shift = getattr(model.norm_pre, "bias", None)
     if shift is not None:
         prompts = prompts - shift.float().cpu()
