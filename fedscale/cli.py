@@ -100,7 +100,7 @@ def run_(  # noqa: PLR0917 (a released signature)
     if results is not None:
         try:
             results = absolute_path(results)
-            check_writable(join(results, RUNS))
+            check_writable(join(results, RUNS))  # Single runs are saved in the subfolder `RUNS`.
         except StoreError as error:
             raise ConfigError(f"results={display_path(results)}: {error}") from None
     # Choose the Ray cluster, if any, and check that this machine has enough CPUs and GPUs.
@@ -115,18 +115,21 @@ def run_(  # noqa: PLR0917 (a released signature)
     from fedscale.engine.orchestrator import RUN_ERRORS
 
     if save_model is not None:
-        from fedscale._saved import models as saved_models  # loads torch
+        # This module loads PyTorch, so it is imported only if the models are saved at the end.
+        from fedscale._saved import models as saved_models
 
-        saved_models.check_path(save_model)
+        saved_models.check_path(save_model)  # A bad path should fail before training.
 
     def print_evaluation(record: dict[str, Any]) -> None:
         console.print(
             f"round {record['round']:>4}/{config.total_steps}  {_format_evaluation(record, config)}"
         )
 
-    _print_heading(config, console)
+    _print_benchmark(config, console)
+    _print_evaluation_interval(config, console)
     try:
-        with printed_by(console.print):  # A note about using a subset of the data goes to stdout.
+        # If the run uses only a subset of the data, `printed_by` prints the note that says so.
+        with printed_by(console.print):
             result = run(
                 config, address=resolved_address, results=results, on_measure=print_evaluation
             )
@@ -145,11 +148,12 @@ def run_(  # noqa: PLR0917 (a released signature)
 def _print_outcome(result: Run, console: Console) -> None:
     """Print a finished run's warnings, clusters, best round and status."""
     summary = result.summary
-    # Warnings about the dataset were already printed before training.
+    # `omit_reported` drops the warnings about the dataset, which were printed before training.
     if warnings := omit_reported(summary["warnings"]):
         console.print(f"warning: {warnings}")
     if len(result.clusters):
-        # The table has one row per candidate clustering, of which the run has chosen one.
+        # The table has one row per candidate clustering, of which the run has chosen one. Its
+        # column "clusters" holds the members of each cluster.
         chosen = result.clusters.loc[result.clusters["chosen"], "clusters"].iloc[0]
         sizes = ", ".join(str(len(members)) for members in chosen)
         console.print(f"clusters: {len(chosen)}, with {sizes} clients")
@@ -196,27 +200,27 @@ def _parse_config(
         raise
 
 
-def _print_heading(config: RunConfig, console: Console) -> None:
-    """Print the benchmark and, since nothing is printed between evaluations, their interval."""
-    # Only a run on a benchmark has `overridden`, the keys of the settings that the user changed.
-    # Its `scale` is the benchmark's name.
-    if config.overridden is not None:
-        settings = config.flat()
-        changes = [f"{key}={settings.get(key, 'none')}" for key in config.overridden.split()]
-        heading = f"benchmark {config.scale}"
-        if changes:
-            heading += f" changed by {', '.join(changes)}"
-        console.print(heading)
-    # This exceeds 1 if `rounds` counts cycles of several communication rounds, as in SSD-FL.
-    steps_per_round = config.total_steps // max(config.rounds, 1)
-    interval = config.eval_every * steps_per_round
+def _print_benchmark(config: RunConfig, console: Console) -> None:
+    """Print the name of the run's benchmark, if it has one, and the settings that were changed."""
+    if config.overridden is None:  # The run does not use a benchmark.
+        return
+    # On a benchmark, `scale` holds its name, and `overridden` the keys that the user changed.
+    settings = config.flat()
+    changes = [f"{key}={settings.get(key, 'none')}" for key in config.overridden.split()]
+    heading = f"benchmark {config.scale}"
+    if changes:
+        heading += f" changed by {', '.join(changes)}"
+    console.print(heading)
+
+
+def _print_evaluation_interval(config: RunConfig, console: Console) -> None:
+    """Print how often the run is evaluated, because nothing is printed between evaluations."""
+    # `total_steps` counts communication rounds, and normally equals `rounds`. In protocols such as
+    # SSD-FL, however, `rounds` and `eval_every` count cycles of several communication rounds.
+    rounds_per_cycle = config.total_steps // max(config.rounds, 1)
+    interval = config.eval_every * rounds_per_cycle
     if console.is_terminal and 1 < interval < config.total_steps:
         console.print(f"{config.total_steps} rounds, evaluated every {interval} ...")
-
-
-cli.add_command(sweep_)
-cli.add_command(benchmarks_)
-cli.add_command(reproduce_)
 
 
 def _format_evaluation(record: dict[str, Any], config: RunConfig) -> str:
@@ -225,6 +229,8 @@ def _format_evaluation(record: dict[str, Any], config: RunConfig) -> str:
     The line shows the clients' mean score with its confidence interval, the lowest and highest
     client scores, and further metrics such as the loss.
     """
+    # `score` describes the task's primary metric. `record` has its statistics over the clients in
+    # columns such as "accuracy_mean" and "accuracy_ci".
     score, *other_metrics = measures.task_metrics(config.flat())
 
     def statistic(kind: str) -> float:
@@ -241,14 +247,19 @@ def _format_evaluation(record: dict[str, Any], config: RunConfig) -> str:
 
     extras = [(metric.title, record[metric.name]) for metric in other_metrics]
     extras += [("consensus error", record["consensus_error"]), ("loss", record["loss"])]
-    if config.metric:
+    if config.metric:  # The user has added a custom metric.
         extras += [(name, record[name]) for name in config.metric.columns]
     extras.append(("attack success rate", record.get(measures.ATTACK_SUCCESS_RATE)))
-    if config.devices:
+    if config.devices:  # The run simulates the speed of the clients' devices.
         extras.append(("simulated seconds", record["sim_seconds"]))
     if stopping := config.early_stopping:
         extras.append((f"validation {stopping.monitor}", record[measures.VALIDATION_VALUE]))
     return line + "".join(f"  {title} {value:.4g}" for title, value in extras if value is not None)
+
+
+cli.add_command(sweep_)
+cli.add_command(benchmarks_)
+cli.add_command(reproduce_)
 
 
 @cli.command(
@@ -293,14 +304,20 @@ def methods(name: str | None = None) -> None:
     """Print a table of the built-in federated learning methods, or describe one of them."""
     if name:
         print(_method_list.describe(name))
-        return
+    else:
+        _print_method_tables()
+
+
+def _print_method_tables() -> None:
+    """Print one table of methods per mechanism, such as averaging, under a single header row."""
     # Piped output is not wrapped, so that grep returns whole rows.
     console = Console(width=None if sys.stdout.isatty() else 1000, markup=False, highlight=False)
+    # These widths align the columns of the separate tables.
     widths = {"method": max(map(len, METHODS)), "server": 8, "sends": min(28, console.width // 5)}
     titles = ["method", "server", "sends", "summary"]
     if console.width >= 140:  # in a narrower terminal, the summaries need the space
         titles.append("paper")
-    entries = _method_list.indexed()
+    entries = _method_list.indexed()  # The description of each method, by name
     for index, (mechanism, names) in enumerate(_method_list.by_mechanism(entries).items()):
         table = Table(box=None, pad_edge=False, show_header=index == 0)
         for title in titles:
@@ -310,7 +327,7 @@ def methods(name: str | None = None) -> None:
         for method in names:
             entry = entries[method]
             cells = method, entry.server, entry.sends, entry.summary, entry.paper
-            table.add_row(*cells[: len(titles)])
+            table.add_row(*cells[: len(titles)])  # The paper is left out if it has no column.
         separator = "\n" if index > 0 else ""
         console.print(f"{separator}{mechanism}:", style="bold")
         console.print(table)
@@ -339,8 +356,11 @@ def data_list() -> None:
     table = Table(box=None, pad_edge=False)
     for title in ("name", "domains", "classes", "train", "test", "available", "location"):
         table.add_column(title, overflow="fold")
+    # The catalogue has the image datasets. Each consists of one or more source datasets, which are
+    # called its domains.
     for name, domains in catalogue.CATALOGUE.items():
-        is_available, text = catalogue.available(name)
+        # If the dataset is missing, `location` says how to get it.
+        is_available, location = catalogue.available(name)
         table.add_row(
             name,
             ", ".join(domain.name for domain in domains),
@@ -348,18 +368,27 @@ def data_list() -> None:
             str(sum(domain.train_size for domain in domains)),
             str(sum(domain.test_size for domain in domains)),
             "yes" if is_available else "no",
-            text,
+            location,
         )
+    # `NAMED` has the datasets of tables and texts. Their rows show a description under "domains".
     for name, dataset in NAMED.items():
         folder = sources.find(dataset.source)
         source = layouts.SOURCES[dataset.source]
-        text = str(folder) if folder else sources.how_to_get(dataset.source)
+        location = str(folder) if folder else sources.how_to_get(dataset.source)
         about = f"{source.about} (licence: {source.licence})"
         classes = source.classes or "texts"
-        table.add_row(name, about, str(classes), "", "", "yes" if folder else "no", text)
+        table.add_row(name, about, str(classes), "", "", "yes" if folder else "no", location)
     about = "Synthetic(α, β) of FedProx"
     table.add_row("synthetic", about, "10", "any", "any", "yes", "generated for any data.clients")
     _console().print(table)
+
+
+def _data_domains(names: Sequence[str]) -> list[tuple[str, catalogue.Domain]]:
+    """Return a (display name, domain) pair for each source dataset of the named datasets."""
+    try:
+        return check.domains(names)
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
 
 
 @data.command("fetch", help="Download the named datasets unless they are already cached.")
@@ -368,7 +397,7 @@ def data_fetch(names: Sequence[str]) -> int:
     """Download datasets and print their locations; return 1 if one could not be obtained."""
     failed = False
     for name in dict.fromkeys(domain.name for _, domain in _data_domains(names)):
-        if name not in layouts.SOURCES:
+        if name not in layouts.SOURCES:  # `SOURCES` has the datasets that need files.
             print(f"{name}: ships with fedscale and the packages it depends on")
             continue
         try:
@@ -414,13 +443,16 @@ def data_show(name: str, words: Sequence[str], seed: int, out: str | None) -> in
 
     overrides = {"data.name": name, **parse_overrides(words)}
     for key, value in overrides.items():
-        if not key.startswith(("data.", "backbone.")) or (key == "data.name" and value != name):
+        is_other_setting = not key.startswith(("data.", "backbone."))
+        is_second_dataset = key == "data.name" and value != name
+        if is_other_setting or is_second_dataset:
             raise ConfigError(
                 f"{key}={value}: `fedscale data show` takes one dataset name, followed only by "
                 "data.* settings and a language model's backbone.* settings; remove this argument"
             )
     backbone_settings = _settings_with_prefix(overrides, "backbone.")
-    # `CNN` and `Dirichlet` are only the defaults that the overrides start from.
+    # `apply_overrides(default, base class, settings)` applies the settings to a default component.
+    # They may also select another subclass of the base class, as `data.partition=iid` does.
     backbone = apply_overrides(CNN(), Backbone, backbone_settings) if backbone_settings else None
     data_config = apply_overrides(
         Dirichlet(clients=20), Data, _settings_with_prefix(overrides, "data.")
@@ -428,12 +460,14 @@ def data_show(name: str, words: Sequence[str], seed: int, out: str | None) -> in
     assert isinstance(data_config, Data)
     try:
         summary = PartitionSummary.of(data_config, seed)
-        example = summary.example(backbone)
+        example = summary.example(backbone)  # These lines preview a text sample, if there is one.
     except (ValueError, WeightsUnavailableError, sources.DataUnavailableError) as error:
         raise ConfigError(str(error)) from None
     except Exception as error:
-        if data_config.origin is None:  # Only errors in a custom partition are the user's to fix.
+        is_built_in = data_config.origin is None
+        if is_built_in:
             raise
+        # The partition is the user's own class, so the error is reported as a mistake in it.
         raise wrap_component_error(data_config, error) from None
     partition_name = summary.data.display_name.partition(":")[0]
     path = Path(out or f"{summary.dataset.name}-{partition_name}.png")
@@ -458,13 +492,6 @@ def _settings_with_prefix(settings: dict[str, Any], prefix: str) -> dict[str, An
     return {
         key.removeprefix(prefix): value for key, value in settings.items() if key.startswith(prefix)
     }
-
-
-def _data_domains(names: Sequence[str]) -> list[tuple[str, catalogue.Domain]]:
-    try:
-        return check.domains(names)
-    except ValueError as error:
-        raise ConfigError(str(error)) from None
 
 
 @cli.command("doctor", help="Check this machine's hardware, packages, datasets and model weights.")
@@ -520,8 +547,8 @@ def doctor_(gpu: bool = False) -> int:
     metavar="COLUMN[:min|:max]",
     help="Rank and compare by this result column instead of the sweep's objective.",
 )
-@paper.paper_options
-@legend_options
+@paper.paper_options  # Options such as --rows and --columns, which arrive in `layout`
+@legend_options  # --label and --color, which arrive as (name, value) pairs
 def report(  # noqa: PLR0917 (a released signature)
     results: str,
     name: str | None,
@@ -537,13 +564,16 @@ def report(  # noqa: PLR0917 (a released signature)
     """Print each sweep's table and save its figures, or write the HTML report or a paper's."""
     from fedscale.report import _objective, canvas, dispatch, html_report, legends, tables
 
-    if any(layout.values()):  # the options of `paper_options` ask for a paper's table or figure
+    # Any layout option asks for a table or figure for a paper, instead of the standard report.
+    is_for_paper = any(layout.values())
+    if is_for_paper:
         if html:
             raise ConfigError("--html: the HTML report has its own layout; remove this option")
         paper.save_legend(results, name or "", dict(label), dict(color))
         paper.export(results, name or "", layout, form, objective, last=last, target=target)
         return
-    if label or color:
+
+    if label or color:  # They are saved in each sweep's folder, where the report reads them.
         for sweep in dispatch.find_sweeps(results, name):
             legends.update_legend(join(results, sweep), dict(label), dict(color))
 
@@ -552,6 +582,7 @@ def report(  # noqa: PLR0917 (a released signature)
             f"--format {form}: this option is for figure files and cannot be combined with --html; "
             "remove one of the two options"
         )
+    # These context managers set the options for all tables and figures that are made inside them.
     with tables.summary_options(last, target), _objective.use(objective):
         if html:
             print(display_path(html_report.write(results, dispatch.find_sweeps(results, name))))
@@ -588,6 +619,7 @@ def track_(tracker: str, results: str, name: str | None) -> int:
     results = absolute_path(results)
     sweeps = find_sweeps(results, name)
     tracking.check([tracker], results)
+    # `fill` sends a sweep's missing results to the tracker, and returns whether that succeeded.
     sent = [tracking.fill(tracker, results, sweep, click.echo) for sweep in sweeps]
     return 0 if all(sent) else FAILED
 

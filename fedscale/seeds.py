@@ -65,8 +65,9 @@ def stream(seed: int, purpose: str, round: int = 0, client: int = 0) -> np.rando
         )
     key = (_PURPOSE_INDEX[purpose], round, client)
     if max(seed, round, client) < 2**32:
-        # These are the 32-bit words that SeedSequence assembles, more slowly, from a seed and a
-        # spawn key: it pads the seed with zeros to its pool size of four words.
+        # This branch gives the same generator as the one below, but faster. SeedSequence turns its
+        # arguments into an array of 32-bit words: the seed, padded with zeros to four words, and
+        # then the spawn key. If every number fits in one word, that array can be passed directly.
         sequence = np.random.SeedSequence(np.array((seed, 0, 0, 0, *key), np.uint32))
     else:
         sequence = np.random.SeedSequence(seed, spawn_key=key)
@@ -85,19 +86,21 @@ def initialization_streams(
 
 def component_stream(seed: int, name: str, round: int = 0, client: int = 0) -> np.random.Generator:
     """Return a random generator determined by the seed, a component's name, round and client."""
-    word = _name_word(name)
+    name_hash = _name_hash(name)
     fits_32_bits = min(seed, round, client) >= 0 and max(seed, round, client) < 2**32
-    if fits_32_bits and word < 2**64:
-        # These are the words that SeedSequence would assemble, as in `stream`.
-        # The name's hash takes two words, the lower one first.
-        words = seed, 0, 0, 0, word % 2**32, word >> 32, round, client
+    if fits_32_bits and name_hash < 2**64:
+        # As in `stream`, this branch is a faster equivalent of the one below. The hash takes two
+        # 32-bit words, the lower one first.
+        low_word = name_hash % 2**32
+        high_word = name_hash >> 32
+        words = seed, 0, 0, 0, low_word, high_word, round, client
         sequence = np.random.SeedSequence(np.array(words, np.uint32))
     else:
-        sequence = np.random.SeedSequence(seed, spawn_key=(word, round, client))
+        sequence = np.random.SeedSequence(seed, spawn_key=(name_hash, round, client))
     return np.random.Generator(np.random.PCG64(sequence))
 
 
 @lru_cache(256)
-def _name_word(name: str) -> int:
-    """Return a hash of `name`, with an offset that avoids the indices of `PURPOSES`."""
+def _name_hash(name: str) -> int:
+    """Return a 64-bit hash of `name` plus 2**32, which never equals an index into `PURPOSES`."""
     return 2**32 + int.from_bytes(hashlib.sha256(name.encode()).digest()[:8], "big")

@@ -4,8 +4,7 @@ The search order is `$FEDSCALE_DATA`, system folders, then the user's cache. A m
 downloaded once per machine, under a file lock, into a temporary folder that is renamed only after
 all checksums match.
 
-`SOURCES` describes each dataset by name. Its `forms` are alternative lists of required files, and
-its `folders` are alternative folder names; a download uses the first of each.
+`SOURCES` describes each dataset by name: its files, its folders and how to read it.
 
 MNIST-M is a special case: if its files are missing, it is generated from MNIST and a folder of
 background photographs.
@@ -32,7 +31,9 @@ from fedscale.data.formats import Images, Labels, RawSplit
 from fedscale.data.layouts import SOURCES
 
 LOCK_SECONDS = 1800.0
+"""How long a process waits for another one that is downloading the same dataset."""
 _PHOTOGRAPHS = ("photographs", "BSR/BSDS500/data/images", "BSDS500/data/images")
+"""The folders, below a data root, that may hold the background photographs of MNIST-M."""
 
 
 class DataUnavailableError(RuntimeError):
@@ -62,7 +63,7 @@ def read(name: str, train: bool, size: int = 0) -> RawSplit:
     reader = SOURCES[name].read
     assert reader is not None, name
     if name == "mnist_m" and _missing_files(name, folder):
-        # `folder` holds the background photographs instead.
+        # `folder` holds the background photographs, from which the images are generated.
         reader = partial(mnist_m.generate_from_mnist, find("mnist") or fetch("mnist"))
     try:
         return _validate(reader(folder, train, size), SOURCES[name].classes)
@@ -92,17 +93,27 @@ def find(name: str) -> Path | None:
 def how_to_get(name: str) -> str:
     """Return one-line instructions for installing or downloading a dataset."""
     source = SOURCES[name]
-    root = _roots()[0]
+    root = _download_root()
+    # A dataset may come in several `forms`, each a list of files, and under several folder names.
+    # Instructions and downloads use the first form and the first folder.
     *first_files, last_file = source.forms[0]
     listed = f"{', '.join(first_files)} and {last_file}" if first_files else last_file
-    required_files = source.layout or listed  # `layout` describes the files in words.
+    required_files = source.layout or listed  # `layout`, if given, describes the files in words.
     by_hand = f"put {required_files} into {root / source.folders[0]}"
-    # `kind` names fedscale's own download of the dataset, and `command` is an external one.
-    if not (source.kind or source.command):
+    if source.command:  # Another program can download the dataset.
+        command = source.command.format(root=shlex.quote(str(root)))
+    elif _is_downloadable(name):
+        command = f"fedscale data fetch {name}"
+    else:
         return by_hand
-    command = source.command.format(root=shlex.quote(str(root))) or f"fedscale data fetch {name}"
-    photographs = f"or photographs into {root / _PHOTOGRAPHS[0]}, " if name == "mnist_m" else ""
-    return f"{by_hand}, {photographs}or run `{command}`"
+    if name == "mnist_m":
+        return f"{by_hand}, or photographs into {root / _PHOTOGRAPHS[0]}, or run `{command}`"
+    return f"{by_hand}, or run `{command}`"
+
+
+def _is_downloadable(name: str) -> bool:
+    """Return whether fedscale can download a dataset itself."""
+    return bool(SOURCES[name].kind)  # `kind` is the key under which `remote` finds the URLs.
 
 
 def _print_progress(text: str) -> None:
@@ -124,13 +135,13 @@ def fetch(name: str, tell: Callable[[str], None] = _print_progress) -> Path:
     if existing := find(name):
         return existing
     if name == "mnist_m" and (photographs := _photographs()):
-        fetch("mnist", tell)
+        fetch("mnist", tell)  # With the photographs, MNIST-M can be generated from MNIST.
         return photographs
     source = SOURCES[name]
-    root = _roots()[0]
+    root = _download_root()
     target = root / source.folders[0]
     searched_folders = ", ".join(map(str, _search_paths(name)))
-    if not source.kind:  # fedscale knows no address to download it from.
+    if not _is_downloadable(name):
         raise DataUnavailableError(
             f"{name} was not found in {searched_folders} and cannot be downloaded "
             f"automatically; {how_to_get(name)}"
@@ -140,25 +151,30 @@ def fetch(name: str, tell: Callable[[str], None] = _print_progress) -> Path:
         with FileLock(root / f".{name}.lock", timeout=LOCK_SECONDS):
             if existing := find(name):  # another process has just fetched it
                 return existing
-            if target.exists():
-                raise OSError(
-                    f"the dataset folder {target} exists but lacks "
-                    f"{join_first(_missing_files(name, target), 4)}; delete the folder so that the "
-                    "dataset can be downloaded again"
-                )
-            for left_over in root.glob(f".{name}-*"):  # Left behind by a killed process.
-                shutil.rmtree(left_over)
-            with tempfile.TemporaryDirectory(prefix=f".{name}-", dir=root) as scratch:
-                complete = Path(scratch) / "complete"
-                complete.mkdir()
-                _download_files(name, Path(scratch), complete, tell)
-                os.rename(complete, target)
+            _download_atomically(name, root, target, tell)
     except (OSError, EOFError, zlib.error, tarfile.TarError, zipfile.BadZipFile, Timeout) as error:
         raise DataUnavailableError(
             f"{name} was not found in {searched_folders}, and its download failed "
             f"({_one_line(error)}); {how_to_get(name)} with network access"
         ) from error
     return target
+
+
+def _download_atomically(name: str, root: Path, target: Path, tell: Callable[[str], None]) -> None:
+    """Download a dataset to a temporary folder in `root`, and rename the result to `target`."""
+    if target.exists():
+        raise OSError(
+            f"the dataset folder {target} exists but lacks "
+            f"{join_first(_missing_files(name, target), 4)}; delete the folder so that the "
+            "dataset can be downloaded again"
+        )
+    for left_over in root.glob(f".{name}-*"):  # A killed process has left this temporary folder.
+        shutil.rmtree(left_over)
+    with tempfile.TemporaryDirectory(prefix=f".{name}-", dir=root) as scratch:
+        complete = Path(scratch) / "complete"
+        complete.mkdir()
+        _download_files(name, Path(scratch), complete, tell)
+        os.rename(complete, target)
 
 
 def _download_files(name: str, scratch: Path, folder: Path, tell: Callable[[str], None]) -> None:
@@ -183,7 +199,7 @@ def _download_files(name: str, scratch: Path, folder: Path, tell: Callable[[str]
 def size_problem(name: str, folder: Path) -> str:
     """Return a message if a dataset's tables lack the published number of rows, or else ""."""
     source = SOURCES[name]
-    if not source.rows:  # The dataset has no tables.
+    if not source.rows:  # The published number is 0 if the dataset has no tables.
         return ""
     try:
         rows = sum(_count_rows(path) for file in source.forms[0] for path in folder.glob(file))
@@ -228,23 +244,29 @@ def cache_directory() -> Path:
         (path for path in (default, *default.parents) if path.exists()), default
     )
     has_home = default.is_absolute()  # Without a home folder, "~" is not expanded.
-    if has_home and (existing_ancestor == default or os.access(existing_ancestor, os.W_OK)):
+    already_exists = existing_ancestor == default
+    if has_home and (already_exists or os.access(existing_ancestor, os.W_OK)):
         return default
     return Path(tempfile.gettempdir(), f"fedscale-cache-{os.getuid()}")
 
 
 def _roots() -> list[Path]:
-    """Return `FEDSCALE_DATA`, if it is set, and the cache folder. Downloads go to the first."""
+    """Return `FEDSCALE_DATA`, if it is set, followed by the cache folder."""
     folder = os.environ.get("FEDSCALE_DATA")
     return [Path(root).expanduser() for root in (folder, cache_directory()) if root]
 
 
+def _download_root() -> Path:
+    """Return the folder for downloads: `FEDSCALE_DATA` if it is set, and otherwise the cache."""
+    return _roots()[0]
+
+
 def _search_paths(name: str) -> list[Path]:
-    """Return a dataset's possible folders: in `FEDSCALE_DATA`, of the system, and in the cache."""
+    """Return the folders that may hold a dataset, in the order in which they are searched."""
     source = SOURCES[name]
-    *user_roots, cache = _roots()
+    *user_roots, cache = _roots()  # `user_roots` has `FEDSCALE_DATA`, or is empty.
     paths = [root / folder for root in user_roots for folder in source.folders]
-    paths += [Path(folder) for folder in source.system]
+    paths += [Path(folder) for folder in source.system]  # These are absolute paths.
     paths += [cache / folder for folder in source.folders]
     return paths
 
@@ -256,13 +278,17 @@ def _photographs() -> Path | None:
 
 
 def _missing_files(name: str, folder: Path) -> list[str]:
-    """Return the files that `folder` lacks for the form of the dataset that it is closest to."""
+    """Return the files of a dataset that `folder` lacks, or [] if it is complete.
+
+    Any one of the lists of files in `forms` is enough, so the one that lacks the fewest counts.
+    """
 
     def exists(file: str) -> bool:
         if file.endswith("/"):
             return (folder / file).is_dir()
         if "*" in file:
             return any(folder.glob(file))
+        # A compressed file may have been decompressed.
         return (folder / file).exists() or (folder / file.removesuffix(".gz")).exists()
 
     missing_by_form = [[file for file in form if not exists(file)] for form in SOURCES[name].forms]

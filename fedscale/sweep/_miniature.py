@@ -1,10 +1,10 @@
 """Time the rounds of a run with few clients, few samples per client and a small test set.
 
-The timings of such a miniature are extrapolated to estimate a sweep's duration. A `problem` is the
-loaded dataset with any pretrained weights, the regime is the communication protocol, and the cohort
-is the set of clients that train in a round. The orchestrator executes a run round by round.
+The timings of such a miniature are extrapolated to estimate a sweep's duration. `Miniature.measure`
+times one `Size`, by running the real training code on resized data.
 
-The data shrinks, and not `local.steps`, because a custom training loop need not read that setting.
+A miniature gives clients fewer samples instead of lowering `local.steps`, because a custom training
+loop may ignore that setting.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Timing:
         training: The part of a round that grows with the clients' samples.
         aggregation: The rest of a round.
         evaluation: One evaluation.
-        elapsed: The measurement itself.
+        elapsed: The total time that it took to measure these values.
     """
 
     size: Size
@@ -69,21 +69,93 @@ class _RoundSeconds(NamedTuple):
     evaluation: float
 
 
+def _equal_parts(parts: Partition, size: int) -> Partition:
+    """Return a partition that gives every client `size` of the samples in `parts`.
+
+    A partition has one part per client, and `indices` concatenates the samples of all parts.
+    """
+    shuffled = np.random.default_rng(0).permutation(parts.indices)
+    indices = np.resize(shuffled, len(parts) * size)  # Samples repeat if there are too few.
+    return Partition.from_sizes(indices, np.full(len(parts), size))
+
+
+class _Resized(RoundOrchestrator):
+    """Executes a run round by round, with `samples` training samples for every client.
+
+    A round then takes the same time whichever clients train in it. `test_fraction` is the factor
+    by which the test set has shrunk.
+    """
+
+    def __init__(
+        self,
+        run: RunConfig,
+        problem: problems.Problem,
+        pool: pools.Pool,
+        samples: int,
+        test_fraction: float,
+    ) -> None:
+        self.samples = samples
+        self.test_fraction = test_fraction
+        super().__init__(run, problem, problem.dataset, pool)  # This calls `_partition`.
+
+    def _partition(self, dataset: Dataset) -> None:
+        """Partition the data as the real run does, and then resize every client's part."""
+        super()._partition(dataset)
+        run = self.config
+        parts = self.parts
+        if isinstance(parts, ClientPartition):  # The clients also hold samples for evaluation.
+            training = _equal_parts(parts.training, self.samples)
+            held_out = self._shrunk(parts.held_out)
+            validation = self._shrunk(parts.validation)
+            self.parts = ClientPartition(training, held_out, validation, run.data, run.seed)
+        else:
+            self.parts = _equal_parts(parts, self.samples)
+        # The base class has counted the samples and labels of the original partition, so the counts
+        # are replaced. `shares` is the copy of them that the workers receive.
+        labels = count_labels(dataset.train.labels, self.parts, dataset.num_classes)
+        self.client_stats = {"samples": self.parts.sizes.copy(), "labels": labels}
+        self.shares = dict(self.client_stats)
+
+    def _shrunk(self, held_out: Partition) -> Partition:
+        """Shrink the clients' evaluation samples by the same factor as the test set."""
+        mean_size = len(held_out.indices) / max(1, len(held_out))
+        return _equal_parts(held_out, math.ceil(self.test_fraction * mean_size))
+
+
+def _num_evaluated_clients(run: RunConfig, real_count: int) -> int:
+    """Return how many clients a miniature evaluates, if the real run evaluates `real_count`."""
+    # An algorithm may build a separate model for each client, which needs its own test pass.
+    if run.algorithm is not None and run.algorithm._evaluates_separately:
+        return min(real_count, EVALUATED_CLIENTS)
+    # The clients' own test sets shrink along with the global one, so all clients are cheap.
+    if run.data.client_splits.local_test:
+        return real_count
+    # If the communication protocol has no global model, each client's model needs its own pass.
+    if not run.regime._shares_one_model():
+        return min(real_count, EVALUATED_CLIENTS)
+    # In the first rounds, most personal models are untrained and equal, and equal models are
+    # evaluated only once. Timing several clients would thus underestimate the time per client.
+    if run.personalized:
+        return min(real_count, 1)
+    return real_count  # One pass with the global model scores all clients.
+
+
 class Miniature:
     """Runs the first rounds of one configuration at different sizes, in this process.
 
     Attributes:
+        problem: The loaded dataset, with any pretrained weights.
         sizes: The number of training samples of each client in the real run.
         full: The size of the real run, with the mean of `sizes`.
-        evaluation_factor: How many times as many models the real run evaluates.
+        evaluation_factor: The number of models that the real run evaluates, divided by the number
+            that the miniature evaluates.
     """
 
     def __init__(self, run: RunConfig, problem: problems.Problem) -> None:
         self.problem = problem
         real_evaluated = len(problems.evaluated_clients(run))
-        limit = _max_evaluated_clients(run)
-        miniature_evaluated = real_evaluated if limit is None else min(real_evaluated, limit)
-        # The average model is evaluated too.
+        miniature_evaluated = _num_evaluated_clients(run, real_evaluated)
+        # Both runs evaluate the average model in addition to the clients' models.
         self.evaluation_factor = (real_evaluated + 1) / (miniature_evaluated + 1)
 
         # The miniature runs in this process and evaluates after every round, on its whole test set.
@@ -93,27 +165,35 @@ class Miniature:
             "data.eval_size": 0,
             "data.eval_clients": miniature_evaluated,
         }
-        inapplicable: list[str] = []  # `replace` lists such keys here instead of raising an error.
+        # Given this list, `replace` skips the keys that do not apply to the run and adds them to
+        # the list. Without it, such a key would be an error.
+        inapplicable: list[str] = []
         self.run = run.replace(layout | evaluation, inapplicable)
-        partition = problems.partition_data(self.run, problem.dataset)[0]
+        partition, _ = problems.partition_data(self.run, problem.dataset)
         self.sizes = partition.sizes
         self.full = Size(
-            clients=cohort_size(run),
+            clients=cohort_size(run),  # The cohort is the set of clients that train in a round.
             samples=math.ceil(self.sizes.mean()),
             tests=len(problem.dataset.test),
         )
         # `preflight` returns the number of GPUs that the run would use in this process.
         self.device = "cuda" if sessions.preflight(self.run, "local") else "cpu"
         self.learner: Any = None
-        """The model of the last measurement, which the next one reuses."""
+        """The object that holds and trains the model. Each measurement reuses the last one's."""
 
     def mini_batches(self, largest: int) -> int:
-        """Return the mini-batches of a round if the clients mix after each, and otherwise 0."""
+        """Return the number of mini-batches per round under `regime.mix_after=batch`, or else 0.
+
+        `largest` is the number of samples of the largest client.
+        """
         return self.run.regime._batches_per_round(self.run, largest)
 
     @with_float32_default
     def measure(self, size: Size) -> Timing:
-        """Time the set-up, a round and an evaluation. The cohort shrinks only if the run allows."""
+        """Time the set-up, a round and an evaluation at the given size.
+
+        If the run cannot have fewer clients per round, the result's `size` has the real number.
+        """
         run = self._with_cohort(size.clients)
         dataset = self.problem.dataset
         test_rows = np.linspace(0, self.full.tests - 1, size.tests).round().astype(np.int64)
@@ -150,6 +230,7 @@ class Miniature:
 
     def _with_cohort(self, clients: int) -> RunConfig:
         """Return the run with this many clients per round, if its protocol allows that."""
+        # The protocol must be the plain central server, and not one of its subclasses.
         if type(self.run.regime) is Server and clients < self.full.clients:
             with suppress(ConfigError):  # Some methods need all clients, or a minimum number.
                 return self.run.replace({"regime.clients_per_round": clients})
@@ -161,12 +242,14 @@ class Miniature:
         end = time.perf_counter() + REPEAT_SECONDS
         while not orchestrator.done and (not rounds or time.perf_counter() < end):
             started = time.perf_counter()
-            first_row = orchestrator.committed  # the number of result rows so far
-            result = orchestrator.advance()  # This executes and evaluates one round.
+            rounds_before = orchestrator.committed  # the number of rounds recorded so far
+            # `advance` trains until the next evaluation, and returns that round's metrics.
+            result = orchestrator.advance()
             evaluation = result["measure_seconds"] or 0.0
             total = max(0.0, time.perf_counter() - started - evaluation)
-            # `advance` adds one row, or several in a protocol whose `rounds` counts cycles.
-            rows = orchestrator.tables["rounds"][first_row:]
+            # There is normally one new row. Protocols such as SSD-FL add several, because they are
+            # evaluated only after a whole cycle of communication rounds.
+            rows = orchestrator.tables["rounds"][rounds_before:]
             training = min(sum(row["train_seconds"] for row in rows), total)
             # Only whether the result is 0 matters here, so any client size will do.
             mixes_every_batch = bool(self.mini_batches(largest=1))
@@ -174,63 +257,3 @@ class Miniature:
                 training = total  # Mixing after every mini-batch also grows with the samples.
             rounds.append(_RoundSeconds(training, total - training, evaluation))
         return rounds
-
-
-def _max_evaluated_clients(run: RunConfig) -> int | None:
-    """Return how many clients a miniature evaluates at most.
-
-    There is no limit (None) if more clients need no further passes over the test samples.
-    """
-    if run.algorithm is not None and run.algorithm._evaluates_separately:
-        return EVALUATED_CLIENTS
-    if run.data.client_splits.local_test:  # The local test sets shrink with the global one.
-        return None
-    if not run.regime._shares_one_model():
-        return EVALUATED_CLIENTS
-    # Clients that have not trained yet have equal models, which would be evaluated only once.
-    return 1 if run.personalized else None
-
-
-class _Resized(RoundOrchestrator):
-    """An orchestrator whose clients are equally large, so that any cohort takes the same time."""
-
-    def __init__(
-        self,
-        run: RunConfig,
-        problem: problems.Problem,
-        pool: pools.Pool,
-        samples: int,
-        test_fraction: float,
-    ) -> None:
-        self.samples = samples
-        self.test_fraction = test_fraction
-        super().__init__(run, problem, problem.dataset, pool)
-
-    def _partition(self, dataset: Dataset) -> None:
-        """Partition the data as the real run does, and then resize every client's part."""
-        super()._partition(dataset)
-        run = self.config
-        parts = self.parts
-        if isinstance(parts, ClientPartition):  # The clients also hold samples for evaluation.
-            training = _equal_parts(parts.training, self.samples)
-            held_out = self._shrunk(parts.held_out)
-            validation = self._shrunk(parts.validation)
-            self.parts = ClientPartition(training, held_out, validation, run.data, run.seed)
-        else:
-            self.parts = _equal_parts(parts, self.samples)
-        # The base class has derived these counts from the original partition.
-        labels = count_labels(dataset.train.labels, self.parts, dataset.num_classes)
-        self.client_stats = {"samples": self.parts.sizes.copy(), "labels": labels}
-        self.shares = dict(self.client_stats)
-
-    def _shrunk(self, held_out: Partition) -> Partition:
-        """Shrink the clients' evaluation samples by the same factor as the test set."""
-        mean = len(held_out.indices) / max(1, len(held_out))
-        return _equal_parts(held_out, math.ceil(self.test_fraction * mean))
-
-
-def _equal_parts(parts: Partition, size: int) -> Partition:
-    """Return a partition that gives every client `size` of the samples in `parts`."""
-    shuffled = np.random.default_rng(0).permutation(parts.indices)
-    indices = np.resize(shuffled, len(parts) * size)  # Samples repeat if there are too few.
-    return Partition.from_sizes(indices, np.full(len(parts), size))

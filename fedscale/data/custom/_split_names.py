@@ -1,4 +1,7 @@
-"""The one rule by which a name of a file, folder or dictionary key is recognized as a split."""
+"""Recognize the words, such as "train" and "val", by which a name denotes a split of a dataset.
+
+The names of files, folders and dictionary keys all follow this one rule.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +11,28 @@ from typing import NamedTuple
 
 from fedscale.data.custom.table import TESTS, TRAINS
 
-# `TESTS` starts with "test" and "testing", and goes on with words such as "val" and "dev".
+# `TRAINS` has "train" and "training". `TESTS` has "test" and "testing", followed by the words for a
+# validation set: "validation", "valid", "val", "dev" and "eval".
 ROLES = {"train": TRAINS, "test": TESTS[:2], "val": TESTS[2:]}
 """The recognized words for the training, test and validation sets."""
 
+# The parts of the pattern `_WORD`. Within `(?i:...)`, case is ignored.
+_FIRST_LETTER = r"(?=[MTVDEmtvde])"
+"""The first letters of "my" and of the splits' words. This test only speeds up the search."""
+_AFTER_NON_LETTER = r"(?<![A-Za-z])(?i:my)?"
+"""A start that no letter precedes, with an optional "my", as in a_test and mytrain."""
+_AT_CAMEL_CASE = r"(?<=[a-z])(?=[A-Z])"
+"""A start at a capital that follows a lower-case letter, as in clientTest."""
+_SPLIT = rf"(?i:({'|'.join((*TRAINS, *TESTS))})(?:set|data)?)"
+"""The split's word, which is group 1, with an optional "set" or "data" after it."""
+_NO_LOWER_CASE_FOLLOWS = r"(?![a-z])"
+"""Rejects the "Val" in Valencia."""
+_NO_CAPITALS_CONTINUE = r"(?!(?<=[A-Z])[A-Z])"
+"""Rejects an end between two capitals, such as that of "VAL" in VALUE, but accepts valA."""
+
 _WORD = re.compile(
-    r"(?=[MTVDEmtvde])"  # This only makes the search faster.
-    r"(?:(?<![A-Za-z])(?i:my)?|(?<=[a-z])(?=[A-Z]))"  # A word starts, also in camelCase.
-    rf"(?i:({'|'.join((*TRAINS, *TESTS))})(?:set|data)?)"
-    r"(?![a-z])(?!(?<=[A-Z])[A-Z])"  # The word ends: no lower case, and no run of capitals.
+    f"{_FIRST_LETTER}(?:{_AFTER_NON_LETTER}|{_AT_CAMEL_CASE})"
+    f"{_SPLIT}{_NO_LOWER_CASE_FOLLOWS}{_NO_CAPITALS_CONTINUE}"
 )
 """Finds the word in a_test_1, clientTest, mytrain or TESTSET, but not in latest or Valencia."""
 
@@ -40,7 +56,7 @@ class SplitWord(NamedTuple):
 
     @property
     def is_suffix(self) -> bool:
-        """Whether the word ends the name after a separator, as in north_train."""
+        """Whether the name consists of some text, a separator and the word, as in north_train."""
         return not self.after and len(self.before) > 1 and not self.before[-1].isalnum()
 
     @property
@@ -63,13 +79,18 @@ def whole_split(name: str) -> str:
 
 
 def twins_within_words(names: Collection[str]) -> list[str]:
-    """Return two names such as northtrain and northtest, which only together show splits, or []."""
+    """Return two names that differ only in a training and a test word, or [] if there are none.
+
+    The words need no separators here. The name northtrain alone is not recognized as a split, but
+    the pair of northtrain and northtest is.
+    """
     by_lower_case = {name.lower(): name for name in names}
     for lower_case, name in sorted(by_lower_case.items()):
         if "train" not in lower_case:
             continue
         for word in TESTS:
-            if twin := by_lower_case.get(re.sub("train(ing)?", word, lower_case)):
+            test_name = re.sub("train(ing)?", word, lower_case)
+            if twin := by_lower_case.get(test_name):
                 return [name, twin]
     return []
 
