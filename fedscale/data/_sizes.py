@@ -11,7 +11,10 @@ from fedscale.data.base import Data, Natural
 from fedscale.data.catalogue import Dataset
 
 ADJUSTED_SIZE = r"data\.{}=\d+: ([\d, ]+) samples per domain are used"
-"""Matches the warnings of `size_warnings`, once `{}` is replaced by "train_size" or "test_size"."""
+"""A regular expression with which `config._subsets` reads the sizes from a stored warning.
+
+It matches the warnings of `size_warnings`, once `{}` is replaced by "train_size" or "test_size".
+"""
 
 
 def size_warnings(data: Data, dataset: Dataset) -> list[str]:
@@ -19,17 +22,22 @@ def size_warnings(data: Data, dataset: Dataset) -> list[str]:
     warnings = []
     for key, split in (("train_size", dataset.train), ("test_size", dataset.test)):
         requested = getattr(data, key)
-        if not requested:
+        if not requested:  # The value 0 asks for the dataset's default size.
             continue
         if data.validation:  # Holding out a validation set changes the sizes of the splits.
             continue
-        # If the data has its own clients (`Natural`), a language model may concatenate (pack) each
-        # client's texts into sequences. The texts can then no longer be counted.
+
+        # The requested size of a text dataset counts texts, but tokenization turns them into
+        # sequences. If the data defines its own clients (`Natural`), one sequence may join several
+        # texts of a client. The split is then a new array of sequences, without the `rows` that
+        # otherwise select its samples from a shared array, and its texts cannot be counted.
         is_tokenized = bool(dataset.vocabulary)
-        is_stored_in_order = split.rows is None  # Otherwise, `rows` selects from a shared array.
-        if is_tokenized and isinstance(data, Natural) and is_stored_in_order:
+        may_join_texts = is_tokenized and isinstance(data, Natural) and split.rows is None
+        if may_join_texts:
             continue
-        # Any other tokenized split that cuts texts into sequences keeps the texts in `examples`.
+
+        # A split whose texts were cut into sequences lists the original texts in `examples`. In all
+        # other splits, the samples themselves are counted.
         examples = getattr(split, "examples", split)
         sizes = np.bincount(examples.domains, minlength=len(dataset.domains)).tolist()
         if set(sizes) != {requested}:

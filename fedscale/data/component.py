@@ -1,14 +1,9 @@
 """The `Data` component: selects a dataset, loads it and partitions it among clients.
 
-The data is a built-in image dataset from `catalogue.CATALOGUE`, FedProx's synthetic dataset, or
-custom data, which includes the built-in tables and texts. The last two kinds have a content hash,
-`sha256`, and their `dataset_metadata` is known without loading them. A domain is one of the source
-datasets that a dataset combines. Natural clients are those that the data itself defines, such as
-writers or hospitals.
-
-Components are frozen, so validators store computed settings through `self.__dict__`. A component's
-`origin` is None unless its class is custom. A run that is planned on one machine may be validated
-on another that lacks its custom data; `sha256` is then set, but `dataset_metadata` is None.
+There are three kinds of data. Built-in image datasets are listed in `catalogue.CATALOGUE` and have
+no content hash. FedProx's synthetic dataset is generated, and custom data is read from files or
+from memory; both are identified by the hash `sha256`. The built-in tables and texts are read like
+custom data.
 
 `Data` has four parts, in this order: the settings, the validators that inspect the dataset, loading
 and partitioning, and the checks of a whole run.
@@ -40,6 +35,7 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
 Rows = list[np.ndarray]
+"""One array of sample indices per client."""
 STANDARDIZATION_NOTE = (
     "features are standardized with the training set's mean and standard deviation; set "
     "data.scale=none to disable this"
@@ -51,6 +47,7 @@ _READ_SETTINGS = (
     "label", "text", "client", "image_size", "amounts", "masks", "mask_classes", "mask_ignore",
     "layout",
 )  # fmt: skip
+"""The settings that affect how a custom dataset is parsed, and thus its content hash."""
 
 
 def _column_name(value: Any) -> Any:
@@ -66,6 +63,11 @@ def _without(settings: Mapping[str, Any], *keys: str) -> dict[str, Any]:
     return {key: value for key, value in settings.items() if key not in keys}
 
 
+def _is_index_array(array: np.ndarray) -> bool:
+    """Return whether an array is one-dimensional, and is either empty or holds integers."""
+    return array.ndim == 1 and (len(array) == 0 or array.dtype.kind in "iu")
+
+
 class ClientSplits(NamedTuple):
     """The settings of `Data` that keep samples or clients out of training, under the same names."""
 
@@ -76,7 +78,7 @@ class ClientSplits(NamedTuple):
 
     @property
     def _test_names(self) -> list[str]:
-        """The names of the natural clients that form the test set."""
+        """The names of the clients, such as hospitals, whose samples form the test set."""
         return self.test_client.split("+") if self.test_client else []
 
     @property
@@ -104,15 +106,20 @@ class Data(Part):
         [20, 20, 20, 20, 20]
     """
 
-    # `data.partition=NAME` selects the subclass, and `derived` lists the computed settings.
+    # The settings have the prefix `data` (`slot`), and `data.partition=NAME` selects the subclass
+    # (`selector`). `derived` lists the settings that are computed rather than set by the user.
     slot: ClassVar[str] = "data"
     selector: ClassVar[str] = "partition"
     derived: ClassVar[tuple[str, ...]] = ("amounts", "masks", "public_sha256")
     _keeps_natural_clients: ClassVar[bool] = False
-    """Whether each client is one of the data's own, so that its test samples are known."""
+    """Whether the partition keeps the natural clients, whose test samples are then known.
+
+    Natural clients are those that the data itself defines, such as writers or hospitals.
+    """
     least: ClassVar[int] = 1
     """Minimum number of training samples per client."""
 
+    # Below, a domain is one of the source datasets that a dataset such as `five` combines.
     name: str = "five"
     """A built-in dataset (see `fedscale data list`), `synthetic`, a folder, a .csv, .parquet, .npz
     or .json file, or `hf:NAME` for a Hugging Face dataset."""
@@ -195,16 +202,22 @@ class Data(Part):
     """Content hash of a custom dataset, computed automatically. It identifies the data in the run
     ID, and data with a different hash is rejected."""
 
+    # Pydantic runs the validators below when an object is created. The object is frozen, so they
+    # store computed settings through `self.__dict__`, which does not mark them as set by the user.
+
     @model_validator(mode="after")
     def _inspect_dataset(self) -> Data:
-        """Read a custom dataset and record its content hash, unless the hash is already set."""
-        # Parsing `mask_classes` and `mask_ignore` raises an error if they are malformed.
+        """Determine the kind of data, and record its content hash and feature scaling."""
+        # This parses `mask_classes` and `mask_ignore`, only to raise an error if they are invalid.
         self.read_options._encoding.ranges()
+
         # A local folder named `synthetic` takes precedence over the generated dataset.
-        if self.name == synthetic.NAME and not (self.sha256 or loading.exists(self.name)):
+        if self.name == synthetic.NAME and not self.sha256 and not loading.exists(self.name):
             self._reject_custom_data_settings()
             self._inspect_synthetic_dataset()
-        elif self.name in catalogue.CATALOGUE:
+            return self._resolve_scale(self.dataset_metadata)
+
+        if self.name in catalogue.CATALOGUE:
             self._reject_custom_data_settings()
             if self.sha256:
                 raise ValueError(
@@ -213,8 +226,12 @@ class Data(Part):
                     "dataset, or remove data.sha256"
                 )
             return self._resolve_scale(None)
-        metadata = self.dataset_metadata if self.sha256 else self._inspect_custom_dataset()
-        return self._resolve_scale(metadata)
+
+        # If the hash is already set, the data was inspected earlier, possibly on another machine.
+        # `dataset_metadata` looks it up without reading the data, and is None if it is not here.
+        if self.sha256:
+            return self._resolve_scale(self.dataset_metadata)
+        return self._resolve_scale(self._inspect_custom_dataset())
 
     def _reject_custom_data_settings(self) -> None:
         """Raise a ValueError if a setting selects a table's column or a folder's layout."""
@@ -255,32 +272,37 @@ class Data(Part):
             )
         except loading.BadDataError as error:
             raise ValueError(f"data.name={self.name}: {error}") from None
-        self.__dict__["sha256"] = metadata.sha256  # Bypasses model_fields_set: not inherited.
+        self.__dict__["sha256"] = metadata.sha256
         return metadata
 
     @model_validator(mode="after")
     def _inspect_public_dataset(self) -> Data:
         """Record the content hash of a custom public dataset, so that it is part of the run ID."""
         name = self.client_splits.public_dataset
-        if name and name not in catalogue.CATALOGUE and not self.public_sha256:
-            if not loading.exists(name):
-                raise ValueError(
-                    f"data.public={name}: this is neither a number of samples, a built-in dataset "
-                    f"nor an existing path; use 1000, for example, or one of "
-                    f"{', '.join(catalogue.CATALOGUE)}"
-                )
-            try:
-                metadata = loading.inspect_dataset(name, loading.ReadOptions())
-            except loading.BadDataError as error:
-                raise ValueError(f"data.public={name}: {error}") from None
-            self.__dict__["public_sha256"] = metadata.sha256
+        is_custom_dataset = bool(name) and name not in catalogue.CATALOGUE
+        if not is_custom_dataset or self.public_sha256:
+            return self
+        if not loading.exists(name):
+            raise ValueError(
+                f"data.public={name}: this is neither a number of samples, a built-in dataset "
+                f"nor an existing path; use 1000, for example, or one of "
+                f"{', '.join(catalogue.CATALOGUE)}"
+            )
+        try:
+            metadata = loading.inspect_dataset(name, loading.ReadOptions())
+        except loading.BadDataError as error:
+            raise ValueError(f"data.public={name}: {error}") from None
+        self.__dict__["public_sha256"] = metadata.sha256
         return self
 
     @model_validator(mode="after")
     def _check_test_clients(self) -> Data:
         """Check that `test_client` names some of the data's clients, but not all."""
         splits = self.client_splits
-        if not splits.test_client or (names := self._names_in_data()) is None:
+        if not splits.test_client:
+            return self
+        names = self._names_in_data()
+        if names is None:  # The data is not on this machine, so the names cannot be checked.
             return self
         setting = f"data.test_client={splits.test_client}"
         if not names:
@@ -288,7 +310,7 @@ class Data(Part):
                 f"{setting}: data.name={self.name} has no named clients; set data.client or "
                 "data.layout for a custom dataset, or remove the setting"
             )
-        index = NameIndex(names)
+        index = NameIndex(names)  # Its method `number` raises a ValueError for an unknown name.
         try:
             numbers = {index.number(name) for name in splits._test_names}
         except ValueError as error:
@@ -316,12 +338,15 @@ class Data(Part):
         `metadata` is None for built-in images and for data that is not on this machine. The chosen
         value is not recorded as set by the user.
         """
-        if self.scale == "auto":
-            # `in_scale` says that the features can be used without standardization.
-            self.__dict__["scale"] = "standard" if metadata and not metadata.in_scale else "none"
-            self.model_fields_set.discard("scale")
-            if self.scale == "standard" and metadata:
-                loading.report_once(self.name, metadata, STANDARDIZATION_NOTE)
+        if self.scale != "auto":
+            return self
+        # `in_scale` says that the features can be used without standardization.
+        if metadata and not metadata.in_scale:
+            self.__dict__["scale"] = "standard"
+            loading.report_once(self.name, metadata, STANDARDIZATION_NOTE)
+        else:
+            self.__dict__["scale"] = "none"
+        self.model_fields_set.discard("scale")
         return self
 
     def _synthetic_parameters(self) -> synthetic.Synthetic:
@@ -337,6 +362,7 @@ class Data(Part):
         if self.name != synthetic.NAME:
             return None
         spec = self._synthetic_parameters()
+        # Any hash other than that of these parameters belongs to such a folder.
         return spec if self.sha256 in ("", spec.sha256) else None
 
     def implied_settings(self, new: Mapping[str, Any]) -> dict[str, Any]:
@@ -347,16 +373,21 @@ class Data(Part):
         `data.client` and a `data.layout` with clients. Otherwise the result is empty.
         """
         switches_dataset = new.get("name", self.name) != self.name
-        new_name = str(new["name"]) if switches_dataset else ""
-        if built_in_dataset := _named.find(new_name):
-            natural = built_in_dataset.reading.natural
+        new_name = str(new["name"]) if switches_dataset else ""  # "" matches no dataset below.
+        # `_named.find` returns the description of a built-in dataset that is read like custom data.
+        if named_dataset := _named.find(new_name):
+            dataset_has_clients = named_dataset.reading.natural
         else:
-            natural = new_name == synthetic.NAME and not loading.exists(new_name)
+            dataset_has_clients = new_name == synthetic.NAME and not loading.exists(new_name)
         # `divided` has the names of the in-memory datasets that were passed client by client.
-        natural |= new_name in loading.divided
-        natural |= str(new.get("client", "")) not in ("", NO_CLIENTS)
-        natural |= CLIENT in str(new.get("layout", ""))
-        return {"partition": "natural"} if natural and not self.origin else {}
+        is_passed_by_client = new_name in loading.divided
+        sets_client_column = str(new.get("client", "")) not in ("", NO_CLIENTS)
+        layout_has_clients = CLIENT in str(new.get("layout", ""))  # `CLIENT` is "{client}".
+        has_natural_clients = (
+            dataset_has_clients or is_passed_by_client or sets_client_column or layout_has_clients
+        )
+        # Only a custom subclass has an `origin`. It is never replaced by another partition.
+        return {"partition": "natural"} if has_natural_clients and not self.origin else {}
 
     @classmethod
     def settings_for(cls, value: Any) -> Mapping[str, Any]:
@@ -381,55 +412,68 @@ class Data(Part):
         unchanged. `train_size` and `test_size` are dropped when switching to a custom dataset.
         """
         assert isinstance(old, Data)
-        found = old._built_in(("amounts", "masks")) | found
+        # `found` has only settings that the user has set, so these two derived ones are added.
+        kept = old._base_settings(("amounts", "masks")) | found
+
+        # Where the hash is dropped, validation inspects the data again and computes a new one.
         name = new.get("name", old.name)
         if name != old.name:
             if name in catalogue.CATALOGUE:
-                return _without(found, "sha256")
-            return _without(found, "sha256", "train_size", "test_size")
-        if old._synthetic:  # Its hash depends on the other settings.
-            return _without(found, "sha256") | {"clients": old.clients}
-        if new.keys() & set(_READ_SETTINGS) or cls._rereads(old):  # The data is parsed differently.
-            return _without(found, "sha256")
-        return {**found, "sha256": old.sha256}
+                return _without(kept, "sha256")
+            return _without(kept, "sha256", "train_size", "test_size")
+        if old._synthetic:
+            # The hash of synthetic data depends on the other settings. Its number of clients may
+            # have been filled in by validation, in which case `found` lacks it.
+            return _without(kept, "sha256") | {"clients": old.clients}
+        changes_parsing = any(key in new for key in _READ_SETTINGS)
+        if changes_parsing or cls._rereads(old):
+            return _without(kept, "sha256")
+        return {**kept, "sha256": old.sha256}
 
     @classmethod
     def _rereads(cls, old: Data) -> bool:
         """Return whether switching from `old` to this class changes what the subfolders mean."""
         if cls._keeps_natural_clients == old._keeps_natural_clients:
             return False
-        # Some folders have two readings: their subfolders are natural clients or else classes.
+        # In a folder with `two_readings`, the subfolders are read as clients by a partition that
+        # keeps natural clients, and as classes by any other.
         return bool(old.dataset_metadata and old.dataset_metadata.two_readings)
 
     @property
     def _subclass_fields(self) -> set[str]:
         """Names of the fields declared by subclasses, which may shadow fields of `Data`."""
+        # These are the classes that precede `Data` in the method resolution order.
         subclasses = type(self).__mro__[: type(self).__mro__.index(Data)]
         return {name for cls in subclasses for name in vars(cls).get("__annotations__", ())}
+
+    def _base_settings(self, names: tuple[str, ...]) -> dict[str, Any]:
+        """Return the values of the named settings, except those that a subclass redeclares.
+
+        A custom subclass may use a name such as `label` for a setting with another meaning. The
+        properties below then use the default value in place of that setting.
+        """
+        return {name: getattr(self, name) for name in set(names) - self._subclass_fields}
 
     @property
     def read_options(self) -> loading.ReadOptions:
         """The settings that affect how a custom dataset is parsed, such as its label column."""
-        settings = self._built_in(_READ_SETTINGS)
+        settings = self._base_settings(_READ_SETTINGS)
         return loading.ReadOptions(side=settings.pop("image_size", 0), **settings)
-
-    def _built_in(self, names: tuple[str, ...]) -> dict[str, Any]:
-        """Return the values of the named settings, except those that a subclass redeclares."""
-        return {name: getattr(self, name) for name in set(names) - self._subclass_fields}
 
     @property
     def client_splits(self) -> ClientSplits:
         """The settings that keep samples or clients out of training."""
-        return ClientSplits(**self._built_in(ClientSplits._fields))
+        return ClientSplits(**self._base_settings(ClientSplits._fields))
 
     @property
     def client_shift(self) -> Shift:
         """The settings that make the distributions of groups of clients differ."""
-        return Shift(**self._built_in(Shift._fields))
+        return Shift(**self._base_settings(Shift._fields))
 
     @property
     def _global_validation(self) -> float:
         """The fraction of the training set that replaces the test set, before partitioning."""
+        # With `local_test`, validation samples are instead held out per client, after partitioning.
         return 0 if self.client_splits.local_test else self.validation
 
     def with_unseen_clients(self) -> Self:
@@ -445,10 +489,12 @@ class Data(Part):
         `masks` is True. The data is not read again until the returned settings are validated.
         """
         wanted = {"amounts": amounts, "masks": masks}
-        # A subclass's own field of the same name is left alone. An empty hash forces a new read.
-        current = self._built_in(tuple(wanted))
+        current = self._base_settings(tuple(wanted))
         changed = {key: wanted[key] for key, value in current.items() if value != wanted[key]}
-        return self.model_copy(update={**changed, "sha256": ""}) if changed else self
+        if not changed:
+            return self
+        # With an empty hash, the next validation reads the data again.
+        return self.model_copy(update={**changed, "sha256": ""})
 
     @property
     def labels_are(self) -> str | None:
@@ -466,9 +512,11 @@ class Data(Part):
 
         It is None for built-in image datasets and for data that is unavailable on this machine.
         """
-        if self.sha256 and (spec := self._synthetic):
+        if not self.sha256:
+            return None
+        if spec := self._synthetic:
             return synthetic.describe(spec)
-        return loading.cached_metadata(self.sha256, self.read_options) if self.sha256 else None
+        return loading.cached_metadata(self.sha256, self.read_options)
 
     def load(self) -> catalogue.Dataset:
         """Load the dataset.
@@ -478,17 +526,20 @@ class Data(Part):
         """
         if spec := self._synthetic:
             dataset = spec.generate(self.train_size, self.test_size)
-        elif self.sha256:
+        elif self.sha256:  # custom data
             sizes = self.train_size, self.test_size
             natural = self._keeps_natural_clients
-            held_out = self.client_splits._test_names
+            test_clients = self.client_splits._test_names
             dataset = loading.load(
-                self.name, self.sha256, self.read_options, *sizes, natural, held_out
+                self.name, self.sha256, self.read_options, *sizes, natural, test_clients
             )
-        else:
+        else:  # built-in images
             dataset = catalogue.load(self.name, self.train_size, self.test_size)
-            dataset = dataset.resized(self.read_options.side) if self.read_options.side else dataset
-        dataset = dataset.validating(self.validation) if self._global_validation else dataset
+            if image_size := self.read_options.side:
+                dataset = dataset.resized(image_size)
+
+        if self._global_validation:  # A part of the training set replaces the test set.
+            dataset = dataset.validating(self.validation)
         dataset = self.client_shift.apply_to_test_set(dataset)
         if self.scale == "center":
             return dataset._centered()
@@ -509,13 +560,15 @@ class Data(Part):
             "indices per client"
         )
 
-    # Partitioning passes through three levels and ends in `split`. Each level has a public method,
-    # which returns a list and which a custom subclass may override, and a private counterpart,
-    # which creates no Python object per client. The private one is the default.
-    #     input                             public    private
-    #     the training split                `of`      `_partition_split`
-    #     the labels of all domains         `rows`    `_partition_samples`
-    #     the labels of one domain          `deal`    `_partition_domain`
+    # Partitioning passes through three levels, each of which calls the next:
+    #     input                             default method          public method
+    #     the training split                `_partition_split`      `of`
+    #     the labels of all domains         `_partition_samples`    `rows`
+    #     the labels of one domain          `_partition_domain`     `deal`
+    # The last level calls `split`. A default method returns a `Partition`, which holds the indices
+    # of all clients in one array. A public method converts that to a list with an array per client,
+    # which is slow for many clients. It is therefore called only if a subclass has overridden it,
+    # and `Partition.of` then converts its list back.
 
     def partition_of(self, split: catalogue.Split, seed: int) -> Partition:
         """Partition a training split among the clients.
@@ -523,8 +576,10 @@ class Data(Part):
         Raises:
             ValueError: the settings cannot be satisfied with these samples.
         """
-        method = self._partition_split if type(self).of is Data.of else self.of
-        # Tokenized data passes its whole texts as `samples`, so that each stays on one client.
+        is_overridden = type(self).of is not Data.of
+        method = self.of if is_overridden else self._partition_split
+        # `split.partition` normally calls the function with the split itself. A tokenized split
+        # passes its original texts instead, so that each text stays on one client.
         return split.partition(lambda samples: Partition.of(method(samples, seed)))
 
     def of(self, train: catalogue.Split, seed: int) -> Rows:
@@ -550,28 +605,32 @@ class Data(Part):
         return list(self._partition_domain(labels, clients, seed, domain))
 
     def _partition_split(self, train: catalogue.Split, seed: int) -> Partition:
-        method = self._partition_samples if type(self).rows is Data.rows else self.rows
+        is_overridden = type(self).rows is not Data.rows
+        method = self.rows if is_overridden else self._partition_samples
         return Partition.of(method(train.labels, train.domains, seed))
 
     def _partition_samples(self, labels: np.ndarray, domains: np.ndarray, seed: int) -> Partition:
         """Give each domain an equal share of the clients, and partition it among them."""
-        method = self._partition_domain if type(self).deal is Data.deal else self.deal
+        is_overridden = type(self).deal is not Data.deal
+        method = self.deal if is_overridden else self._partition_domain
         if domains.min() == domains.max():  # There is only one domain.
             labels = labels.copy() if self.origin else labels  # Custom code may modify its input.
             return Partition.of(method(labels, self.clients, seed, int(domains[0])))
-        by_domain = partitioning.group_rows(domains)
+        by_domain = partitioning.group_rows(domains)  # the sample indices of each domain
         if self.clients < len(by_domain):
             raise ValueError(
                 f"data.clients={self.clients}: the dataset combines {len(by_domain)} domains "
                 "(source datasets), and each needs at least one client; increase data.clients or "
                 "use data.partition=iid"
             )
-        blocks = np.array_split(np.arange(self.clients), len(by_domain))
+        clients_by_domain = np.array_split(np.arange(self.clients), len(by_domain))
         indices = []
         sizes = []
-        for rows, block in zip(by_domain, blocks, strict=True):
-            parts = Partition.of(method(labels[rows], len(block), seed, int(domains[rows[0]])))
-            indices.append(rows[parts.indices])
+        for samples, clients in zip(by_domain, clients_by_domain, strict=True):
+            domain = int(domains[samples[0]])
+            parts = Partition.of(method(labels[samples], len(clients), seed, domain))
+            # `parts.indices` are positions within the domain, which `samples` maps to the split.
+            indices.append(samples[parts.indices])
             sizes.append(parts.sizes)
         return Partition.from_sizes(np.concatenate(indices), np.concatenate(sizes))
 
@@ -580,13 +639,14 @@ class Data(Part):
     ) -> Partition:
         """Call `split` for one domain, and check its result."""
         rng = seeds.component_stream(seed, type(self).__name__, 0, domain)
+        # `get_hook(self, "split")` returns the subclass's `split` method.
         arrays = [np.asarray(rows) for rows in get_hook(self, "split")(labels, clients, rng)]
         if len(arrays) != clients:
             raise ValueError(
                 f"{self.display_name}: split() returned {len(arrays)} index arrays for {clients} "
                 "clients; return exactly one array of sample indices per client"
             )
-        if any(rows.ndim != 1 or (len(rows) and rows.dtype.kind not in "iu") for rows in arrays):
+        if not all(map(_is_index_array, arrays)):
             raise ValueError(
                 f"{self.display_name}: split() returned an array with the wrong shape or dtype; "
                 "return one 1-D array of integer sample indices per client"
@@ -606,42 +666,33 @@ class Data(Part):
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
         """Return the settings that have no effect in this run, each with the reason."""
-        ignored = {"test_size": f"data.validation={self.validation:g}"} if self.validation else {}
+        ignored = {}
+        if self.validation:
+            ignored["test_size"] = f"data.validation={self.validation:g}"
         if self.client_shift.client_groups > 1 and not self.client_shift.active:
             ignored["client_groups"] = "no data.rotation, data.permute_labels or data.label_noise"
         if not self._synthetic:
-            changed = self.model_fields_set.intersection(_SYNTHETIC_SETTINGS)
-            return ignored | dict.fromkeys(sorted(changed), f"data.name={self.name}")
-        if self.synthetic_iid:
-            # The first two settings, α and β, only make the clients differ.
-            return ignored | dict.fromkeys(_SYNTHETIC_SETTINGS[:2], "data.synthetic_iid=True")
+            set_by_user = self.model_fields_set.intersection(_SYNTHETIC_SETTINGS)
+            return ignored | dict.fromkeys(sorted(set_by_user), f"data.name={self.name}")
+        if self.synthetic_iid:  # α and β only make the clients differ.
+            unused = ("synthetic_alpha", "synthetic_beta")
+            return ignored | dict.fromkeys(unused, "data.synthetic_iid=True")
         return ignored
 
     def check(self, run: RunSettings) -> None:
         """Raise a ValueError if the dataset does not suit the run's model or other settings."""
+        # There is no metadata for built-in images, nor for data that is not on this machine.
         metadata = self.dataset_metadata
         if metadata:
             self._check_number_of_inputs(run, metadata)
         self._check_text_input(run, metadata)
         if metadata:
             self._check_image_input(run, metadata)
-        # Without metadata, the data is built-in images, or custom data that cannot be checked.
-        is_numeric = metadata.dtype == "float32" if metadata else bool(self.sha256)
-        if self.scale == "standard" and not is_numeric:
-            has_images = not metadata or metadata.has_images
-            sample_type = "images" if has_images else "tokens or several inputs"
-            raise ValueError(
-                f"data.scale=standard: {self.name} has {sample_type}, not numeric features that "
-                "could be standardized; use data.scale=none or auto"
-            )
+        if self.scale == "standard":
+            self._check_standardization(metadata)
         if self.scale == "center":
             self._check_centering(run)
-        for name in ("random_crop", "random_flip"):
-            if (value := getattr(run.local, name, 0)) and metadata and not metadata._image_shaped:
-                raise ValueError(
-                    f"local.{name}={value}: this augmentation applies only to images, but "
-                    f"data.name={self.name} has none; remove the setting"
-                )
+        self._check_augmentation(run, metadata)
         if self.eval_size == 1:
             raise ValueError(
                 "data.eval_size=1: evaluating on one sample gives no confidence interval; use 0 "
@@ -652,15 +703,18 @@ class Data(Part):
                 f"{run.task.as_setting}: answers are generated only for the global test set; use "
                 "task.name=causal_lm with data.local_test"
             )
-        if getattr(run.backbone, "predicts_tokens", False) or run.task._target_type != "multiclass":
+        # `check_images` checks the client settings from the labels alone. A run may have class
+        # labels without predicting them, as a language model does, and then needs a stricter check.
+        predicts_tokens = getattr(run.backbone, "predicts_tokens", False)
+        if predicts_tokens or run.task._target_type != "multiclass":
             self._check_client_settings(classifies=False)
-        self.check_images()
+        self.check_images()  # Despite its name, this applies to every kind of data.
 
     def _check_number_of_inputs(self, run: RunSettings, metadata: loading.DatasetMetadata) -> None:
         """Raise a ValueError if the samples have several inputs, but the model takes only one."""
-        may_take_several = run.backbone.origin and not (
-            run.backbone.images_only or run.backbone.texts
-        )
+        # Only a custom model that is not declared to be for images or text may take several inputs.
+        backbone = run.backbone
+        may_take_several = backbone.origin and not backbone.images_only and not backbone.texts
         layout = InputLayout.read(metadata.preprocessing)  # None for a single input
         if layout and not may_take_several:
             raise ValueError(
@@ -693,6 +747,7 @@ class Data(Part):
             return
         reshape_hint = ""
         if len(metadata.shape) == 1 and (image_shape := FLAT_IMAGE_SHAPES.get(metadata.shape[0])):
+            # The length is that of a flattened image, such as 784 for the shape (1, 28, 28).
             reshape_hint = f", or data.image_size={image_shape[1]} if these are pixels"
         elif len(metadata.shape) == 2:
             reshape_hint = ", or shape (N, 1, H, W) for grayscale images"
@@ -700,6 +755,19 @@ class Data(Part):
             f"{run.backbone.as_setting}: this model needs images, but data.name={self.name} "
             f"has {metadata.dtype} samples of shape {metadata.shape}; use backbone.name=mlp "
             f"or a custom model{reshape_hint}"
+        )
+
+    def _check_standardization(self, metadata: loading.DatasetMetadata | None) -> None:
+        """Raise a ValueError unless the samples are numeric features."""
+        if self.sha256 and not metadata:  # The data is not on this machine.
+            return
+        if metadata and metadata.dtype == "float32":
+            return
+        has_images = not metadata or metadata.has_images  # Built-in images have no metadata.
+        sample_type = "images" if has_images else "tokens or several inputs"
+        raise ValueError(
+            f"data.scale=standard: {self.name} has {sample_type}, not numeric features that "
+            "could be standardized; use data.scale=none or auto"
         )
 
     def _check_centering(self, run: RunSettings) -> None:
@@ -714,6 +782,19 @@ class Data(Part):
                 f"data.scale=center: {run.backbone.as_setting} has its own normalization; remove "
                 "the setting, or use a model such as mlp, lenet or your own module"
             )
+
+    def _check_augmentation(
+        self, run: RunSettings, metadata: loading.DatasetMetadata | None
+    ) -> None:
+        """Raise a ValueError if local training crops or flips samples that are not images."""
+        if not metadata or metadata._image_shaped:
+            return
+        for name in ("random_crop", "random_flip"):
+            if value := getattr(run.local, name, 0):
+                raise ValueError(
+                    f"local.{name}={value}: this augmentation applies only to images, but "
+                    f"data.name={self.name} has none; remove the setting"
+                )
 
     def _check_client_settings(self, classifies: bool = True) -> None:
         """Raise a ValueError if the client splits or shifts do not suit each other or the data.
@@ -735,25 +816,31 @@ class Data(Part):
             )
         if self.sha256 and not metadata:  # The data is not on this machine.
             return
-        classifies &= self.labels_are == "classes"
-        classes = sum(domain.classes for domain in source_domains(self)) if classifies else 0
-        can_rotate = not metadata or (
-            metadata.has_images and self.labels_are in ("classes", "numbers", "several")
-        )
+        label_type = self.labels_are
+        classes = 0  # For `Shift.check`, 0 means that the run predicts no classes.
+        if classifies and label_type == "classes":
+            classes = sum(domain.classes for domain in source_domains(self))
+        if metadata:
+            # Images can be rotated unless their labels are masks, which would have to rotate too.
+            has_label_per_image = label_type in ("classes", "numbers", "several")
+            can_rotate = metadata.has_images and has_label_per_image
+        else:  # built-in images
+            can_rotate = True
         self.client_shift.check(self.clients, classes, can_rotate, splits.local_test)
 
     def check_images(self) -> None:
         """Raise a ValueError if a requested split size is invalid or too small for the clients."""
-        # These checks apply to every kind of data, not only to images, and need no run.
+        # This method has all checks that need no run, for every kind of data.
         self._check_mask_settings()
         self._check_client_settings()
         metadata = self.dataset_metadata
-        if self.sha256 and not metadata:  # Already checked where the run was planned.
+        if self.sha256 and not metadata:  # The data is on the machine that planned the run.
             return
         # `unclear` is the error for a folder whose subfolders may be either clients or classes.
         if metadata and metadata.unclear and not self._keeps_natural_clients:
             raise ValueError(f"data.name={self.name}: {metadata.unclear}")
         domains = source_domains(self)
+        # `domain.size` returns the number of samples that a split gets for a requested size.
         training_share = 1 - self._global_validation
         sizes = [
             round(training_share * domain.size(train=True, asked=self.train_size))
@@ -765,8 +852,8 @@ class Data(Part):
 
     def _check_mask_settings(self) -> None:
         """Raise a ValueError if masks have ambiguous classes, or mask settings have no masks."""
-        loading._check_masks(self.name, self.sha256)
-        if self.labels_are in ("masks", None):
+        loading._check_masks(self.name, self.sha256)  # This rejects ambiguous classes.
+        if self.labels_are in ("masks", None):  # None means that the data is not on this machine.
             return
         for key in ("mask_classes", "mask_ignore"):
             if value := getattr(self.read_options, key):
@@ -790,6 +877,7 @@ class Data(Part):
             # If the clients do not divide evenly, the first domains get one more.
             clients = self.clients // len(domains) + (index < self.clients % len(domains))
             if clients * self.least > size:
+                # The message suggests a lower minimum size if that would be enough.
                 min_size_option = ""
                 if self.least > 1 and clients <= size:
                     min_size_option = f"data.min_size={size // clients}, "
@@ -807,8 +895,6 @@ class Data(Part):
 
 def source_domains(data: Data) -> tuple[catalogue.Domain, ...]:
     """Return the class counts and sizes of the datasets that `data` combines, without loading."""
-    return (
-        (data.dataset_metadata.domain(data.name),)
-        if data.dataset_metadata
-        else catalogue.CATALOGUE[data.name]
-    )
+    if metadata := data.dataset_metadata:  # Custom and synthetic data form a single domain.
+        return (metadata.domain(data.name),)
+    return catalogue.CATALOGUE[data.name]

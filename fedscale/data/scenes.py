@@ -25,17 +25,20 @@ DOMAINS: dict[str, Callable[[bool], tuple[Images, Labels]]] = {
     "negative_glyphs": offline.glyphs,
 }
 SIZES = {True: 2000, False: 1000}
-"""Number of scenes per domain, keyed by `train` and balanced over 10 classes."""
+"""Scenes per domain in the training set (True) and the test set (False). Classes are balanced."""
 
 RED = (255, 50, 40)
 BLUE = (60, 90, 255)
 OTHERS = ((255, 220, 50), (150, 255, 50), (50, 255, 120), (50, 255, 255), (230, 70, 255))
+"""The colours of tiles that are not marked by red or blue."""
 _COLOURS = np.array([RED, BLUE, *OTHERS], np.uint16)
-_RED_INDEX, _BLUE_INDEX, _FIRST_OTHER_INDEX = range(3)
+_RED_INDEX = 0
+_BLUE_INDEX = 1
+_FIRST_OTHER_INDEX = 2
 TILE = 16
 """The side length of one object, in pixels. A scene is a grid of 2 × 2 such tiles."""
-# As the `round` argument of `seeds.stream`, this number gives the scenes their own random streams.
 _SCENES = 6
+"""The number that separates the scenes' random streams from those of other generated images."""
 
 
 def scenes(domain: str, train: bool) -> tuple[Images, Labels]:
@@ -46,20 +49,27 @@ def scenes(domain: str, train: bool) -> tuple[Images, Labels]:
     """
     domain_index = list(DOMAINS).index(domain)
     count = SIZES[train]
-    # The `client` argument only gives each domain and split a stream of its own.
+    # No rounds or clients are involved here. `seeds.stream` uses these two arguments only as keys,
+    # which give each domain and split of this dataset a generator of its own.
     rng = seeds.stream(0, "images", round=_SCENES, client=2 * domain_index + train)
+
+    # Choose each scene's marked object, with equally many scenes for each of the domain's classes.
     objects, labels = _objects(train)  # Domain d has the labels 10 d to 10 d + 9.
     marked_objects = []
     for label in range(10 * domain_index, 10 * domain_index + 10):
         candidates = rng.permutation(np.flatnonzero(labels == label))
         marked_objects.append(np.resize(candidates, count // 10))  # Repeats images if needed.
 
-    # All four tiles of a scene get a random object and one of the `OTHERS` colours.
+    # All four tiles of a scene first get a random object and one of the `OTHERS` colours.
     object_ids = rng.integers(len(objects), size=(count, 4))
     colour_ids = rng.integers(_FIRST_OTHER_INDEX, len(_COLOURS), size=(count, 4))
-    # `marked` indexes one tile per scene. It gets an object of the scene's class, and the mark.
-    marked = np.arange(count), rng.integers(4, size=count)
+    # One random tile per scene then gets the marked object. In an array whose first axes are
+    # (scene, tile), the index `marked` selects that tile of every scene.
+    marked_tiles = rng.integers(4, size=count)
+    marked = (np.arange(count), marked_tiles)
     object_ids[marked] = np.concatenate(marked_objects)
+
+    # Three domains mark the tile before it is coloured, and the fourth frames it afterwards.
     grey = objects[object_ids]  # (scene, tile, y, x)
     if domain == "negative_glyphs":
         grey[marked] = 255 - grey[marked]
@@ -67,15 +77,18 @@ def scenes(domain: str, train: bool) -> tuple[Images, Labels]:
         colour_ids[marked] = _RED_INDEX
     elif domain == "blue_fashion":
         colour_ids[marked] = _BLUE_INDEX
-    # Each pixel scales its tile's colour, which gives (scene, tile, y, x, channel).
-    tiles = (grey[..., None] * _COLOURS[colour_ids][:, :, None, None] // 255).astype(np.uint8)
+    # A pixel's intensity scales its tile's colour. The result is (scene, tile, y, x, channel).
+    colours = _COLOURS[colour_ids][:, :, None, None]  # (scene, tile, 1, 1, channel)
+    tiles = (grey[..., None] * colours // 255).astype(np.uint8)
     if domain == "framed_digits":  # The tile's outermost pixels become white.
-        inside = np.pad(np.ones((TILE - 2, TILE - 2, 1), bool), ((1, 1), (1, 1), (0, 0)))
-        tiles[marked] = np.where(inside, tiles[marked], 255)
+        is_inside = np.zeros((TILE, TILE, 1), bool)
+        is_inside[1:-1, 1:-1] = True
+        tiles[marked] = np.where(is_inside, tiles[marked], 255)
 
-    # The axes become (scene, tile row, y, tile column, x, channel).
-    rows = tiles.reshape(count, 2, 2, TILE, TILE, 3).transpose(0, 1, 3, 2, 4, 5)
-    images = rows.reshape(count, 2 * TILE, 2 * TILE, 3)
+    # Arrange the four tiles in a 2 × 2 grid. After the transposition, the axes are (scene, tile
+    # row, y, tile column, x, channel), so neighbouring axes merge into the height and the width.
+    grid = tiles.reshape(count, 2, 2, TILE, TILE, 3).transpose(0, 1, 3, 2, 4, 5)
+    images = grid.reshape(count, 2 * TILE, 2 * TILE, 3)
     images.flags.writeable = False
     return images, labels[object_ids[marked]] % 10
 
@@ -89,13 +102,14 @@ def _objects(train: bool) -> tuple[NDArray[np.uint8], Labels]:
     objects = []
     labels = []
     for number, source in enumerate(DOMAINS.values()):
-        images, domain_labels = source(train)
+        images, domain_labels = source(train)  # The images are (N, height, width, 3).
         border = (2 * TILE - images.shape[1]) // 2  # Smaller images are padded to 32 × 32.
         # Explicit sums are five times faster than `mean` over such short axes.
         red, green, blue = images.transpose(3, 0, 1, 2).astype(np.float32)
         grey = np.pad((red + green + blue) / 3, ((0, 0), (border,) * 2, (border,) * 2))
         # Averaging blocks of 2 × 2 pixels halves the size.
-        top, bottom = (grey[:, row::2, ::2] + grey[:, row::2, 1::2] for row in (0, 1))
+        top = grey[:, 0::2, 0::2] + grey[:, 0::2, 1::2]
+        bottom = grey[:, 1::2, 0::2] + grey[:, 1::2, 1::2]
         objects.append(((top + bottom) / 4).round().astype(np.uint8))
         labels.append(domain_labels + 10 * number)
     return np.concatenate(objects), np.concatenate(labels)

@@ -20,15 +20,6 @@ from fedscale.local.base import Local
 from fedscale.part import RunSettings, Step
 from fedscale.steps._position import seed_round
 
-# Constants of NumPy's SeedSequence (numpy/random/bit_generator.pyx). Each of its two hashes has an
-# initial value and a multiplier.
-_INPUT_HASH = 0x43B0D7E5, 0x931E8875
-_OUTPUT_HASH = 0x8B51F9DD, 0x58F38DED
-_MIX_LEFT = np.uint32(0xCA01F9DD)
-_MIX_RIGHT = np.uint32(0x4973F715)
-_POOL_WORDS = 4
-_XOR_SHIFT = 16
-
 
 class BatchSchedule:
     """The shuffled mini-batches of a group of C clients for one round of local training.
@@ -64,25 +55,31 @@ class BatchSchedule:
         self.steps = steps
         self.order = np.argsort(-steps, kind="stable")
         self.largest = int(sizes.max(initial=0))
+        # With 5 samples and a batch size of 2, an epoch has 3 steps. A client with 4 steps then
+        # trains for one whole epoch and 1 step of a partial epoch, on 5 + 2 samples.
         whole_epochs, partial_epoch_steps = np.divmod(steps, steps_per_epoch.clip(min=1))
         self.samples = int((whole_epochs * sizes + partial_epoch_steps * local.batch_size).sum())
 
-        # One array holds every epoch that is begun: all of the first client's, then the second's.
+        # `_shuffled` holds one permutation of a client's indices for each of its epochs, including
+        # a partial one. All epochs of the first client come first, then those of the second.
         epochs = np.where(partial_epoch_steps > 0, whole_epochs + 1, whole_epochs)
         lengths = epochs * sizes
         self._shuffled = np.empty(lengths.sum(), np.int64)
         start = 0
-        for indices, count, rng in zip(rows, epochs.tolist(), generators, strict=True):
-            for _ in range(count):
+        for indices, epoch_count, rng in zip(rows, epochs.tolist(), generators, strict=True):
+            for _ in range(epoch_count):
                 epoch = self._shuffled[start : start + len(indices)]
                 epoch[:] = indices
                 rng.shuffle(epoch)
                 start += len(indices)
         self._batch_size = local.batch_size
         offsets = lengths.cumsum() - lengths  # where each client starts in `_shuffled`
-        # This array has one column per client. In `self.order`, the clients that are still
-        # training at any step are the first ones.
-        self._layout = np.stack([offsets, sizes, steps_per_epoch])[:, self.order]
+
+        # The clients with the most steps come first in these arrays, so the clients that are still
+        # training at any step are a prefix of each array.
+        self._offsets = offsets[self.order]
+        self._sizes = sizes[self.order]
+        self._steps_per_epoch = steps_per_epoch[self.order]
 
     def __iter__(self) -> Iterator[tuple[np.ndarray, list[int]]]:
         """Yield (sample indices, batch size per client) for each local optimizer step.
@@ -91,25 +88,32 @@ class BatchSchedule:
         """
         for step in range(self.steps.max(initial=0)):
             unfinished = np.count_nonzero(self.steps > step)
-            offsets, sizes, steps_per_epoch = self._layout[:, :unfinished]
-            epoch, batch = np.divmod(step, steps_per_epoch)
-            consumed = batch * self._batch_size
+            # The following arrays have one value for each client that is still training.
+            offsets = self._offsets[:unfinished]
+            sizes = self._sizes[:unfinished]
+            epoch, batch = np.divmod(step, self._steps_per_epoch[:unfinished])
+            consumed = batch * self._batch_size  # the samples already used in this epoch
             counts = np.minimum(self._batch_size, sizes - consumed)
-            # Gather one slice of `_shuffled` per client, without a loop over the clients. For
-            # example, the starts [10, 20] and the counts [2, 3] give [10, 11, 20, 21, 22].
+
+            # Each client's mini-batch is a slice of `_shuffled`. To gather all slices at once, each
+            # position in the result is shifted to its position in `_shuffled`. For example, with
+            # the source starts [10, 20] and the counts [2, 3], the result starts are [0, 2], and
+            # the positions are [0, 1, 2, 3, 4] + [10, 10, 18, 18, 18] = [10, 11, 20, 21, 22].
             source_starts = offsets + epoch * sizes + consumed
             result_starts = counts.cumsum() - counts
-            positions = np.arange(counts.sum()) + (source_starts - result_starts).repeat(counts)
+            shifts = source_starts - result_starts
+            positions = np.arange(counts.sum()) + shifts.repeat(counts)
             yield self._shuffled[positions], counts.tolist()
 
 
 def current_batch(
     run: RunSettings, step: Step, client: int, size: int, orders: dict[int, tuple[int, np.ndarray]]
 ) -> np.ndarray:
-    """Return which of a client's `size` samples it trains on, if it mixes after every mini-batch.
+    """Return a client's current mini-batch, in a protocol that mixes after every mini-batch.
 
-    The batches continue through an epoch, which is followed by one in a new order. The cache
-    `orders` maps each client to (the key of its current epoch, its sample order in that epoch).
+    The result holds positions among the client's `size` samples, which are shuffled once per epoch.
+    The caller keeps the cache `orders` between calls. It maps each client to the key of its current
+    epoch and the order of its samples in that epoch.
     """
     batch_size = run.local.batch_size
     steps_per_epoch = max(1, math.ceil(size / batch_size))
@@ -124,45 +128,28 @@ def current_batch(
     return order[batch * batch_size : (batch + 1) * batch_size]
 
 
-def client_streams(
-    seed: int, purpose: str, round: int, clients: Sequence[int]
-) -> Iterator[np.random.Generator]:
-    """Yield one seeded random generator per client, as `seeds.stream` would, but faster.
-
-    Building one SeedSequence per client takes longer than training a small model. The client ID is
-    the last word of the key, so NumPy hashes the common prefix once, and only the remaining steps
-    of its algorithm are repeated here, for all clients at once.
-    """
-    # A SeedSequence mixes the 32-bit words of its seed and key into a pool of four words, and then
-    # hashes that pool into the generator's state.
-    prefix = np.random.SeedSequence(seed, spawn_key=(seeds.PURPOSES.index(purpose), round))
-    # NumPy pads the seed to the size of its pool. The purpose and the round add one word each.
-    seed_words = math.ceil(int(seed).bit_length() / 32)
-    prefix_words = max(_POOL_WORDS, seed_words) + 2
-
-    # Mix the client ID into each word of the pool, as `SeedSequence.mix_entropy` does. By then, it
-    # has computed four hashes per word of the prefix. The arrays have the shape (clients, 4).
-    ids = np.asarray(clients, dtype=np.uint32)[:, None].repeat(_POOL_WORDS, axis=1)
-    hashed_ids = _hash(ids, *_INPUT_HASH, skip=_POOL_WORDS * prefix_words)
-    pool: np.ndarray = _MIX_LEFT * prefix.pool - _MIX_RIGHT * hashed_ids
-    pool ^= pool >> _XOR_SHIFT
-
-    # PCG64 asks for four 64-bit words, for which `generate_state` goes through the pool twice.
-    words = _hash(np.tile(pool, 2), *_OUTPUT_HASH, skip=0)
-    states = words.astype("<u4").view("<u8").astype(np.uint64)  # Join pairs of 32-bit words.
-    for state in states:
-        sequence: Any = _PrecomputedSeed(state)
-        yield np.random.Generator(np.random.PCG64(sequence))
+# The rest of this module reproduces NumPy's SeedSequence (numpy/random/bit_generator.pyx), which
+# turns a seed and a key into the state of a generator in two stages:
+#   1. It hashes the 32-bit words of the seed and the key, and mixes them into a pool of four words.
+#   2. It hashes the words of the pool to get the state.
+# The constants are NumPy's. The hash of each stage has an initial value and a multiplier.
+_INPUT_HASH = 0x43B0D7E5, 0x931E8875
+_OUTPUT_HASH = 0x8B51F9DD, 0x58F38DED
+_MIX_LEFT = np.uint32(0xCA01F9DD)
+_MIX_RIGHT = np.uint32(0x4973F715)
+_POOL_WORDS = 4
+_XOR_SHIFT = 16
 
 
 def _hash(words: np.ndarray, initial: int, multiplier: int, skip: int) -> np.ndarray:
     """Apply the 32-bit hash of NumPy's SeedSequence to each column of `words`.
 
-    The hash constant changes with every word, so `skip` gives the number of words already hashed.
+    NumPy's hash number n uses the constants c[n] and c[n + 1], where c[n] = initial · multiplier^n.
+    `skip` is the number of earlier hashes in the same stage, so column j is hash number skip + j.
     """
     powers = range(skip, skip + words.shape[1] + 1)
     constants = np.array([initial * multiplier**n % 2**32 for n in powers], np.uint32)
-    mixed = (words ^ constants[:-1]) * constants[1:]
+    mixed = (words ^ constants[:-1]) * constants[1:]  # (word XOR c[n]) · c[n + 1]
     return mixed ^ (mixed >> _XOR_SHIFT)
 
 
@@ -174,3 +161,35 @@ class _PrecomputedSeed(ISeedSequence):
 
     def generate_state(self, n_words: int, dtype: object = np.uint32) -> np.ndarray:
         return self.state
+
+
+def client_streams(
+    seed: int, purpose: str, round: int, clients: Sequence[int]
+) -> Iterator[np.random.Generator]:
+    """Yield one seeded random generator per client, as `seeds.stream` would, but faster.
+
+    Building one SeedSequence per client takes longer than training a small model. The client ID is
+    the last word of the key, so NumPy hashes the common prefix once, and only the remaining steps
+    of its algorithm are repeated here, for all clients at once.
+    """
+    # The key is (purpose, round, client). NumPy runs stage 1 on all words before the client ID.
+    prefix = np.random.SeedSequence(seed, spawn_key=(seeds.PURPOSES.index(purpose), round))
+    # NumPy pads the seed to the size of its pool. The purpose and the round add one word each.
+    seed_words = math.ceil(int(seed).bit_length() / 32)
+    prefix_words = max(_POOL_WORDS, seed_words) + 2
+    prefix_hashes = _POOL_WORDS * prefix_words  # Stage 1 computes four hashes per word.
+
+    # Finish stage 1: hash the client ID four times, and mix each hash into one word of the pool.
+    # The arrays have the shape (clients, 4).
+    ids = np.asarray(clients, dtype=np.uint32)[:, None].repeat(_POOL_WORDS, axis=1)
+    hashed_ids = _hash(ids, *_INPUT_HASH, skip=prefix_hashes)
+    pool: np.ndarray = _MIX_LEFT * prefix.pool - _MIX_RIGHT * hashed_ids
+    pool ^= pool >> _XOR_SHIFT
+
+    # In stage 2, the generator PCG64 needs four 64-bit words. NumPy hashes the pool twice in a row
+    # to get eight 32-bit words, and joins them in little-endian pairs.
+    words = _hash(np.tile(pool, 2), *_OUTPUT_HASH, skip=0)  # (clients, 8)
+    states = words.astype("<u4").view("<u8").astype(np.uint64)  # (clients, 4)
+    for state in states:
+        sequence: Any = _PrecomputedSeed(state)
+        yield np.random.Generator(np.random.PCG64(sequence))

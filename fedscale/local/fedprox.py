@@ -1,9 +1,4 @@
-"""FedProx (Li et al. 2020, arXiv:1812.06127): local training with a proximal term.
-
-`clients.trained` has the trainable parameters, with a row per client. `clients.fit` trains them,
-and calls `correct` at every step with the gradients, the parameters and its own extra keyword
-arguments.
-"""
+"""FedProx (Li et al. 2020, arXiv:1812.06127): local training with a proximal term."""
 
 from __future__ import annotations
 
@@ -48,12 +43,16 @@ class FedProx(Local):
 
     def train(self, clients: Clients) -> Payload:
         """Train locally with a proximal term that pulls towards the round's initial parameters."""
+        # `clients.trained` holds the trainable parameters by name, with one row per client.
         start = clients.trained if self.on == "all" else clients.trained.only("prompts")
 
         def pull(grads: Payload, params: Payload, anchor: Payload) -> Payload:
+            """Add the gradient of the proximal term for the parameters in `anchor`."""
             pulled = {
                 name: grads[name] + self.mu * (params[name] - anchor[name]) for name in anchor
             }
             return grads | pulled
 
+        # `fit` runs local training and calls `pull` to correct the gradients of every step. It
+        # passes the extra keyword argument `anchor` on to `pull`.
         return clients.fit(clients.trained, correct=pull, anchor=start).params

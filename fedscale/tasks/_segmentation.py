@@ -1,7 +1,8 @@
 """Semantic segmentation with a class index per pixel: `task.name=segmentation`.
 
-Masks are stored with `NO_LABEL` (−100) for pixels that have no class. `data` is the run's
-`Dataset`.
+An image has H × W pixels and the model predicts K classes. Masks are stored with `NO_LABEL` (−100)
+for pixels that have no class. In evaluation, `scores` counts pixels per image and class, from which
+`final_scores` computes Dice and `pooled_measures` computes the mean IoU.
 """
 
 from __future__ import annotations
@@ -47,9 +48,12 @@ class Segmentation(Task):
     def check(self, run: RunSettings) -> None:
         """Reject data without masks, classification models and additional metrics."""
         super().check(run)
-        if run.backbone.images_only or run.backbone.texts or run.backbone.origin is None:
+        # Only a custom model, which has an `origin`, can have an output per pixel. The flags
+        # `images_only` and `texts` mark image classifiers and language models.
+        backbone = run.backbone
+        if backbone.images_only or backbone.texts or backbone.origin is None:
             raise ValueError(
-                f"{self.as_setting}: {run.backbone.as_setting} has no output per pixel; set "
+                f"{self.as_setting}: {backbone.as_setting} has no output per pixel; set "
                 "backbone.name=FILE.py:NAME to a model that returns logits (batch, classes, H, W)"
             )
         if run.metric is not None:
@@ -60,7 +64,8 @@ class Segmentation(Task):
 
     def check_data(self, data: Any) -> None:
         """Reject an unknown `ignore_index`, and training masks with fewer than two classes."""
-        # 255 is the conventional value of void pixels, so it need not be a class.
+        # `data` is the run's `Dataset`. The value 255 conventionally marks void pixels, so it need
+        # not be a class.
         if self.ignore_index >= data.num_classes and self.ignore_index != 255:
             raise ValueError(
                 f"task.ignore_index={self.ignore_index}, but the masks have only the classes 0 to "
@@ -96,16 +101,20 @@ class Segmentation(Task):
 
     def losses(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return each image's mean cross-entropy over the pixels that are not ignored."""
-        # The leading dimensions become one batch dimension: masks (B, H, W), outputs (B, K, H, W).
-        masks = labels.flatten(0, -3).long()
-        sums = F.cross_entropy(outputs.flatten(0, -4), masks, reduction="none").sum((1, 2))
+        # All dimensions before those of one image are flattened into a batch of B images.
+        masks = labels.flatten(0, -3).long()  # (B, H, W)
+        logits = outputs.flatten(0, -4)  # (B, K, H, W)
+        # `NO_LABEL` is the default `ignore_index` of `cross_entropy`, so such pixels add 0.
+        loss_sums = F.cross_entropy(logits, masks, reduction="none").sum((1, 2))
         labelled_pixels = (masks != NO_LABEL).sum((1, 2)).clamp(min=1)
-        return (sums / labelled_pixels).view(labels.shape[:-2])
+        return (loss_sums / labelled_pixels).view(labels.shape[:-2])
 
     def padded(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return the per-image losses, with 0 for padding and for entirely ignored masks."""
+        losses = self.losses(outputs, labels)
         # The images that pad a batch have `NO_LABEL` in every pixel, like entirely ignored ones.
-        return self.losses(outputs, labels).masked_fill((labels == NO_LABEL).flatten(1).all(1), 0)
+        has_no_labels = (labels == NO_LABEL).flatten(1).all(1)
+        return losses.masked_fill(has_no_labels, 0)
 
     def scores(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return the pixel counts (…, 2, K) of each class: |P ∩ T| and |P| + |T|.
@@ -113,18 +122,20 @@ class Segmentation(Task):
         P is the set of pixels predicted as the class, and T the set labelled with it.
         """
         classes = outputs.shape[-3]
+        # These three tensors have the shape (…, H · W).
         truth = labels.flatten(-2).long()
         predicted = outputs.max(-3).indices.flatten(-2)
-        valid = truth != NO_LABEL
+        is_labelled = truth != NO_LABEL
 
-        def count(index: Tensor, selected: Tensor) -> Tensor:
-            """Count the `selected` pixels of each image by their class in `index`."""
+        def count(pixel_classes: Tensor, selected: Tensor) -> Tensor:
+            """Return how many `selected` pixels each image has of each class, as (…, K)."""
             # The clamp turns `NO_LABEL` into a valid index. Such pixels are never selected.
             zeros = truth.new_zeros((*truth.shape[:-1], classes), dtype=torch.int32)
-            return zeros.scatter_add_(-1, index.clamp(min=0), selected.int())
+            return zeros.scatter_add_(-1, pixel_classes.clamp(min=0), selected.int())
 
-        sizes = count(predicted, valid) + count(truth, valid)
-        counts = torch.stack([count(truth, predicted == truth), sizes], -2)
+        sizes = count(predicted, is_labelled) + count(truth, is_labelled)  # |P| + |T|
+        overlap = count(truth, predicted == truth)  # |P ∩ T|
+        counts = torch.stack([overlap, sizes], -2)
         if 0 <= self.ignore_index < classes:
             counts[..., self.ignore_index] = 0
         return counts
@@ -132,12 +143,14 @@ class Segmentation(Task):
     def final_scores(self, scores: np.ndarray, labels: np.ndarray) -> np.ndarray:
         """Turn `scores` into each image's Dice, which is 1 if no counted class occurs in it."""
         first_class = 0 if self.include_background else 1
+        # The counts (…, 2, K) are unpacked into two arrays. Dice is 2 |P ∩ T| / (|P| + |T|).
         overlap, sizes = np.moveaxis(scores[..., first_class:], -2, 0)
         return _class_mean(2.0 * overlap, sizes)
 
     def pooled_measures(self, scores: np.ndarray) -> dict[str, np.ndarray]:
         """Return each model's mean IoU over all test pixels, from the pixel counts in `scores`."""
-        # `scores` is (models, images, 2, K). The union has `sizes - overlap` pixels.
+        # `scores` is (models, images, 2, K), so `overlap` and `sizes` are (models, K). The IoU is
+        # |P ∩ T| / |P ∪ T|, where |P ∪ T| = |P| + |T| − |P ∩ T|.
         overlap, sizes = np.moveaxis(scores.sum(1, dtype=np.int64), -2, 0)
         return {"miou": _class_mean(overlap, sizes - overlap)}
 
