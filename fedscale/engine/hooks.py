@@ -1,14 +1,11 @@
 """Call components' methods (hooks), such as `train`, with seeded RNGs and validate the results.
 
-A `Part` is a component; only custom ones have an `origin`. A hook receives `Clients`, a group of
-clients whose `payload` is a dict of tensors with a row per client. Names that start with `SENT` or
-`KEPT` are algorithm state, which is sent or stays on the client. A `Fit` is the result of one call
-of `clients.fit`. If a hook cannot work on a subset of the clients, a `DenseLayoutError` makes the
-run repeat the work with all of them.
+A hook belongs to a component (`Part`). It receives a group of clients (`Clients`) and returns a
+dict of tensors with one row per client, whose items are called entries.
 
-`call_hook` chooses one of three ways to call a hook: `_call_isolated` for custom code in a private
-run, `_call_undeclared` for custom code that may need all clients, and otherwise `_call`. Each runs
-the hook once for the group or once per client, and passes the result to `_validate`.
+`call_hook` is the entry point. It runs the hook once for the whole group (`_call_once`) or once per
+client (`_call_per_client`), and passes the result to `_validate`. The functions at the top of the
+module seed the random generators for such a call.
 """
 
 from __future__ import annotations
@@ -46,10 +43,11 @@ def seed_hook(part: Part, method: str, clients: Clients) -> Iterator[None]:
     restored afterwards. Custom code that calls `torch.randn` is therefore reproducible for a given
     number of workers.
     """
-    clients.part = part
-    # Track changes to a custom component's own variables, which checkpoints do not save.
+    clients.part = part  # `clients.rng` derives its seeds from the calling component.
+    # Checkpoints do not save a custom component's own variables, so `look` records which of them
+    # have changed since the last call.
     clients.noticed.look(part)
-    # A renamed hook is seeded by its earlier name, so that results stay the same.
+    # For a renamed hook, `lookup_name` returns the earlier name, so that its seed stays the same.
     name = f"{type(part).__name__}.{lookup_name(method)}"
     stream = seeds.component_stream(clients.run.seed, name, clients.step.seed_round, clients.ids[0])
     with seed_generators(stream, clients.model.device):
@@ -83,12 +81,31 @@ def _preserve_generators(device: torch.device) -> Iterator[None]:
 
 
 NewEntries = Literal["nothing", "beside", "any"]
-"""Which new entries a hook may return; "beside" allows only `sent.*` and `kept.*`."""
+"""Which entries a hook may return besides those that the clients already have.
+
+With "beside", the hook returns only state that is stored beside the model's parameters: `sent.*`
+for state that is aggregated, and `kept.*` for state that stays on the client.
+"""
 Guard = Callable[[Any], Any] | None
 """A function that returns a restricted view of a group of clients."""
 Invoke = Callable[..., Any]
 """A function of (clients, *arguments) that runs the hook and returns its unchecked result."""
 Arguments = tuple[Payload, ...]
+"""The hook's further arguments. Each is a dict of tensors with one row per client."""
+
+
+def undeclared_parts(part: Part, method: str, clients: Clients) -> list[Part]:
+    """Return the custom components that get a subset of the clients without declaring support.
+
+    The candidates are `part` and, during training, the optimizer.
+    """
+    if not clients.chunked:  # The group already has all of the worker's clients.
+        return []
+    involved = [part, clients.run.optimizer] if method == "train" else [part]
+    # Only a custom component has an `origin`. Its class declares support by setting `cohort_aware`.
+    return [
+        component for component in involved if component.origin and not type(component).cohort_aware
+    ]
 
 
 def call_hook(
@@ -120,10 +137,13 @@ def call_hook(
     def invoke(group: Clients, *values: Payload) -> Any:
         return hook(guard(group) if guard else group, *values)
 
+    # Under differential privacy, custom code must not see the data of other clients.
     if _isolation.needs_isolation(part, method, clients):
         return _call_isolated(part, method, clients, invoke, arguments, adds)
-    call = _call_undeclared if undeclared_parts(part, method, clients) else _call
-    return call(part, method, clients, invoke, arguments, adds)
+    # Custom code that may need all clients is watched while it runs on a subset of them.
+    if undeclared_parts(part, method, clients):
+        return _call_undeclared(part, method, clients, invoke, arguments, adds)
+    return _call(part, method, clients, invoke, arguments, adds)
 
 
 def _call(
@@ -141,6 +161,12 @@ def _call(
     return _validate(part, method, clients, entries, adds)
 
 
+# `_call_undeclared` is `_call` wrapped in `compat._undeclared.call_hook`. The wrapper raises a
+# DenseLayoutError if the hook fails or shows in another way that it may need all clients. The run
+# then repeats the work with all clients in one group.
+_call_undeclared = backward_compatible("_undeclared.call_hook")(_call)
+
+
 def _call_isolated(
     part: Part,
     method: str,
@@ -149,8 +175,9 @@ def _call_isolated(
     arguments: Arguments,
     adds: NewEntries,
 ) -> Payload:
-    """Call a custom hook of a private run without access to other clients' data."""
-    if part.slot == "backbone":  # The initial model gets no noise, so it must not use any data.
+    """Call a custom hook under differential privacy, without access to other clients' data."""
+    # The backbone's hook creates the initial model, which gets no noise and so must use no data.
+    if part.slot == "backbone":
         return _call(part, method, _isolation.without_data(clients), invoke, arguments, adds)
     try:
         with attribute_errors(part, method, clients):
@@ -163,25 +190,6 @@ def _call_isolated(
     return _validate(part, method, clients, entries, adds)
 
 
-# The decorator wraps `_call` in `compat._undeclared.call_hook`. That function raises a
-# DenseLayoutError if the hook fails or shows in another way that it may need all clients.
-_call_undeclared = backward_compatible("_undeclared.call_hook")(_call)
-
-
-def undeclared_parts(part: Part, method: str, clients: Clients) -> list[Part]:
-    """Return the custom components that get a subset of the clients without declaring support.
-
-    The candidates are `part` and, during training, the optimizer.
-    """
-    if not clients.chunked:  # The group already has all of the worker's clients.
-        return []
-    # A class declares its support by setting `cohort_aware`.
-    involved = [part, clients.run.optimizer] if method == "train" else [part]
-    return [
-        component for component in involved if component.origin and not type(component).cohort_aware
-    ]
-
-
 @contextmanager
 def attribute_errors(part: Part, method: str, clients: Clients | None = None) -> Iterator[None]:
     """Add a custom component's name and method to any exception raised in the `with` block.
@@ -192,7 +200,9 @@ def attribute_errors(part: Part, method: str, clients: Clients | None = None) ->
     try:
         yield
     except Exception as error:
-        if part.origin is None or isinstance(error, DenseLayoutError | BdbQuit):
+        # A DenseLayoutError asks the run to retry with all clients, and BdbQuit ends a debugger.
+        is_built_in = part.origin is None
+        if is_built_in or isinstance(error, DenseLayoutError | BdbQuit):
             raise
         # `busy` is the client that `_call_per_client` is working on, or -1.
         client = f"client {clients.busy}, " if clients and clients.busy >= 0 else ""
@@ -210,8 +220,9 @@ def _call_once(
     """Run a hook once for all of `clients`, with seeded random generators."""
     with seed_hook(part, method, clients):
         entries = invoke(clients, *arguments)
-    # If the hook has trained, keep the resulting buffers, such as BatchNorm statistics, of the
-    # shared and the personal model.
+    # `clients.fits` has one result for each time that the hook has trained with `clients.fit`. From
+    # these, `personal_buffers` collects the latest buffers, such as BatchNorm statistics, of the
+    # shared model and of the personal model if there is one.
     if clients.fits and isinstance(entries, Mapping):
         clients.buffers = personal_buffers(
             clients.payload, clients.fits, entries, clients.personalizes
@@ -232,6 +243,7 @@ def _call_per_client(
     `view` restricts what the hook can see of each client.
     """
     results: list[Any] = []
+    # Each of the `singles` is a group with only one client.
     singles = [view(clients.one(position)) for position in range(len(clients.ids))]
     for position, client in enumerate(singles):
         clients.busy = clients.ids[position]  # An error message names this client.
@@ -245,7 +257,8 @@ def _call_per_client(
         results.append(entries)
     clients.busy = -1
 
-    # Also join what the hook has left on each client: fits, buffers and logged values (`notes`).
+    # The hook has left fits, buffers and logged values (`notes`) on each single client. They are
+    # joined too: the first fits of all clients become the group's first fit, and so on.
     for fits in zip(*(client.fits for client in singles), strict=True):
         clients.fits.append(_concatenate_fits(fits))
     clients.buffers = _concatenate([client.buffers for client in singles])
@@ -277,37 +290,44 @@ def _concatenate_fits(fits: tuple[Fit, ...]) -> Fit:
 def _validate(part: Part, method: str, clients: Clients, entries: Any, adds: NewEntries) -> Payload:
     """Check what a hook has returned, and give existing entries their former dtype and device."""
     hook_name = _hook_name(part, method)
-    payload = clients.payload
+    payload = clients.payload  # the entries that the clients had before the call
     if not isinstance(entries, Mapping):
         raise ComponentError(
             f"{hook_name}: the method returned {type(entries).__name__}, not a dict; return a dict "
             "that maps parameter or state names to tensors"
         )
+    # Only custom code is checked for non-finite values. Those that result from training are
+    # reported separately, as divergence.
+    must_be_finite = part.origin is not None and method != "train"
     for key, value in entries.items():
         if not isinstance(value, torch.Tensor):
             raise ComponentError(
                 f"{hook_name}: the returned value for {key} is {type(value).__name__}, not a "
                 "tensor; convert the value to a torch.Tensor with one row per client"
             )
-        if key not in payload and adds == "nothing":
+        is_new = key not in payload
+        if is_new and adds == "nothing":
             known = ", ".join(payload) or "none"
             raise ComponentError(
                 f"{hook_name}: the method returned the unknown tensor {key}; return only existing "
                 f"tensors ({known}), or create the new one in the component's initial() method"
             )
+
         # A new entry only needs one row per client; an existing one also keeps its other axes.
-        shape = (len(clients.ids), *payload.get(key, value).shape[1:])
-        # Only a zero-padded entry has a `ROWS` entry with its true lengths.
+        template = value if is_new else payload[key]
+        shape = (len(clients.ids), *template.shape[1:])
+        # An entry whose length differs between clients is padded with zeros and may change its
+        # size. Only such an entry has a second entry, `sent.rows.KEY`, with the true lengths.
         may_change_size = ROWS + key in payload
         if value.shape != shape and not may_change_size:
             raise ComponentError(
                 f"{hook_name}: the returned tensor {key} has the shape {tuple(value.shape)}, not "
                 f"{shape}; return one row per client and keep the other dimensions unchanged"
             )
-        # Non-finite results of training are reported separately, as divergence.
-        if part.origin is not None and method != "train" and value.is_floating_point():
+
+        if must_be_finite and value.is_floating_point():
             _check_finite(hook_name, clients, key, value)
-        if key in payload and value.is_floating_point() and not payload[key].is_floating_point():
+        if not is_new and value.is_floating_point() and not payload[key].is_floating_point():
             raise ComponentError(
                 f"{hook_name}: {key} was initialized as {payload[key].dtype} but is now a float; "
                 "make it a floating-point tensor in the component's initial() method (1.0, not 1)"
@@ -327,6 +347,7 @@ def _validate(part: Part, method: str, clients: Clients, entries: Any, adds: New
 def _check_finite(hook_name: str, clients: Clients, key: str, value: torch.Tensor) -> None:
     """Raise a ComponentError for the first honest client whose row of `value` is not finite."""
     is_finite = value.isfinite().reshape(len(value), -1).all(dim=1).cpu()
+    # A Byzantine (faulty) client may send anything.
     is_honest = torch.from_numpy(~is_faulty(clients.run, np.asarray(clients.ids)))
     is_broken = ~is_finite & is_honest
     if is_broken.any():

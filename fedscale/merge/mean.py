@@ -1,9 +1,8 @@
 """Weighted averaging of client models, and its exact variant for LoRA adapters (FedEx-LoRA).
 
-A `Payload` is a dict of tensors with a row per client. The engine calls the static methods of
-`Mean`: `_accumulate` and `_total` for a server, and `_mix` or `_mix_rows` for gossip. Mixing
-`weights` are (receivers, senders). In a `neighbourhood`, `received` has the senders' tensors, and
-`payload` the receivers' own.
+The engine calls the static methods of `Mean`: `_accumulate` and `_total` for a server, and `_mix`
+or `_mix_rows` for gossip. `Products` adds the correction that makes the mean of LoRA adapters
+exact. Models are passed as a `Payload`, which is a dict of tensors with one row per client.
 """
 
 from __future__ import annotations
@@ -21,9 +20,9 @@ from fedscale.part import Clients, Near, RunSettings, Step
 from fedscale.payload import BUFFERS, SENT, Payload, mean_merge
 
 LORA = "lora."
-"""The prefix of LoRA's factors."""
+"""The prefix of LoRA's factors. A weight matrix NAME has "lora.NAME.b" and "lora.NAME.a"."""
 RESIDUAL = f"{BUFFERS}.lora."
-"""The prefix of per-client residuals that are added to the frozen weights."""
+"""The prefix of FedEx-LoRA's per-client residuals, which are added to the frozen weights."""
 SHARED_RESIDUAL = f"{BUFFERS}.alike.lora."
 """The prefix of residuals that all clients share and therefore do not send."""
 SEQUENTIAL_SUM = 128
@@ -48,14 +47,16 @@ class Mean(Merge):
         rounded mean does not depend on how the clients are split among workers.
         """
         precision = torch.float64 if exact else torch.float32
-        if exact:  # The product of two single-precision numbers is exact in double precision.
+        if exact:
+            # The weights are rounded to single precision, because the product of two
+            # single-precision numbers is exact in double precision.
             weights = weights.astype(np.float32)
         for name, values in models.items():
             _check_averageable(name, values)
             dtype = torch.promote_types(values.dtype, precision)
             if name not in sums:
                 sums[name] = torch.zeros_like(values[:1], dtype=dtype)
-            total = sums[name][0]
+            total = sums[name][0]  # A sum has a single row, which is updated through this view.
             if len(weights) > SEQUENTIAL_SUM:
                 factors = torch.from_numpy(weights).to(total, non_blocking=True)
                 total += torch.tensordot(factors, values.to(dtype), 1)
@@ -70,7 +71,11 @@ class Mean(Merge):
 
     @staticmethod
     def _mix(name: str, weights: torch.Tensor, received: torch.Tensor) -> torch.Tensor:
-        """Return each receiver's weighted mean of one tensor of its senders, as in gossip."""
+        """Return each receiver's weighted mean of one tensor of its senders, as in gossip.
+
+        `weights` is (receivers, senders), `received` is (senders, …), and the result is
+        (receivers, …).
+        """
         _check_averageable(name, received)
         return mean_merge(weights, received)
 
@@ -78,31 +83,38 @@ class Mean(Merge):
     def _mix_rows(weights: torch.Tensor, received: torch.Tensor) -> torch.Tensor:
         """Compute `_mix` for a few senders per receiver, without reading the other senders' rows.
 
-        `embedding_bag` adds weighted rows of a table in one pass. It is fastest for short rows, so
-        each sender's tensor is cut into pieces, which become the rows of that table.
+        `embedding_bag` adds weighted rows of a table in one pass; each such sum is called a bag. It
+        is fastest for short rows, so each sender's tensor is cut into equal pieces, which become
+        the rows of the table. There is one bag for each piece of each receiver's result.
         """
         size = received.shape[1:].numel()
         matrix = weights.numpy()
         pieces = size // _piece_size(size)
-        # `senders` and `factors` list each receiver's senders and their weights. These first values
-        # are final if there is a single receiver, and all of its weights are non-zero.
-        senders = np.arange(len(received))[None]
-        factors = matrix.astype(np.float32)
-        if len(matrix) > 1 or not factors.all():
-            # List each receiver's senders with a non-zero weight first. Shorter lists are padded
-            # with their first sender, at a weight of zero.
-            count = np.count_nonzero(matrix, axis=1).max()
-            senders = np.argsort(matrix == 0, axis=1, kind="stable")[:, :count]
-            factors = np.take_along_axis(factors, senders, 1)
-            senders = np.where(factors != 0, senders, senders[:, :1])
-        # Piece p of sender s is the table's row s · pieces + p. `indices` is (receivers, pieces,
-        # senders), so that each bag holds one piece of all of a receiver's senders.
+
+        # `senders` lists the k senders of each receiver, and `factors` lists their weights. Both
+        # have the shape (receivers, k).
+        all_factors = matrix.astype(np.float32)
+        one_receiver_uses_all = len(matrix) <= 1 and all_factors.all()
+        if one_receiver_uses_all:
+            senders: np.ndarray = np.arange(len(received))[None]
+            factors: np.ndarray = all_factors
+        else:
+            # For example, the weights [[0, .5, .5], [1, 0, 0]] give k = 2, the senders
+            # [[1, 2], [0, 0]] and the factors [[.5, .5], [1, 0]]. The sort puts the senders with a
+            # non-zero weight first. A shorter list repeats its first sender, at a weight of zero.
+            k = np.count_nonzero(matrix, axis=1).max()
+            nonzero_first = np.argsort(matrix == 0, axis=1, kind="stable")[:, :k]
+            factors = np.take_along_axis(all_factors, nonzero_first, 1)
+            senders = np.where(factors != 0, nonzero_first, nonzero_first[:, :1])
+
+        # Piece p of sender s is the table's row s · pieces + p. `indices` has the shape (receivers,
+        # pieces, k), and its first two axes together enumerate the bags.
         indices = senders[:, None] * pieces + np.arange(pieces)[:, None]
         mixed = torch.nn.functional.embedding_bag(
-            torch.from_numpy(indices).flatten(0, 1),
-            received.reshape(len(received) * pieces, -1),
+            torch.from_numpy(indices).flatten(0, 1),  # (bags, k)
+            received.reshape(len(received) * pieces, -1),  # the table
             mode="sum",
-            per_sample_weights=torch.from_numpy(factors.repeat(pieces, 0)),
+            per_sample_weights=torch.from_numpy(factors.repeat(pieces, 0)),  # (bags, k)
         )
         return mixed.view(len(matrix), *received.shape[1:])
 
@@ -149,9 +161,10 @@ class Products(Merge):
         """
         prefix = SHARED_RESIDUAL if clients.run.regime.server else RESIDUAL
         changes = Payload()
-        for matrix_name in _weights(clients.payload):
+        for matrix_name in _adapted_matrices(clients.payload):
             b, a = (clients.payload[f"{LORA}{matrix_name}.{factor}"] for factor in "ba")
-            # The residual has the shape of b·a: (clients, out, in, …).
+            # b is (clients, out, rank) and a is (clients, rank, in, …), where a convolution has
+            # further axes for its kernel. The residual has the shape of b·a: (clients, out, in, …).
             changes[f"{prefix}{matrix_name}"] = a.new_zeros(len(b), b.shape[1], *a.shape[2:])
         return changes
 
@@ -164,11 +177,10 @@ class Products(Merge):
         return (*super().not_sent(step), SHARED_RESIDUAL)
 
     def _downloads(self, step: Step, name: str) -> bool | None:
-        """Return True for the residuals, which a server sends although no client uploads them.
-
-        None selects the default, by which clients download a tensor if they upload it.
-        """
-        return True if name.startswith(SHARED_RESIDUAL) else None
+        """Return whether a server sends the tensor `name` to clients, or None for the default."""
+        if name.startswith(SHARED_RESIDUAL):  # The server sends it although no client uploads it.
+            return True
+        return None  # By default, clients download the tensors that they upload.
 
     def merge(self, neighbourhood: Near) -> Payload:
         """Return the updated FedEx-LoRA corrections to the frozen weights.
@@ -176,20 +188,26 @@ class Products(Merge):
         Each aggregation adds mean(b·a) − mean(b)·mean(a), where b and a are the senders' LoRA
         factors.
         """
+        # In a neighbourhood, `received` has the tensors of the senders and `payload` those of the
+        # receivers. `weights` has the shape (receivers, senders), and `mean_merge` uses it to
+        # compute each receiver's weighted mean of its senders' rows.
         changes = Payload()
         has_one_sender = (neighbourhood.weights != 0).sum(1) == 1
-        for matrix_name in _weights(neighbourhood.payload):
+        for matrix_name in _adapted_matrices(neighbourhood.payload):
             is_shared = f"{SHARED_RESIDUAL}{matrix_name}" in neighbourhood.payload
             residual_name = f"{SHARED_RESIDUAL if is_shared else RESIDUAL}{matrix_name}"
             b, a = (neighbourhood.received[f"{LORA}{matrix_name}.{factor}"] for factor in "ba")
-            earlier_residual = neighbourhood.payload[residual_name]
-            if not is_shared:  # In gossip, the senders' accumulated residuals are averaged too.
+            if is_shared:  # With a server, the receiver already has the accumulated residual.
+                earlier_residual = neighbourhood.payload[residual_name]
+            else:  # In gossip, the senders' accumulated residuals are averaged too.
                 earlier_residual = mean_merge(
                     neighbourhood.weights, neighbourhood.received[residual_name]
                 )
-            # `flatten(2)` turns the factors of a convolution into matrices.
+
+            # This is mean(b)·mean(a). `flatten(2)` turns a convolution's factors into matrices.
             product_of_means = torch.bmm(
-                *(mean_merge(neighbourhood.weights, factor.flatten(2)) for factor in (b, a))
+                mean_merge(neighbourhood.weights, b.flatten(2)),
+                mean_merge(neighbourhood.weights, a.flatten(2)),
             )
             residual = _mean_of_products(neighbourhood.weights, b, a.flatten(2)) - product_of_means
             residual[has_one_sender.to(residual.device)] = 0  # One sender leaves no residual.
@@ -197,7 +215,7 @@ class Products(Merge):
         return changes
 
 
-def _weights(payload: Payload) -> list[str]:
+def _adapted_matrices(payload: Payload) -> list[str]:
     """Return the names of the frozen weight matrices that have a LoRA adapter."""
     b_factors = [name for name in payload if name.startswith(LORA) and name.endswith(".b")]
     return [name[len(LORA) : -len(".b")] for name in b_factors]
@@ -209,7 +227,9 @@ def _mean_of_products(weights: torch.Tensor, b: torch.Tensor, a: torch.Tensor) -
     For C receivers and M senders, `weights` is (C, M), `b` is (M, out, rank), `a` is (M, rank, in),
     and the result is (C, out, in).
 
-    The senders' factors are concatenated, so that one matrix product computes the sum.
+    One matrix product computes a receiver's whole sum. For two senders with the weights w₁ and w₂,
+    w₁·b₁·a₁ + w₂·b₂·a₂ is the product of the blocks [w₁·b₁, w₂·b₂], placed side by side, and the
+    blocks [a₁; a₂], placed one below the other.
     """
     # Receivers with equal weights share one product.
     distinct_rows, row_index = weights.unique(dim=0, return_inverse=True)
@@ -217,5 +237,6 @@ def _mean_of_products(weights: torch.Tensor, b: torch.Tensor, a: torch.Tensor) -
     for row in distinct_rows:
         senders = row.nonzero()[:, 0]
         scaled = b[senders] * row[senders].to(b).view(-1, 1, 1)
+        # For m senders, the operands have the shapes (out, m · rank) and (m · rank, in).
         products.append(scaled.transpose(0, 1).flatten(1) @ a[senders].flatten(0, 1))
     return torch.stack(products)[row_index]

@@ -1,5 +1,8 @@
 """D-FROST's optimal transport solver, which summarizes many prompts by a smaller set.
 
+`ot_merge` is the entry point, and its docstring defines the notation. It checks the prompts and
+calls `_alternate`, which iterates in the lower-dimensional coordinates from `_coordinates`.
+
 The solver takes about 1 % of a round and always uses float64, because in float32 a softmax of costs
 divided by a small epsilon loses all precision.
 """
@@ -77,15 +80,19 @@ def ot_merge(
     """
     if mask is None:
         mask = torch.ones(omega.shape[:-1], dtype=torch.bool, device=omega.device)
+    # The input prompts are called z from here on, as in the equations. Padding becomes zero.
     z = torch.where(mask.unsqueeze(-1), omega, 0).double()
     start = phi0.double()
     smallest_epsilon = min(epsilon, epsilon_init) if schedule == "anneal" else epsilon
     _check_values(z, start, sigma2, smallest_epsilon)
-    lam = max(lam, 1e-300)  # Sends a massless representative to 0 even if lam = 0.
+    # With lam = 0, equation (9) would be 0 / 0 for a representative without mass. It becomes 0.
+    lam = max(lam, 1e-300)
     epsilons = _epsilons(schedule, epsilon, epsilon_init, steps)
     plan, delta, history = _alternate(
         z, start, mask, epsilons, lam=lam, sigma2=sigma2, tolerance=tolerance, objective=objective
     )
+    # `_alternate` returns the plan transposed, as (…, n, N). It has computed φ only in reduced
+    # coordinates, so equation (9) is applied once more to the original prompts.
     mass = plan.sum(-1)
     phi = plan @ z / (mass + lam).unsqueeze(-1)
     return OTMerge(
@@ -110,41 +117,54 @@ def _alternate(
 ) -> tuple[torch.Tensor, torch.Tensor, list[torch.Tensor]]:
     """Alternate between updating the transport plan and the aggregated prompts.
 
-    Return the final plan (transposed), the size of the change in each iteration, and the history of
-    the objective.
+    Return the final plan (…, n, N), the change in each iteration (…, S), and the 2S + 1 values of
+    the objective, or an empty list if they are not requested.
     """
     steps = len(epsilons)
-    epsilon = epsilons[-1]
-    # The mass of each input prompt: 1/N, or 0 for padding.
-    mass = (mask.double() / mask.sum(-1, keepdim=True)).unsqueeze(-2)
-    # y is φ, origin the zero vector and x the input prompts z, all in reduced coordinates.
-    y, origin, x = _coordinates(phi0, z, mask)
-    # P and C are held transposed, (…, n, N): a softmax over short rows is seven times slower.
-    plan = (mass / phi0.shape[-2]).expand(*mass.shape[:-2], phi0.shape[-2], mass.shape[-1])
-    cost = _cost(y, x, sigma2)
+    final_epsilon = epsilons[-1]
+    n = phi0.shape[-2]
+    # Each input prompt has the mass 1/N, and padding has none. The shape is (…, 1, N).
+    input_mass = (mask.double() / mask.sum(-1, keepdim=True)).unsqueeze(-2)
+    # `phi` and `inputs` are φ and z in reduced coordinates. These are also shifted, so the original
+    # zero vector lies at `origin`, and the norm ‖φ‖ in the objective is that of `phi - origin`.
+    phi, origin, inputs = _coordinates(phi0, z, mask)
+    # P and C are held transposed, (…, n, N), because a softmax over short rows is seven times
+    # slower. The first plan spreads each input's mass evenly over the n representatives.
+    plan = (input_mass / n).expand(*input_mass.shape[:-2], n, input_mass.shape[-1])
+    cost = _cost(phi, inputs, sigma2)
     delta = torch.zeros(*mask.shape[:-1], steps, dtype=torch.float64, device=z.device)
-    running = torch.ones_like(mass[..., :1], dtype=torch.bool)  # False after an early stop
-    history = [_objective(plan, cost, y - origin, epsilon, lam, sigma2)] if objective else []
+    # `running` has the shape (…, 1, 1). A batch element that stops early keeps its plan and φ.
+    running = torch.ones_like(input_mass[..., :1], dtype=torch.bool)
+    history: list[torch.Tensor] = []
+    if objective:
+        history.append(_objective(plan, cost, phi - origin, final_epsilon, lam, sigma2))
+
     for step, step_epsilon in enumerate(epsilons):
         plan_before = plan
-        y_before = y
-        plan = torch.where(running, mass * torch.softmax(-cost / step_epsilon, -2), plan)
+        phi_before = phi
+
+        # Update the plan by equation (8).
+        plan = torch.where(running, input_mass * torch.softmax(-cost / step_epsilon, -2), plan)
         if objective:
-            history.append(_objective(plan, cost, y - origin, epsilon, lam, sigma2))
-        # The regulariser pulls like one more prompt, of mass lam, at the origin.
-        pulled = plan @ x + lam * origin
-        y = torch.where(running, pulled / (plan.sum(-1, keepdim=True) + lam), y)
-        cost = _cost(y, x, sigma2)
+            history.append(_objective(plan, cost, phi - origin, final_epsilon, lam, sigma2))
+
+        # Update φ by equation (9). It is the weighted mean of the inputs and of one more point, the
+        # zero vector, with the weight lam. That point lies at `origin` in these coordinates.
+        weighted_sum = plan @ inputs + lam * origin
+        phi = torch.where(running, weighted_sum / (plan.sum(-1, keepdim=True) + lam), phi)
+        cost = _cost(phi, inputs, sigma2)
         if objective:
-            history.append(_objective(plan, cost, y - origin, epsilon, lam, sigma2))
-        delta[..., step] = _frobenius(plan - plan_before) + _frobenius(y - y_before)
+            history.append(_objective(plan, cost, phi - origin, final_epsilon, lam, sigma2))
+
+        delta[..., step] = _frobenius(plan - plan_before) + _frobenius(phi - phi_before)
         if tolerance > 0:
             running = running & (delta[..., step, None, None] >= tolerance)
             if not running.any():
                 break
 
-    # After an early stop, repeat the last objective up to the full length 2S + 1.
-    history += history[-1:] * (2 * steps + 1 - len(history))
+    if objective:  # After an early stop, the last value is repeated up to the full length.
+        missing_values = 2 * steps + 1 - len(history)
+        history += [history[-1]] * missing_values
     return plan, delta, history
 
 
@@ -153,27 +173,37 @@ def _coordinates(
 ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     """Express prompts in fewer dimensions without changing their distances, to save computation.
 
-    Return the coordinates of the initial output prompts `phi0`, the zero vector and the input
-    prompts `z` in an orthonormal basis of their span, which the solver never leaves. The points are
-    first centred on the shortest prompt, which keeps the rounding error of QR factorization small.
+    Return the new coordinates of the n initial representatives `phi0`, of the zero vector, and of
+    the N input prompts `z`. Every later representative is a weighted mean of these n + 1 + N
+    points, so the solver needs at most that many dimensions.
     """
-    points = torch.cat([phi0, torch.zeros_like(phi0[..., :1, :]), z], -2)
-    # Every point can be the centre, except the zero vector and padding.
-    candidate = torch.ones_like(points[..., 0], dtype=torch.bool)
-    candidate[..., phi0.shape[-2] :] = F.pad(mask, (1, 0), value=False)
-    length = torch.linalg.vector_norm(points, dim=-1).masked_fill(~candidate, torch.inf)
-    index = length.argmin(-1)[..., None, None].expand(*length.shape[:-1], 1, z.shape[-1])
-    points = points - points.gather(-2, index)
-    if points.shape[-2] < points.shape[-1]:  # There are fewer points than dimensions.
+    n = phi0.shape[-2]
+    points = torch.cat([phi0, torch.zeros_like(phi0[..., :1, :]), z], -2)  # (…, n + 1 + N, d)
+
+    # Subtracting the shortest prompt from all points keeps the rounding error of the QR
+    # factorization small. The zero vector and padding are not prompts, so the flags are n times
+    # True, then False, and then `mask`.
+    is_prompt = torch.ones_like(points[..., 0], dtype=torch.bool)
+    is_prompt[..., n:] = F.pad(mask, (1, 0), value=False)
+    length = torch.linalg.vector_norm(points, dim=-1).masked_fill(~is_prompt, torch.inf)
+    # `gather` needs the index of the shortest prompt in the shape (…, 1, d).
+    shortest = length.argmin(-1)[..., None, None].expand(*length.shape[:-1], 1, z.shape[-1])
+    points = points - points.gather(-2, shortest)
+
+    # If pointsᵀ = Q·R, the columns of R are the points in the orthonormal basis Q. This reduces the
+    # dimension only if there are fewer points than dimensions.
+    if points.shape[-2] < points.shape[-1]:
         points = torch.linalg.qr(points.mT, mode="r").R.mT.contiguous()
-    y, origin, x = points.split([phi0.shape[-2], 1, z.shape[-2]], -2)
-    return y.contiguous(), origin, x.contiguous()
+    phi, origin, inputs = points.split([n, 1, z.shape[-2]], -2)
+    return phi.contiguous(), origin, inputs.contiguous()
 
 
-def _cost(y: torch.Tensor, x: torch.Tensor, sigma2: float) -> torch.Tensor:
-    # Expanding |x|² + |y|² − 2xy would lose small distances between points with large norms.
+def _cost(phi: torch.Tensor, inputs: torch.Tensor, sigma2: float) -> torch.Tensor:
+    """Return the transposed cost (…, n, N) of equation (6)."""
+    # The default mode expands ‖x − y‖² to ‖x‖² + ‖y‖² − 2 x·y, which would lose small distances
+    # between points with large norms.
     mode = "donot_use_mm_for_euclid_dist"
-    return torch.cdist(y, x, compute_mode=mode).square() / (2 * sigma2)
+    return torch.cdist(phi, inputs, compute_mode=mode).square() / (2 * sigma2)
 
 
 def _objective(
@@ -184,7 +214,9 @@ def _objective(
     lam: float,
     sigma2: float,
 ) -> torch.Tensor:
+    """Return the objective J of equation (7)."""
     transport = (plan * cost).sum((-2, -1))
+    # `entr(P)` is −P log P, so this is Σ P (log P − 1).
     entropy = -(torch.special.entr(plan) + plan).sum((-2, -1))
     return transport + epsilon * entropy + lam / (2 * sigma2) * phi.square().sum((-2, -1))
 
@@ -192,9 +224,11 @@ def _objective(
 def _check_values(z: torch.Tensor, phi0: torch.Tensor, sigma2: float, epsilon: float) -> None:
     """Raise a ValueError if cost / epsilon could approach 1e308, the limit of float64."""
     largest = max(_largest("omega", z), _largest("phi0", phi0), 1e-300)
-    # A squared distance in d dimensions is at most 4 · d · largest².
-    digits = 2 * math.log10(largest) + math.log10(4 * z.shape[-1] / sigma2)
-    if digits - min(0.0, math.log10(epsilon)) > 300:
+    # A squared distance in d dimensions is at most 4 · d · largest². The bounds are compared as
+    # logarithms, which cannot overflow. Dividing by epsilon increases a cost only if epsilon < 1.
+    log_cost = 2 * math.log10(largest) + math.log10(4 * z.shape[-1] / sigma2)
+    log_cost_over_epsilon = log_cost - min(0.0, math.log10(epsilon))
+    if log_cost_over_epsilon > 300:
         raise ValueError(
             f"prompt values up to {largest:g} are too large for float64, because the optimal "
             f"transport costs would overflow at epsilon={epsilon:g}; lower local.prompt_lr or "
@@ -206,7 +240,10 @@ def _largest(name: str, values: torch.Tensor) -> float:
     """Return the largest absolute value; raise a ValueError if a value is not finite."""
     low, high = values.aminmax()
     largest = max(float(high), -float(low))
-    if not math.isfinite(float(high) - float(low)) and not values.isfinite().all():
+    # A finite range shows cheaply that all values are finite. Otherwise each value is checked,
+    # because the range of very large finite values can overflow too.
+    has_finite_range = math.isfinite(float(high) - float(low))
+    if not has_finite_range and not values.isfinite().all():
         index = tuple((~values.isfinite()).nonzero()[0].tolist())
         raise ValueError(
             f"{name}: the prompts contain {float(values[index])} at {index}, but optimal transport "
@@ -220,6 +257,7 @@ def _frobenius(difference: torch.Tensor) -> torch.Tensor:
 
 
 def _epsilons(schedule: str, epsilon: float, epsilon_init: float, steps: int) -> list[float]:
+    """Return the epsilon of each step. Annealing is geometric, starting at `epsilon_init`."""
     if schedule == "fixed" or steps == 1:
         return [epsilon] * steps
     # The share falls from 1 at the first step to 0 at the last.

@@ -1,8 +1,7 @@
 """Loads pretrained vision weights as NumPy arrays and builds models from these arrays.
 
-`network` is a model's description: `make(classes)` builds the model, without a classifier for 0,
-and `repo` and `file` locate its weights on the Hugging Face Hub. A bundled model has a `file` in
-`ASSETS` and no `repo`.
+`load` returns the arrays, from which `build_frozen` and `build_trainable` create a model. The
+argument `network` describes the model's architecture and the location of its pretrained weights.
 """
 
 from __future__ import annotations
@@ -26,6 +25,9 @@ if TYPE_CHECKING:
     from torch import nn
 
 ASSETS = Path(__file__).parent / "assets"
+"""The folder of the weights that are bundled with the package."""
+_NO_CLASSIFIER = 0
+"""`network.make(classes)` builds a model without a classifier for this number of classes."""
 
 
 def load(network: VisionModelSpec, weights: str | Path = "pretrained", sha256: str = "") -> Weights:
@@ -41,19 +43,23 @@ def load(network: VisionModelSpec, weights: str | Path = "pretrained", sha256: s
     """
     if str(weights) == "random":
         return {}
-    pretrained = str(weights) == "pretrained"
-    if pretrained and not network.repo and network.file:  # bundled weights load without torch
+    is_pretrained = str(weights) == "pretrained"
+    # `network.file` is in the Hugging Face repository `network.repo`, or without one, in `ASSETS`.
+    is_bundled = not network.repo and bool(network.file)
+    if is_pretrained and is_bundled:  # Bundled weights load without PyTorch.
         stored = safetensors_numpy.load_file(ASSETS / network.file)
         return {name: value.astype(np.float32) for name, value in stored.items()}
-    file = _download(network, sha256) if pretrained else Path(weights)
+
+    # Any other file is loaded into a model, which converts and checks its tensors' names.
+    file = _download(network, sha256) if is_pretrained else Path(weights)
     module = build_random(network)
-    _load_file(module, file, network.name, spare=pretrained)
+    _load_file(module, file, network.name, ignore_unexpected=is_pretrained)
     return to_arrays(module)
 
 
 def available(network: VisionModelSpec) -> tuple[bool, str]:
     """Return (True, path) if the pretrained weights are on disk, else (False, how to get them)."""
-    if not network.repo:
+    if not network.repo:  # Bundled weights need no download.
         return True, str(ASSETS / network.file)
     file = hub.cached_path(network.repo, network.file)
     return (True, str(file)) if file else (False, _manual_download_hint(network))
@@ -90,7 +96,7 @@ def build_random(network: VisionModelSpec, seed: int = 0) -> nn.Module:
     """Build a frozen model with random weights that depend only on the seed."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        return _freeze(network.make(0))
+        return _freeze(network.make(_NO_CLASSIFIER))
 
 
 def build_frozen(
@@ -103,6 +109,7 @@ def build_frozen(
     Raises:
         ValueError: the weights are for a different model.
     """
+    # `weights` is empty if `load` was asked for random weights.
     module = _build_from_arrays(network, weights) if weights else build_random(network)
     if side:
         sizes.resize_position_embeddings(module, side, network.antialias)
@@ -110,8 +117,10 @@ def build_frozen(
 
 
 def _build_from_arrays(network: VisionModelSpec, weights: Mapping[str, np.ndarray]) -> nn.Module:
+    """Build a model whose tensors share memory with the arrays in `weights`."""
+    # The meta device allocates no memory, and `assign=True` then puts the arrays into the model.
     with torch.device("meta"):
-        module = network.make(0)
+        module = network.make(_NO_CLASSIFIER)
     with warnings.catch_warnings():
         # Arrays from Ray's object store are read-only, which is safe for a frozen model.
         warnings.filterwarnings("ignore", message="The given NumPy array is not writable")
@@ -124,12 +133,15 @@ def _build_from_arrays(network: VisionModelSpec, weights: Mapping[str, np.ndarra
             f"the weights do not fit {network.name}: {reason}; use weights saved from this "
             "architecture"
         ) from None
+
+    # Buffers that are not in the state dict, such as ConViT's relative positions, are still on the
+    # meta device. Some layers have a method that recomputes them.
     for layer in module.modules():
-        # Non-persistent buffers (ConViT's relative positions) are still on the meta device.
         restore: Any = getattr(layer, "init_non_persistent_buffers", None)
         if restore is not None:
             restore()
-    if any(buffer.is_meta for buffer in module.buffers()):  # some layers cannot restore them
+    # If a layer lacks that method, the model is built again with real tensors.
+    if any(buffer.is_meta for buffer in module.buffers()):
         module = build_random(network)
         module.load_state_dict(state, strict=True, assign=True)
     return module
@@ -144,7 +156,8 @@ def build_trainable(
     """
     module: nn.Module = network.make(classes)
     state = {name: torch.tensor(value) for name, value in weights.items()}
-    unexpected = module.load_state_dict(state, strict=False).unexpected_keys  # the head is new
+    # `state` lacks the new classifier, so missing keys are allowed, but unexpected ones are not.
+    unexpected = module.load_state_dict(state, strict=False).unexpected_keys
     assert not unexpected, unexpected
     if side:
         sizes.resize_position_embeddings(module, side, network.antialias)
@@ -155,13 +168,13 @@ def _freeze(module: nn.Module) -> nn.Module:
     return module.eval().requires_grad_(requires_grad=False)
 
 
-def _load_file(module: nn.Module, file: Path, name: str, spare: bool) -> None:
-    """Load a safetensors file into the model `name`; with `spare`, ignore unexpected tensors."""
+def _load_file(module: nn.Module, file: Path, name: str, ignore_unexpected: bool) -> None:
+    """Load a safetensors file into `module`; `name` is the model's name in error messages."""
     from fedscale.models import checkpoint
 
-    read_metadata(file)  # refuses absent files and pickles
+    read_metadata(file)  # This raises an error if the file is missing or has another format.
     try:
-        checkpoint.load_into(module, file, spare)
+        checkpoint.load_into(module, file, ignore_unexpected)
     except checkpoint.WeightsMismatchError as error:
         raise WeightsUnavailableError(
             f"backbone.weights={file}: the weights do not fit {name}: {error}"

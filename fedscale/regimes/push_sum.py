@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Set
-from typing import Annotated, ClassVar
+from typing import Annotated, Any, ClassVar
 
 import numpy as np
 from pydantic import Field
@@ -43,7 +43,9 @@ class PushSum(Regime):
         They include "all clients" (no client sampling), but not "gossip", which would promise
         symmetric mixing weights.
         """
-        return {"all clients"} | (set() if self.train_rounds else {"training in every round"})
+        if self.train_rounds:  # The later rounds only mix.
+            return {"all clients"}
+        return {"all clients", "training in every round"}
 
     def _delivers_updates(self, run: RunSettings) -> bool:
         """Return whether each aggregation gets new updates, as `Algorithm.aggregate` expects."""
@@ -51,7 +53,8 @@ class PushSum(Regime):
 
     def check(self, run: RunSettings) -> None:
         """Check that aggregation is a weighted mean and that the graph is strongly connected."""
-        require_plain_updates(run)
+        require_plain_updates(run)  # This rejects SCAFFOLD, for example.
+        # An aggregation rule computes the weighted mean unless it overrides the method `merge`.
         if overrides_hook(run.merge, "merge"):
             raise ValueError(
                 f"{run.merge.as_setting}: push-sum can remove the bias of a directed graph only "
@@ -65,19 +68,32 @@ class PushSum(Regime):
 
         A resumed run recomputes the push-sum weights, which depend only on the graphs.
         """
+        # The paper's model is x = diag(w) z. Its step from x to x' can be written in terms of z:
+        #     x' = P (x + Δ) = P diag(w) (z + Δ / w)
+        #     z' = x' / w'   = M (z + Δ / w),   where M[i, j] = P[i, j] · w[j] / w'[i].
+        # Each row of M sums to 1 because w' = P w. The engine therefore only has to scale each
+        # client's update by 1 / w (`update_scales`) and to mix the models with M (`weights`).
         mass = np.ones(run.data.clients)  # the push-sum weights w
         for round in range(1, self.total(run) + 1):
-            push = push_matrix(run, round)  # P, as a SciPy CSR array
-            previous_mass = mass
-            mass = push @ mass
-            if round >= start:
-                # Compute diag(w')⁻¹ P diag(w) in place. `indices` holds each stored entry's column,
-                # and the differences of `indptr` count the entries in each row.
-                push.data *= previous_mass[push.indices] / mass.repeat(np.diff(push.indptr))
-                yield Step(
-                    round=round,
-                    phase="push",
-                    weights=push,
-                    train=not self.train_rounds or round <= self.train_rounds,
-                    update_scales=SparseVector.of(1 / previous_mass),
-                )
+            matrix = push_matrix(run, round)  # P, as a SciPy CSR array
+            previous_mass = mass  # w
+            mass = matrix @ previous_mass  # w'
+            if round < start:  # A resumed run has already completed this round.
+                continue
+            _debias_in_place(matrix, previous_mass, mass)  # P becomes M.
+            yield Step(
+                round=round,
+                phase="push",
+                weights=matrix,
+                train=self.train_rounds == 0 or round <= self.train_rounds,
+                update_scales=SparseVector.of(1 / previous_mass),
+            )
+
+
+def _debias_in_place(matrix: Any, previous_mass: np.ndarray, mass: np.ndarray) -> None:
+    """Multiply each entry [i, j] of a SciPy CSR array by `previous_mass[j] / mass[i]`."""
+    # `data` holds the stored entries row by row, and `indices` holds their columns. The differences
+    # of `indptr` count the entries of each row.
+    sender_mass = previous_mass[matrix.indices]
+    receiver_mass = mass.repeat(np.diff(matrix.indptr))
+    matrix.data *= sender_mass / receiver_mass

@@ -1,8 +1,8 @@
 """Reject methods that cannot use privacy, attacks, compression or robust aggregation.
 
-A `Part` is a component of a run. `run.regime` is the communication protocol, `run.merge` the
-aggregation rule and `run.head` the classifier. A component's `slot` is the prefix of its settings,
-and `as_setting` its name for messages, such as "attack.name=alie".
+Each of these features is a component (`Part`) of a run, and calls the functions here to check the
+run's other components. An error message starts with the component's `as_setting`, which is a text
+such as "attack.name=alie".
 """
 
 from __future__ import annotations
@@ -34,16 +34,23 @@ def require_communication(part: Part, run: RunSettings) -> None:
 
     `part` is a privacy mechanism, attack, compressor or robust aggregation rule.
     """
-    # A protocol lists the slots that may act on its updates in `_supports`.
-    isolated = getattr(run.regime, "average", "") == "none"
-    conflicts = {
-        f"{run.regime.as_setting} does not support this component; use a synchronous method "
-        "such as fedavg or dpsgd": part.slot not in run.regime._supports,
-        "clients send nothing with regime.average=none; choose another method": isolated,
-        f"{run.merge.as_setting} exchanges Jacobians and labels, to which this setting cannot "
-        "apply; use merge.name=mean": run.merge._sends_jacobians,
-    }
-    refuse(part, conflicts)
+    # `run.regime` is the communication protocol. Its `_supports` lists the kinds of components,
+    # such as "attack", that may act on its updates, and `part.slot` is the kind of this one.
+    if part.slot not in run.regime._supports:
+        raise ValueError(
+            f"{part.as_setting}: {run.regime.as_setting} does not support this component; use a "
+            "synchronous method such as fedavg or dpsgd"
+        )
+    if getattr(run.regime, "average", "") == "none":
+        raise ValueError(
+            f"{part.as_setting}: clients send nothing with regime.average=none; choose another "
+            "method"
+        )
+    if run.merge._sends_jacobians:  # `run.merge` is the aggregation rule.
+        raise ValueError(
+            f"{part.as_setting}: {run.merge.as_setting} exchanges Jacobians and labels, to which "
+            "this setting cannot apply; use merge.name=mean"
+        )
 
 
 def require_updates(part: Part, run: RunSettings, trained: bool = True) -> None:
@@ -53,15 +60,22 @@ def require_updates(part: Part, run: RunSettings, trained: bool = True) -> None:
     `trained=False`, a method that sends only feature statistics is also accepted.
     """
     require_communication(part, run)
+    # A method trains nothing if, for example, its classifier (`run.head`) has a closed form.
+    if trained and not run.trains:
+        raise ValueError(
+            f"{part.as_setting}: this setting acts on trained parameters, but "
+            f"{run.head.as_setting} trains none here; choose a method with local training"
+        )
+    if run.merge._resizes_prompts:
+        raise ValueError(
+            f"{part.as_setting}: this setting needs updates of a fixed size, but "
+            f"{run.merge.as_setting} changes the number of prompts; use merge.name=ot or mean"
+        )
     # The setting `init` belongs to the soft prompts if there are any, and otherwise to the model.
     initializer = run.prompts or run.backbone
-    starts_differ = getattr(initializer, "init", "") == "per_client"
-    conflicts = {
-        f"this setting acts on trained parameters, but {run.head.as_setting} trains none here; "
-        "choose a method with local training": trained and not run.trains,
-        f"this setting needs updates of a fixed size, but {run.merge.as_setting} changes the "
-        "number of prompts; use merge.name=ot or mean": run.merge._resizes_prompts,
-        "with a server, this setting needs all clients to start from the same model; "
-        f"set {initializer.slot}.init=shared": (run.regime.server and run.trains and starts_differ),
-    }
-    refuse(part, conflicts)
+    initial_models_differ = getattr(initializer, "init", "") == "per_client"
+    if run.regime.server and run.trains and initial_models_differ:
+        raise ValueError(
+            f"{part.as_setting}: with a server, this setting needs all clients to start from the "
+            f"same model; set {initializer.slot}.init=shared"
+        )

@@ -1,11 +1,9 @@
 """Lets one frozen `transformers` model run with different LoRA adapters for each sample.
 
-The adapters of a forward pass are held in a context variable, so threads can share the model.
-
-An `Adapter` has the factors `a` (clients, rank, inputs) and `b` (clients, outputs, rank), so
-`len(adapter.b)` is the number of clients in a pass. A frozen `a` has one row that all clients
-share. The optional `residual` is a full-size weight update that aggregation has left. `product`
-computes x·Wᵀ with the fastest available kernel.
+`install_hooks` replaces the `forward` method of each adapted layer by `_adapted_forward`. That
+function reads the adapters from the active `PassState`, which is held in a context variable, so
+threads can share the model. The module also selects the layers to adapt, and provides gradient
+checkpointing that keeps the adapters active.
 """
 
 from __future__ import annotations
@@ -82,14 +80,17 @@ def _adapted_layers(model: Any, options: LoRA) -> dict[str, Any]:
         for path, layer in model.named_modules()
         if path in linear or layer is head or _is_lookup(layer)
     }
-    # The union only changes the order, so that error messages list the linear layers first. The
-    # second argument is what the target "all-linear" stands for.
-    selected = {*options.select(linear | eligible, linear)}
+    # The error for an unknown target suggests the layers in this order, with linear ones first.
+    linear_first = linear | eligible
+    # `select` returns the paths that match the targets. The target "all-linear" selects `linear`.
+    selected = set(options.select(linear_first, linear))
     return {path: layer for path, layer in eligible.items() if path in selected}
 
 
 def _is_lookup(layer: nn.Module) -> bool:
     """Return whether a layer is a standard embedding, possibly scaled as in Gemma."""
+    # A subclass with its own `forward` is accepted if it has an `embed_scale`, which
+    # `_adapted_forward` also applies to the LoRA update.
     standard = type(layer).forward is nn.Embedding.forward or hasattr(layer, "embed_scale")
     return isinstance(layer, nn.Embedding) and standard
 
@@ -100,6 +101,7 @@ def _check_lora(model: Any, options: LoRA, rank: int) -> None:
     _check_rank(rank, (layer.weight.shape for layer in layers.values()))
     # Poolers never run here, so it makes no difference that only PEFT would adapt them.
     poolers = [path for path, _ in model.named_modules() if "pooler" in path]
+    # `_check_covered` raises the error if PEFT would adapt a layer outside the given paths.
     options._check_covered(model, {*layers, *poolers})
 
 
@@ -112,52 +114,59 @@ def install_hooks(model: Any, adapted: Mapping[str, str]) -> None:
     """
     for path in adapted:
         layer = model.get_submodule(path)
-        replaced_forward = vars(layer).get("forward")  # None if the layer uses its class's method
+        instance_forward = vars(layer).get("forward")  # None if the layer uses its class's method
         # A weak reference lets the weights be freed without waiting for the garbage collector.
-        layer.forward = partial(_adapted_forward, path, proxy(layer), replaced_forward)
+        layer.forward = partial(_adapted_forward, path, proxy(layer), instance_forward)
     if (head := model.get_output_embeddings()) is not None:
         head.register_forward_pre_hook(_replace_head_input)
 
 
 def _adapted_forward(
-    path: str, layer: Any, base: Callable[[Tensor], Tensor] | None, x: Tensor
+    path: str, layer: Any, instance_forward: Callable[[Tensor], Tensor] | None, x: Tensor
 ) -> Tensor:
     """Run a layer with its adapter from the active `PassState`, if there is one.
 
-    `base` is the layer's forward function if that had already been replaced, and otherwise None.
+    `instance_forward` is the function that was set on the layer object before `install_hooks`, if
+    there was one. Otherwise, the frozen layer is computed by the method of its class.
     """
-    base = base or partial(layer.__class__.forward, layer)  # `type` would give the proxy's class
+    # `layer` is a weak proxy, so `type(layer)` would give the class of the proxy.
+    frozen_forward = instance_forward or partial(layer.__class__.forward, layer)
     adapter = _state.get().adapters.get(path)
     if adapter is None:
-        return base(x)
+        return frozen_forward(x)
 
-    # For an embedding, `b` is a lookup table (vocabulary, rank) and `a` is (rank, width). Such a
-    # pass has a single client, which index 0 selects.
+    # An adapter changes a weight W to W + scale·(b·a + residual). The optional `residual` has the
+    # shape of W and is left by exact aggregation. Each tensor has a leading axis of clients.
+
+    # An embedding's W is (vocabulary, width), so `b` is a lookup table (vocabulary, rank) and `a`
+    # is (rank, width). Such a pass has a single client, which index 0 selects.
     if isinstance(layer, nn.Embedding):
         update = F.embedding(x, adapter.b[0], layer.padding_idx) @ adapter.a[0]
         if adapter.residual is not None:
             update = update + F.embedding(x, adapter.residual[0])
-        embedded = base(x)
+        embedded = frozen_forward(x)
         scale = adapter.scale * getattr(layer, "embed_scale", 1)
         return embedded + (scale * update).to(embedded)
 
-    # The common case, a plain linear layer in float32, has a faster implementation.
+    # In a linear layer, `a` is (clients, rank, inputs) and `b` is (clients, outputs, rank). The
+    # common case, a plain `nn.Linear` in float32, has a faster implementation.
+    clients = len(adapter.b)
     can_fuse = layer.__class__ is nn.Linear and not adapter.dropout and adapter.residual is None
     if can_fuse and x.dtype == torch.float32:
-        a = adapter.a.expand(len(adapter.b), -1, -1)
+        a = adapter.a.expand(clients, -1, -1)  # A frozen `a` has one row that all clients share.
         output: Tensor = _FusedLoRA.apply(x, a, adapter.b, layer, adapter.scale)
         return output
 
-    # Otherwise, add scale·(dropout(x)·Aᵀ·Bᵀ + x·residualᵀ) to the output, with x reshaped to
-    # (clients, tokens, inputs). Adapters compute in float32 even if the model does not, as in PEFT.
-    output = base(x)
-    x = x.reshape(len(adapter.b), -1, x.shape[-1]).float()
-    dropped = F.dropout(x, adapter.dropout) if adapter.dropout else x
-    hidden = dropped @ adapter.a.mT
-    result = output.reshape(len(x), -1, output.shape[-1]).float()
+    # Otherwise, add scale·(dropout(x)·Aᵀ·Bᵀ + x·residualᵀ) to the output. Adapters compute in
+    # float32 even if the model does not, as in PEFT.
+    output = frozen_forward(x)
+    rows = x.reshape(clients, -1, x.shape[-1]).float()  # (clients, tokens, inputs)
+    dropped = F.dropout(rows, adapter.dropout) if adapter.dropout else rows
+    hidden = dropped @ adapter.a.mT  # (clients, tokens, rank)
+    result = output.reshape(clients, -1, output.shape[-1]).float()  # (clients, tokens, outputs)
     result = torch.baddbmm(result, hidden, adapter.b.mT, alpha=adapter.scale)
     if adapter.residual is not None:
-        result = torch.baddbmm(result, x, adapter.residual.mT, alpha=adapter.scale)
+        result = torch.baddbmm(result, rows, adapter.residual.mT, alpha=adapter.scale)
     return result.to(output.dtype).view(output.shape)
 
 
@@ -172,10 +181,11 @@ class _FusedLoRA(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, a: Tensor, b: Tensor, layer: Any, scale: float) -> Tensor:
         rows = x.reshape(len(b), -1, x.shape[-1])  # (clients, tokens, inputs)
-        output = product(x, layer.weight)
+        output = product(x, layer.weight)  # This is x·Wᵀ, with the fastest available kernel.
         if layer.bias is not None:
             output += layer.bias
-        hidden = torch.bmm(a, rows.mT).mul_(scale)  # (clients, rank, tokens)
+        hidden = torch.bmm(a, rows.mT).mul_(scale)  # H = scale·A·xᵀ: (clients, rank, tokens)
+        # Add Hᵀ·Bᵀ to a view of the output with the shape (clients, tokens, outputs).
         output.view(len(b), -1, b.shape[1]).baddbmm_(hidden.mT, b.mT)
         ctx.save_for_backward(rows, hidden, a, b)
         ctx.weight = layer.weight
@@ -184,8 +194,13 @@ class _FusedLoRA(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        # With the output x·Wᵀ + bias + Hᵀ·Bᵀ and its gradient G (`grad`), the chain rule gives:
+        #     grad_hidden = scale·Bᵀ·Gᵀ             (clients, rank, tokens), the gradient of A·xᵀ
+        #     grad_x      = G·W + grad_hiddenᵀ·A    (clients, tokens, inputs)
+        #     grad_a      = grad_hidden·x           (clients, rank, inputs)
+        #     grad_b      = (H·G)ᵀ                  (clients, outputs, rank)
         rows, hidden, a, b = ctx.saved_tensors
-        grad = grads[0].contiguous().view(len(b), -1, b.shape[1])
+        grad = grads[0].contiguous().view(len(b), -1, b.shape[1])  # (clients, tokens, outputs)
         grad_hidden = torch.bmm(b.mT, grad.mT).mul_(ctx.scale)
         grad_x = None
         if ctx.needs_input_grad[0]:
@@ -197,6 +212,7 @@ class _FusedLoRA(torch.autograd.Function):
 
 
 def _replace_head_input(_: nn.Module, inputs: tuple[Tensor, ...]) -> Tensor | None:
+    """Apply the active `head_input` as a forward pre-hook; None leaves the input unchanged."""
     replace = _state.get().head_input
     return None if replace is None else replace(inputs[0])
 
@@ -218,7 +234,9 @@ def enable_checkpointing(model: Any) -> None:
 
 
 def _checkpointed(forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    # The backward pass recomputes the block later, when these adapters are no longer active.
+    """Run a block's `forward` with gradient checkpointing and the currently active adapters."""
+    # The backward pass recomputes the block later, when these adapters are no longer active, so
+    # `run` activates them again.
     state = _state.get()
 
     def run(*inputs: Any) -> Any:
