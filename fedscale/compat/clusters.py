@@ -1,15 +1,11 @@
 """Translate the clustering settings of the SSD-FL method between older releases and this one.
 
-The setting `regime.clustering` replaces the two old settings `regime.rule` and `regime.accept`.
-
-The settings `split` and `order` exist in both forms. Their value "by_rule" means that the
-clustering rule decides. For example, rule=sound accept=score is now clustering=paper split=cut
+The old form has the settings `rule`, `accept`, `split` and `order`. The current form replaces the
+first two by `clustering`. For example, rule=sound accept=score is now clustering=paper split=cut
 order=cure.
 
 The first three functions convert between the two forms. The others apply them wherever the old form
-still occurs: in overrides, stored settings, run IDs, attributes and result tables. Those that take
-`original` are adapters: `@backward_compatible` calls them in place of the decorated function, which
-it passes as `original`.
+still occurs: in overrides, stored settings, run IDs, attributes and result tables.
 """
 
 from __future__ import annotations
@@ -25,6 +21,8 @@ OLD_SETTINGS = ("rule", "accept", "split", "order")
 CURRENT_SETTINGS = ("clustering", "split", "order")
 """The old and the current names of SSD-FL's clustering settings."""
 REMOVED_KEYS = ("regime.rule", "regime.accept")
+# Each entry maps an old (rule, accept) to the current (clustering, split, order). The value
+# "by_rule" is the default of a setting, and leaves the choice to the clustering rule.
 EQUIVALENTS = {
     ("sound", "by_rule"): ("planted", "by_rule", "by_rule"),
     ("sound", "first"): ("planted", "by_rule", "by_rule"),
@@ -35,7 +33,6 @@ EQUIVALENTS = {
     ("literal", "first"): ("planted", "maxmin", "literal"),
     ("literal", "cycle"): ("cycle", "maxmin", "literal"),
 }
-"""(rule, accept) → the equivalent clustering, and the implied defaults of split and order."""
 _REMOVED_SETTINGS = ("rule", "accept")
 _KEPT_SETTINGS = ("split", "order")
 _PREFIX = "regime."
@@ -43,15 +40,20 @@ _PREFIX = "regime."
 
 def to_old_settings(now: Mapping[str, Any]) -> dict[str, Any]:
     """Convert SSD-FL's clustering settings to the old form, which used `rule` and `accept`."""
-    # Several old forms may fit, so the most specific ones, with the fewest "by_rule", come first.
-    candidates = sorted(EQUIVALENTS.items(), key=lambda item: item[1].count("by_rule"))
+    # An entry of the table fits if `now` has all of its values other than "by_rule". For example,
+    # clustering=paper split=cut order=cure fits both ("paper", "cut", "cure") and ("paper",
+    # "by_rule", "by_rule"). The more specific entry, with fewer "by_rule", is tried first.
+    candidates = sorted(EQUIVALENTS.items(), key=lambda entry: entry[1].count("by_rule"))
     for (rule, accept), equivalent in candidates:
-        named = dict(zip(CURRENT_SETTINGS, equivalent, strict=True))
-        implied = {name: value for name, value in named.items() if value != "by_rule"}
-        if implied.items() <= now.items():
-            # The old form leaves a split or order to the rule if (rule, accept) implies its value.
-            kept = {name: "by_rule" if name in implied else now[name] for name in _KEPT_SETTINGS}
-            return {"rule": rule, "accept": accept, **kept}
+        named = zip(CURRENT_SETTINGS, equivalent, strict=True)
+        implied = {name: value for name, value in named if value != "by_rule"}
+        has_all_implied_values = implied.items() <= now.items()
+        if has_all_implied_values:
+            old = {"rule": rule, "accept": accept}
+            for name in _KEPT_SETTINGS:
+                # A value that already follows from `rule` and `accept` is not repeated.
+                old[name] = "by_rule" if name in implied else now[name]
+            return old
     raise AssertionError(
         f"the SSD-FL clustering settings {now} are missing from the table that maps them to the "
         "settings of older releases; this is a bug in fedscale, so please report it"
@@ -63,6 +65,7 @@ def to_current_settings(before: Mapping[str, Any]) -> dict[str, Any] | None:
     equivalent = EQUIVALENTS.get((before["rule"], before["accept"]))
     if equivalent is None:
         return None
+    # An explicit `split` or `order` takes precedence over the value in the table.
     given = {name: before[name] for name in _KEPT_SETTINGS if before[name] != "by_rule"}
     return dict(zip(CURRENT_SETTINGS, equivalent, strict=True)) | given
 
@@ -76,6 +79,7 @@ def translate_overrides(own: Mapping[str, Any], settings: Mapping[str, Any]) -> 
     if settings.keys().isdisjoint(_REMOVED_SETTINGS):
         return {**settings}
     old_overrides = {name: settings[name] for name in OLD_SETTINGS if name in settings}
+    # The overrides are applied in the old form, and the result is converted back.
     translated = to_current_settings(to_old_settings(own) | old_overrides)
     if translated is None:
         return {**settings}
@@ -84,6 +88,10 @@ def translate_overrides(own: Mapping[str, Any], settings: Mapping[str, Any]) -> 
 
 
 DEFAULT_CLUSTERING = dict(zip(CURRENT_SETTINGS, EQUIVALENTS["sound", "by_rule"], strict=True))
+
+
+# The functions `build`, `part` and `content` are adapters. The decorator `@backward_compatible`
+# calls each in place of a function in `fedscale.config`, which it passes as `original`.
 
 
 def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
@@ -104,6 +112,7 @@ def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
     from fedscale.regimes.base import Regime
     from fedscale.regimes.ssdfl.cycles import SSDFL
 
+    # The user may override the protocol with an object ("regime") or by name ("regime.name").
     regime = typed.get("regime", values["regime"])
     protocol_class = find_component_class(Regime, typed.get("regime.name", type(regime)))
     if not issubclass(protocol_class, SSDFL):
@@ -112,31 +121,37 @@ def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
     if any(name in protocol_class.model_fields for name in _REMOVED_SETTINGS):
         return original(values, typed, spare)
 
+    # If the overrides switch to SSD-FL from another protocol, the defaults apply.
     current = {name: getattr(regime, name, value) for name, value in DEFAULT_CLUSTERING.items()}
-    overrides = {}
-    others = {}
+    return original(values, _translate_regime_keys(current, typed), spare)
+
+
+def _translate_regime_keys(current: Mapping[str, Any], typed: Mapping[str, Any]) -> dict[str, Any]:
+    """Apply `translate_overrides` to the overrides in `typed` whose keys start with "regime."."""
+    regime_overrides = {}
+    other_overrides = {}
     for key, value in typed.items():
         if key.startswith(_PREFIX):
-            overrides[key.removeprefix(_PREFIX)] = value
+            regime_overrides[key.removeprefix(_PREFIX)] = value
         else:
-            others[key] = value
-    translated = translate_overrides(current, overrides)
-    result = {_PREFIX + name: value for name, value in translated.items()}
+            other_overrides[key] = value
+    by_name = translate_overrides(current, regime_overrides)
+    by_key = {_PREFIX + name: value for name, value in by_name.items()}
     # A removed key remains only if its value could not be translated.
-    invalid = [f"{key}={result[key]}" for key in REMOVED_KEYS if key in result]
+    invalid = [f"{key}={by_key[key]}" for key in REMOVED_KEYS if key in by_key]
     if invalid:
         raise ConfigError(
             f"{' '.join(invalid)}: unknown value for a deprecated setting; use regime.clustering, "
             "which replaces regime.rule and regime.accept (see docs/settings.md)"
         )
-    return original(values, others | result, spare)
+    return other_overrides | by_key
 
 
 def part(original: Any, slot: str, written: Any, own: Any = None) -> Any:
     """Rebuild a component from stored settings, translating SSD-FL's old clustering keys.
 
-    `slot` is the kind of component and `written` holds its stored settings. `own` is the user's
-    custom component, if it is one.
+    `slot` is the kind of component and `written` holds its stored settings. `own`, which is only
+    passed on, is the user's component if the stored one is custom.
     """
     if slot == "regime" and isinstance(written, Mapping) and set(OLD_SETTINGS) <= set(written):
         written = translate_overrides(DEFAULT_CLUSTERING, written)
@@ -175,17 +190,20 @@ def columns(rows: pa.Table) -> pa.Table:
     if not set(REMOVED_KEYS) <= set(rows.column_names):
         return rows
     for key, values in _translated_columns(rows).items():
+        # A column is replaced by dropping it and appending its translation.
         if key in rows.column_names:
             rows = rows.drop_columns(key)
         if key not in REMOVED_KEYS:
             rows = rows.append_column(key, pa.array(values, pa.string()))
-        elif any(value is not None for value in values):  # A custom protocol still uses the key.
+        elif any(value is not None for value in values):
+            # A removed key keeps its column only if some run was not translated, as when a custom
+            # protocol has a setting of that name.
             rows = rows.append_column(key, pa.array(values))
     return rows
 
 
 def _translated_columns(rows: pa.Table) -> dict[str, list[Any]]:
-    """Return the clustering columns by key. A translated run has None for the removed keys."""
+    """Return the columns of all old and current clustering settings, with each run translated."""
     keys = [f"regime.{name}" for name in ("clustering", *OLD_SETTINGS)]
     by_key = {key: rows[key].to_pylist() for key in keys if key in rows.column_names}
     by_key.setdefault("regime.clustering", [None] * len(rows))
@@ -193,12 +211,14 @@ def _translated_columns(rows: pa.Table) -> dict[str, list[Any]]:
         before = {name: by_key[f"regime.{name}"][index] for name in OLD_SETTINGS}
         current = to_current_settings(before)
         if current is None:
-            continue  # a custom protocol's own settings, or a run without them
-        # Release a9610d0 stored these settings even for runs that formed no clusters.
-        is_custom = ":" in protocol  # FILE.py:Class
+            continue  # The run lacks these settings, or they are a custom protocol's own.
+        # Release a9610d0 stored these settings even for runs that formed no clusters. Such runs get
+        # None in every column, and the others get None only for `rule` and `accept`.
+        is_custom = ":" in protocol  # A custom protocol is named FILE.py:Class.
         has_clusters = protocol in ("ssdfl", "tthf") or is_custom
+        new_values = current if has_clusters else {}
         for key in keys:
-            by_key[key][index] = current.get(key.removeprefix(_PREFIX)) if has_clusters else None
+            by_key[key][index] = new_values.get(key.removeprefix(_PREFIX))
     return by_key
 
 
@@ -211,6 +231,7 @@ def column(key: str, frame: Any) -> list[Any]:
     per_run = (dict(zip(CURRENT_SETTINGS, row, strict=True)) for row in rows)
     clusterings = {clustering for clustering, _, _ in EQUIVALENTS.values()}
     name = key.removeprefix(_PREFIX)
+    # A run without one of SSD-FL's clusterings, such as a run of another method, gets None.
     return [
         to_old_settings(current)[name] if current["clustering"] in clusterings else None
         for current in per_run

@@ -28,8 +28,12 @@ BLOCKS_SIGNALS = sys.platform == "linux"
 TERMINATION_SIGNALS = {signal.SIGTERM, signal.SIGHUP}
 """Signals that batch systems and closing terminals send to a whole process group."""
 PREFIX = "fedscale-"
+"""The start of a session directory's name."""
 MAX_PATH_BYTES = 107 - len("/session_2026-01-01_00-00-00_000000_1234567/sockets/plasma_store")
-"""Longest session directory path that keeps Ray's socket paths within the 107-byte limit."""
+"""The longest allowed path of a session directory.
+
+A Unix socket's path can have at most 107 bytes, and Ray appends a path like the one above.
+"""
 MAX_DISK_USAGE = 0.95
 """Disk usage fraction above which Ray stops writing to a disk."""
 
@@ -63,6 +67,7 @@ def _start(folder: Path, options: dict[str, Any]) -> None:
             raise
         import psutil  # bundled with Ray
 
+        # The processes of this session are those whose command line mentions its directory.
         for process in psutil.Process().children(recursive=True):
             with suppress(psutil.Error):
                 if any(str(folder) in word for word in process.cmdline()):
@@ -108,7 +113,8 @@ def _session_directory() -> Iterator[Path]:
         for old in parent.glob(f"{PREFIX}*"):
             _remove_if_abandoned(old)
         folder = Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent))
-        # The file is named "lock" only once it is locked, so no other process finds it abandoned.
+        # Another process deletes the folder if it finds an unlocked file named "lock" in it. The
+        # file is therefore created under another name, and renamed once it is locked.
         lock = (folder / "new").open("w")
         fcntl.flock(lock, fcntl.LOCK_EX)
         (folder / "new").rename(folder / "lock")
@@ -141,17 +147,24 @@ def _remove(folder: Path) -> None:
     """
     event_logs = folder.glob("session_[0-9]*/logs/events/event_RAYLET.log")
     nonempty_logs = [path for path in event_logs if path.stat().st_size]
-    if not nonempty_logs:
-        shutil.rmtree(folder, ignore_errors=True)
-    # Keep only the log and the lock file. If the folder is gone, the OSError ends this block.
-    with suppress(OSError):
-        for path in nonempty_logs:
-            path.rename(folder / "events.log")
-        for path in folder.iterdir():
-            if path.is_symlink():
-                path.unlink()
-            elif path.is_dir():
-                shutil.rmtree(path, ignore_errors=True)
+    if nonempty_logs:
+        with suppress(OSError):
+            for path in nonempty_logs:
+                path.rename(folder / "events.log")
+            _remove_subfolders(folder)  # This leaves the log and the lock file.
+        return
+    shutil.rmtree(folder, ignore_errors=True)
+    with suppress(OSError):  # The folder is normally gone now. If it is not, try its contents.
+        _remove_subfolders(folder)
+
+
+def _remove_subfolders(folder: Path) -> None:
+    """Delete the directories and symbolic links in `folder`, but not its regular files."""
+    for path in folder.iterdir():
+        if path.is_symlink():
+            path.unlink()
+        elif path.is_dir():
+            shutil.rmtree(path, ignore_errors=True)
 
 
 @contextmanager
@@ -172,17 +185,20 @@ def environment_variable(name: str, value: str) -> Iterator[None]:
 def _token() -> Iterator[None]:
     """Give the session a temporary authentication token, so Ray writes none to the home directory.
 
-    The user's RAY_AUTH_MODE and token take precedence. Ray caches both, and a stale token would
-    make this process reject later sessions, so they are reloaded on entry and on exit.
+    The user's RAY_AUTH_MODE and token take precedence.
     """
-    has_token = ray_internals.reload_authentication()
+    # Ray caches the mode and the token, and a stale token would make this process reject later
+    # sessions. `reload_authentication` makes Ray read both again, and returns whether it has found
+    # a token.
+    user_has_token = ray_internals.reload_authentication()
     with ExitStack() as changes:
+        # On exit, this callback runs last, so Ray reads the restored environment variables.
         changes.callback(ray_internals.reload_authentication)
         mode = os.environ.get("RAY_AUTH_MODE", "token")
         changes.enter_context(environment_variable("RAY_AUTH_MODE", mode))
-        if not has_token:
+        if not user_has_token:
             changes.enter_context(environment_variable("RAY_AUTH_TOKEN", secrets.token_hex(32)))
-        ray_internals.reload_authentication()
+        ray_internals.reload_authentication()  # Ray now reads the session's values.
         yield
 
 
@@ -220,7 +236,8 @@ def _shutdown() -> None:
     import ray
 
     descendants = []
-    # `prepare_shutdown` returns the IDs of the processes that `ray.shutdown` will stop.
+    # `prepare_shutdown` returns the IDs of the processes that `ray.shutdown` will stop. If they
+    # block SIGTERM, they must be stopped by force. Their descendants are listed beforehand.
     for pid in ray_internals.prepare_shutdown(force=BLOCKS_SIGNALS):
         with suppress(psutil.Error):
             descendants += psutil.Process(pid).children(recursive=True)

@@ -1,14 +1,8 @@
 """The cells and sentences with which a benchmark's stored rows are shown.
 
-A benchmark's leaderboard is stored as `Baselines`, with one row per method or control. The fields
-that this module reads are:
-
-- `scores`: each row's final `metric` for each seed, or None if the run diverged;
-- `doubled`: the same with twice the rounds, for the simplest and the best method;
-- `selections`: each row's tuning result, with the "best" validation score after each trial;
-- `second_gains`: how much a second search, with another seed, improved that score;
-- `controls`: the extra rows, such as centralized training, and whether each keeps the experiment;
-- `conditions`: the settings that define the experiment.
+A benchmark's leaderboard is stored as `Baselines`, which the functions here take as `stored`. It
+has one row per method, and further rows for controls, such as centralized training, that serve as
+points of comparison. A row is normally tuned on validation data and then run with several seeds.
 """
 
 from __future__ import annotations
@@ -22,15 +16,19 @@ from fedscale.records._baselines import Baselines
 from fedscale.tasks import measures
 
 _NOTABLE_GAIN = 0.005
-"""The gain of a second search, half a point, from which a row counts as undertuned."""
+"""The gain in validation score, half a percentage point, that marks a row as undertuned.
+
+The gain is measured by a second hyperparameter search with another seed.
+"""
 
 
 def names_and_notes(
     benchmark: Benchmark, stored: Baselines, title: Callable[[str], str] = str
 ) -> tuple[dict[str, str], list[str]]:
-    """Return each stored method's name with its mark, and the sentences that follow their table.
+    """Return the displayed name of each row, and the sentences that follow the table.
 
-    `title` returns the name under which a method is shown.
+    `title` returns the name under which a method is shown. The mark of a footnote is appended to
+    that name if the row has one.
     """
     from fedscale.report import _footnotes  # It imports pandas and Matplotlib.
 
@@ -40,7 +38,7 @@ def names_and_notes(
         *_budget_notes(stored, title),
         *_tuning_notes(stored, title),
         *stored.notes,
-        *_caveats.sentences([benchmark.name]),
+        *_caveats.sentences([benchmark.name]),  # fixed remarks on some built-in benchmarks
     ]
     return names, sentences
 
@@ -48,6 +46,7 @@ def names_and_notes(
 def tuned_values(stored: Baselines) -> dict[str, str]:
     """Return the values that tuning chose for each method, as text."""
     texts = {}
+    # A selection is the result of a row's hyperparameter search, as a dict.
     for name, selection in stored.selections.items():
         settings = [
             f"{key}={value:.3g}" if isinstance(value, float) else f"{key}={value}"
@@ -59,10 +58,13 @@ def tuned_values(stored: Baselines) -> dict[str, str]:
 
 def measure_of(stored: Baselines) -> measures.Measure:
     """Return the name and unit of the stored scores."""
-    score = measures.score(stored.conditions)
-    if stored.metric.startswith(f"{score.name}_"):
-        return score
-    return measures.Measure(stored.metric, stored.metric)
+    # `conditions` holds the experiment's settings, from which the task's primary metric follows.
+    primary = measures.score(stored.conditions)
+    # `metric` is the column of the stored scores, such as "accuracy_mean" for the primary metric
+    # "accuracy". Any other column is shown under its own name, and not as a percentage.
+    if stored.metric.startswith(f"{primary.name}_"):
+        return primary
+    return measures.Measure(name=stored.metric, title=stored.metric)
 
 
 def _decimal_places(measure: measures.Measure) -> int:
@@ -70,8 +72,11 @@ def _decimal_places(measure: measures.Measure) -> int:
 
 
 def format_scores(stored: Baselines, scores: Sequence[float | None]) -> str:
-    """Format the mean and standard deviation over seeds, and count the diverged runs."""
-    measure = measure_of(stored)
+    """Format the mean and standard deviation over seeds, and count the diverged runs.
+
+    `scores` has one value per seed, which is None if that run has diverged.
+    """
+    measure = measure_of(stored)  # Its `factor` is 100 for a percentage, and otherwise 1.
     values = [measure.factor * score for score in scores if score is not None]
     digits = _decimal_places(measure)
     num_diverged = len(scores) - len(values)
@@ -87,6 +92,7 @@ def format_scores(stored: Baselines, scores: Sequence[float | None]) -> str:
 
 def _budget_notes(stored: Baselines, title: Callable[[str], str]) -> Iterator[str]:
     """Yield the scores with twice the rounds, and say if they change the order of the methods."""
+    # `doubled` has these scores, one per seed, for the simplest and the best method.
     if not stored.doubled:
         return
     rounds = stored.conditions["rounds"]
@@ -107,13 +113,14 @@ def _budget_notes(stored: Baselines, title: Callable[[str], str]) -> Iterator[st
 
 def _tuning_notes(stored: Baselines, title: Callable[[str], str]) -> Iterator[str]:
     """Yield the signs that a method's search has missed better hyperparameters."""
-    if not stored.trials:
+    if not stored.trials:  # The rows were not tuned.
         return
     at_edge = []
     unimproved = []
     for name, selection in stored.selections.items():
+        # A selection's "at_edge" lists the settings whose chosen value is at the edge of its range.
         at_edge += [f"{title(name)} {key}" for key in selection["at_edge"]]
-        if tuning.Selection(**selection).is_unimproved:
+        if tuning.Selection(**selection).is_unimproved:  # No trial has beaten the starting values.
             unimproved.append(title(name))
     yield f"Tuned values at the edge of their range: {', '.join(at_edge) or 'none'}."
     yield from tuning.unimproved_note(unimproved)
@@ -123,7 +130,7 @@ def _tuning_notes(stored: Baselines, title: Callable[[str], str]) -> Iterator[st
 
 
 def second_gains(stored: Baselines) -> dict[str, str]:
-    """Return the gain of each second search, as text."""
+    """Return how much a second search, with another seed, has improved each validation score."""
     measure = measure_of(stored)
     digits = _decimal_places(measure)
     gains = stored.second_gains.items()
@@ -134,9 +141,13 @@ def undertuned_notes(stored: Baselines, title: Callable[[str], str] = str) -> It
     """Yield a sentence for each row whose second search has found clearly better values."""
     is_percent = measure_of(stored).percent
     for name, text in second_gains(stored).items():
-        # A score without points, such as a loss, is judged relative to its size.
-        scale = 1 if is_percent else abs(stored.selections[name]["best"][-1])
-        threshold = _NOTABLE_GAIN * scale
+        if is_percent:
+            threshold = _NOTABLE_GAIN
+        else:
+            # Any other score, such as a loss, must improve by that fraction of its size. The list
+            # "best" has the best validation score after each trial of the search.
+            tuned_score = stored.selections[name]["best"][-1]
+            threshold = _NOTABLE_GAIN * abs(tuned_score)
         if threshold > 0 and stored.second_gains[name] >= threshold:
             gain = text.lstrip("+")
             if is_percent:
@@ -147,10 +158,15 @@ def undertuned_notes(stored: Baselines, title: Callable[[str], str] = str) -> It
 def reference_notes(
     stored: Baselines, seeds: Sequence[int], title: Callable[[str], str]
 ) -> Iterator[str]:
-    """Yield a sentence with the scores, on `seeds`, of the controls that change the experiment."""
+    """Yield a sentence with the scores, on `seeds`, of the controls that change the experiment.
+
+    Such a control, for example one with IID clients, is not a fair rival of the methods.
+    """
     results = []
+    # `controls` maps each control to whether it runs the benchmark's unchanged experiment.
     for name, is_comparable in stored.controls.items():
         if not is_comparable:
+            # A row has one score for each of `stored.seeds`, in that order.
             scores = [stored.scores[name][stored.seeds.index(seed)] for seed in seeds]
             results.append(f"{title(name)} scores {format_scores(stored, scores)}")
     if results:

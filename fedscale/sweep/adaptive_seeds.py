@@ -1,7 +1,10 @@
 """`--until`: add seeds to the configurations whose comparison is statistically inconclusive.
 
-The sweep's `Plan` lists its runs in `full_grid`, their IDs in `run_ids`, and those of the completed
-ones in `done`. A reference is a baseline with a label of its own; other runs have the label "".
+After each batch of runs, `AdaptiveSeeds.next` tests every configuration against its baseline. Where
+a test needs more data, it returns runs of both with further seeds.
+
+A run is passed as a (configuration, label) pair. The label is the display name of a named baseline,
+which the user has declared in the sweep's `references`, and is "" for all other runs.
 """
 
 from __future__ import annotations
@@ -43,13 +46,21 @@ class AdaptiveSeeds:
         num_added = max(0, MAX_SEEDS - len(initial_seeds))
         self.seeds = [*initial_seeds, *islice(unused_seeds, num_added)]
         """All seeds that a configuration can get, in the order in which they are used."""
-        if not plan.labels:
-            return
-        # Trials get the labels only once, so those of all possible reference runs are added now.
-        for config, label in plan.full_grid:
-            if label and config.seed == initial_seeds[0]:
+        if plan.labels:
+            self._label_future_runs()
+
+    def _label_future_runs(self) -> None:
+        """Add the runs of the named baselines, with every possible seed, to `plan.labels`.
+
+        `plan.labels` maps run IDs to labels. It is handed to the processes that execute the runs
+        only once, so it must already cover the runs that may be added later.
+        """
+        first_seed = self.plan.request.seeds[0]
+        for config, label in self.plan.full_grid:
+            # `full_grid` lists a configuration once per seed, and one of these entries is enough.
+            if label and config.seed == first_seed:
                 run_ids = [config.replace({"seed": seed}).run_id for seed in self.seeds]
-                plan.labels |= dict.fromkeys(run_ids, label)
+                self.plan.labels |= dict.fromkeys(run_ids, label)
 
     def next(self, at_once: int = 1) -> list[tuple[RunConfig, str]]:
         """Return the next batch of runs, which repeat inconclusive comparisons with new seeds.
@@ -61,6 +72,8 @@ class AdaptiveSeeds:
             at_once: How many runs the cluster executes in parallel. A configuration gets several
                 seeds in one batch if resources would otherwise be idle.
         """
+        # `plan.run_ids` has the IDs of all planned runs, and `plan.done` those with stored results.
+        # If all chosen runs are already done, the tests are repeated at once with their results.
         while chosen := self._choose(at_once):
             self.plan.run_ids |= {config.run_id for config, _ in chosen}
             self.plan.planned = len(self.plan.run_ids)
@@ -83,10 +96,12 @@ class AdaptiveSeeds:
         runs = self._load_planned("runs")
         # Runs are compared by the metric that is saved with the sweep.
         with _objective.use(folder=self.plan.folder):
+            # `compared` has one row per run, and `keys` names the settings that vary among them.
             compared, keys = compared_runs(rounds, (), runs)
-        # A standing is the statistical test of a configuration's `runs` against those of its
-        # baseline, `others`. The target half-width is converted from percentage points.
-        standings = sequential.standings(compared, setting_keys(keys), self.within / 100)
+        # A standing is the statistical test of one configuration against its baseline. Its verdict
+        # is "open" if it needs more seeds.
+        half_width = self.within / 100  # `within` is in percentage points.
+        standings = sequential.standings(compared, setting_keys(keys), half_width)
         undecided = [standing for standing in standings if standing.verdict.word == "open"]
         if not undecided:
             return []
@@ -95,9 +110,12 @@ class AdaptiveSeeds:
         added_seeds = max(1, at_once // (2 * len(undecided)))
         chosen: dict[str, tuple[RunConfig, str]] = {}
         for standing in undecided:
-            wanted = self.seeds[: standing.runs["seed"].nunique() + added_seeds]
-            for side in (standing.runs, standing.others):
-                chosen |= self._unplanned_runs(list(side["run_id"]), wanted)
+            configuration_runs = standing.runs
+            baseline_runs = standing.others
+            used_seeds = configuration_runs["seed"].nunique()
+            wanted_seeds = self.seeds[: used_seeds + added_seeds]
+            for side in (configuration_runs, baseline_runs):
+                chosen |= self._unplanned_runs(list(side["run_id"]), wanted_seeds)
         return list(chosen.values())
 
     def _load_planned(self, table: str) -> pd.DataFrame:
@@ -105,7 +123,8 @@ class AdaptiveSeeds:
         from fedscale.records.loading import load
         from fedscale.report import tuning
 
-        # In a tuned sweep, `as_grid` keeps the winners and hides their tuned settings.
+        # In a tuned sweep, `as_grid` keeps only the runs with the selected hyperparameters, and
+        # resets their columns so that they do not count as swept settings.
         rows = tuning.as_grid(self.plan.folder, load(self.plan.folder, table))
         return rows[rows["run_id"].isin(self.plan.run_ids)]
 

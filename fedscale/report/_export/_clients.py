@@ -1,10 +1,8 @@
 """Divide runs by client, for tables with the key `client` in their rows or columns.
 
-`fedscale.compare` normally shows one value per run. Here each run is repeated with the extra
-setting `client`, so that clients become rows or columns like the values of any other setting. The
-values come from the stored `clients` table, which has one row per run, round and client; `rounds`
-has only their summaries, such as `accuracy_mean`. A local score, named `*_own`, is measured on a
-client's own data distribution.
+`fedscale.compare` normally shows one value per run. `divide` repeats each run with the extra
+setting `client`, so that clients become rows or columns like the values of any other setting.
+`retitle` and `caption` then adapt the texts of the table.
 """
 
 from __future__ import annotations
@@ -42,37 +40,52 @@ def divide(loaded: Sweeps, wanted: Sequence[object]) -> Sweeps:
             f"others have no test scores of their own; remove {CLIENT} and use --columns "
             "data.test_client"
         )
-    rows = _load(loaded)
-    columns = _per_client_columns(loaded.rounds, rows)
-    names = _select(rows[CLIENT], [*map(str, wanted)])
-    rows = rows[rows[CLIENT].isin(names)]
-    parts = {name: rows[rows[CLIENT] == name] for name in names}
-    if len(names) > 1:
-        parts[MEAN] = rows
-    by_client = {}
-    for name, part in parts.items():
-        by_client[name] = part.groupby(_KEYS)[[*columns]].mean().rename(columns=columns)
+    all_rows = _load(loaded)
+    names_in_rounds = _per_client_columns(loaded.rounds, all_rows)
+    clients = _select(all_rows[CLIENT], [*map(str, wanted)])
+    by_client = _metrics_by_client(all_rows, clients, names_in_rounds)
     runs = [
-        replace(run, settings={**run.settings, CLIENT: name})
+        replace(run, settings={**run.settings, CLIENT: client})
         for run in loaded.runs
-        for name in parts
+        for client in by_client
     ]
+    # `Sweeps.rounds_of` reads a client's values from `by_client` instead of from `rounds`.
     return replace(loaded, runs=runs, by_client=by_client)
 
 
+def _metrics_by_client(
+    all_rows: pd.DataFrame, clients: Sequence[str], names_in_rounds: dict[str, str]
+) -> dict[str, pd.DataFrame]:
+    """Return the metrics of each client, and their mean, as tables indexed by run ID and round."""
+    selected_rows = all_rows[all_rows[CLIENT].isin(clients)]
+    rows_of = {client: selected_rows[selected_rows[CLIENT] == client] for client in clients}
+    if len(clients) > 1:
+        rows_of[MEAN] = selected_rows
+    by_client = {}
+    for client, rows in rows_of.items():
+        # A single client has one row per run and round, so averaging only matters for `MEAN`.
+        metrics = rows.groupby(_KEYS)[[*names_in_rounds]].mean()
+        by_client[client] = metrics.rename(columns=names_in_rounds)
+    return by_client
+
+
 def _load(loaded: Sweeps) -> pd.DataFrame:
-    """Return the completed runs' `clients` table, in which names replace the clients' numbers."""
+    """Return the completed runs' `clients` table, which has one row per run, round and client.
+
+    Its column `client` holds each client's name, or its number as text if it has no name.
+    """
     sweep_of_run = {
         run.row["run_id"]: run.settings["sweep"] for run in loaded.runs if run.is_completed
     }
     parts = []
     for sweep in dict.fromkeys(sweep_of_run.values()):
         folder = store.join(loaded.results, sweep)
-        # Add the results that come with the benchmark, if the sweep shows them.
+        # A sweep with `--baselines stored` also shows the results that come with its benchmark.
         rows = _baselines.append_stored(folder, loading.load(folder, "clients"))
         rows[CLIENT] = rows["client_name"].astype(object).fillna(rows[CLIENT].astype(str))
         # A run that several sweeps share is taken from only one of them.
-        parts.append(rows[rows["run_id"].map(sweep_of_run) == sweep].dropna(axis=1, how="all"))
+        belongs_to_sweep = rows["run_id"].map(sweep_of_run) == sweep
+        parts.append(rows[belongs_to_sweep].dropna(axis=1, how="all"))
     table = pd.concat(parts, ignore_index=True)
     if table.empty:
         raise ConfigError(f"{CLIENT}: these runs evaluated no clients; remove this key")
@@ -80,7 +93,11 @@ def _load(loaded: Sweeps) -> pd.DataFrame:
 
 
 def _per_client_columns(rounds: pd.DataFrame, clients: pd.DataFrame) -> dict[str, str]:
-    """Return the columns of `clients` that `rounds` also has, each with its name there."""
+    """Map each metric in the table `clients` to the name of its column in the table `rounds`.
+
+    `rounds` has one row per run and round, which summarizes the clients. For example, the result
+    maps "accuracy" to "accuracy_mean".
+    """
     columns = {}
     for name in map(str, clients.select_dtypes(float)):
         if f"{name}_mean" in rounds:
@@ -112,7 +129,8 @@ def _natural_order(name: str) -> tuple[str, str]:
 
 
 def retitle(value: Value) -> Value:
-    """Return a quantity with its title per client. Only in `rounds` is `loss` the training loss."""
+    """Return a quantity of the table with the title that it has when it is shown per client."""
+    # The column `loss` is the training loss in `rounds`, but the evaluation loss in `clients`.
     return replace(value, title="evaluation loss") if value.column == "loss" else value
 
 
@@ -121,17 +139,27 @@ def caption(loaded: Sweeps, values: Sequence[Value]) -> Iterator[str]:
     rounds = loaded.rounds
     if MEAN in loaded.by_client:
         yield "The mean weights the clients equally."
-    # Under `data.local_test`, the caption already names the per-client test set.
+    # Under `data.local_test`, the split has a name such as "per-client test". The caption already
+    # gives that name, which says on which samples the clients were scored.
     if scores.split_name(rounds).startswith("per-client"):
         return
+    # A local score, such as `accuracy_own_mean`, is measured on a client's own data distribution.
     is_local = [value.column.endswith("_own_mean") for value in values]
     if any(is_local):
-        # Only runs whose clients have their own test samples record this column.
-        own_scores = scores.round_scores(rounds, "own_weighted")
-        has_own = own_scores.notna().groupby(rounds["run_id"]).any()
-        sources = ["each client's own samples"] if has_own.any() else []
-        if not has_own.all():
-            sources.append("all samples, weighted by each client's label distribution")
-        yield f"Local scores use {' or '.join(sources)}."
+        yield f"Local scores use {' or '.join(_local_score_sources(rounds))}."
     if not all(is_local):
         yield "Scores that are not local evaluate each client's model on all samples."
+
+
+def _local_score_sources(rounds: pd.DataFrame) -> list[str]:
+    """Describe the samples on which the runs have measured their local scores."""
+    # A run records a column such as `accuracy_own_weighted` only if its clients have their own test
+    # samples. For the other runs, `round_scores` returns NaN.
+    own_scores = scores.round_scores(rounds, "own_weighted")
+    has_own_samples = own_scores.notna().groupby(rounds["run_id"]).any()  # one value per run
+    sources = []
+    if has_own_samples.any():
+        sources.append("each client's own samples")
+    if not has_own_samples.all():
+        sources.append("all samples, weighted by each client's label distribution")
+    return sources

@@ -1,9 +1,8 @@
 """Check, train and report the runs of some of a paper's tables and figures.
 
 An `Item` is one table or figure, and each of its cells is a configuration that runs with several
-seeds. `Experiments` lists a paper's runs at one scale, `Results` holds the `values` of the
-completed ones by run ID, and `Request` holds the command's options. The runs are trained as one
-sweep.
+seeds. `Reproduction.run` estimates the cost of the chosen items, trains their runs as one sweep,
+and writes the paper's report.
 """
 
 from __future__ import annotations
@@ -35,24 +34,35 @@ MAX_DAYS = 14
 TERMINAL_COLUMNS = 4
 """The columns of means and deviations that fit into a terminal. Wider tables are split."""
 SUBFOLDER = "reproduce"
-"""It keeps a paper's hundreds of configurations out of `fedscale report results`."""
+"""A paper's many runs are saved in this subfolder, which `fedscale report results` omits."""
 
 
 class Reproduction:
     """One invocation of `fedscale reproduce` for a paper."""
 
     def __init__(self, experiments: Experiments, items: Sequence[Item], request: Request) -> None:
+        """Check the command's settings, and load the results that are already stored.
+
+        Args:
+            experiments: The runs of the whole paper at one scale.
+            items: The tables and figures that the user has chosen.
+            request: The options of the command.
+        """
         self.experiments = experiments
         self.items = items
         self.console = terminal()
+
+        # The runs are saved in the folder ROOT/reproduce/NAME, where ROOT is `--results`.
         self.root = files.absolute_path(request.results)
         # A file:// URI implies --shared-path: all cluster nodes can access the folder.
         is_shared = request.shared_path or request.results.startswith("file://")
-        results = files.join(self.root, SUBFOLDER)
-        self.request = replace(request, results=results, shared_path=is_shared)
+        subfolder = files.join(self.root, SUBFOLDER)
+        self.request = replace(request, results=subfolder, shared_path=is_shared)
         self.folder = files.join(self.request.results, self.experiments.name)
+
         self.experiments.check_overrides(self.items)
-        # The report needs every cell of the paper, so an invalid one must raise before training.
+        # The report needs every cell of the paper. Listing all runs raises a ConfigError for an
+        # invalid cell now, rather than after training.
         self.experiments.runs(self.experiments.paper.items)
         self.results = Results.load(self.experiments, self.folder)
 
@@ -67,25 +77,39 @@ class Reproduction:
 
     def run(self) -> int:
         """Do what the options ask for, and return the exit status."""
-        pending = self.results.pending(self.items)
+        pending = self.results.pending(self.items)  # the configurations of the incomplete runs
         if not self.request.train:  # Only report the completed runs.
             for path in self._report():
                 self._say(f"wrote:   {files.display_path(path)}")
             return 0
-        # Downloading skips the time limit below, because it runs on a login node without GPUs.
-        if self.request.download and not self.request.dry_run:
+        if self.request.dry_run:
+            self._preview(pending)
+            return 0
+        # `--download` is used on a login node without GPUs, so the time limit does not apply to it.
+        if self.request.download:
             unavailable = self._download(pending)
             return FAILED if unavailable else 0
+
+        hardware = self.show()
+        if refusal := self._refusal(hardware):
+            raise ConfigError(refusal)
+        self._announce_downloads(pending)
+        return self._train()
+
+    def _preview(self, pending: Sequence[RunConfig]) -> None:
+        """Print what training would cost and download, and whether it would be refused."""
         hardware = self.show()
         refusal = self._refusal(hardware)
-        if refusal and not self.request.dry_run:
-            raise ConfigError(refusal)
-        for line in downloads.pending(pending):
+        self._announce_downloads(pending)
+        if refusal:
+            self._say(refusal)
+        else:
+            self._say(f"results would be saved in {files.display_path(self.folder)}")
+
+    def _announce_downloads(self, runs: Sequence[RunConfig]) -> None:
+        """Print a line for each dataset or pretrained model that `runs` still have to download."""
+        for line in downloads.pending(runs):
             self._say(line)
-        if self.request.dry_run:
-            self._say(refusal or f"results would be saved in {files.display_path(self.folder)}")
-            return 0
-        return self._train()
 
     def _refusal(self, hardware: cost.Hardware) -> str:
         """Return the error message if the pending runs would take too long, and otherwise ""."""
@@ -125,11 +149,13 @@ class Reproduction:
         """Train the items' runs whose data and weights are available; return the exit status."""
         runs = list(self._runs())
         plan = self._checked_plan(runs)
+        # `results.values` holds the results of the completed runs by run ID.
         pending = [run for run in runs if run.run_id not in self.results.values]
         skipped = self._download(pending)
-        # Keep only the runs that can start. `set_grid` also derives the plan's run IDs and count.
+        # The plan was checked with all runs, before any download. `set_grid` now replaces its
+        # (run, label) pairs with those of the runs that can start.
         plan.set_grid([(run, "") for run in runs if run.run_id not in skipped])
-        status = running.run(plan)
+        status = running.run(plan)  # 0 on success
         if skipped:
             self._say(
                 f"{len(skipped)} runs were skipped, because their data or weights are unavailable "
@@ -140,16 +166,20 @@ class Reproduction:
 
     def _checked_plan(self, runs: Sequence[RunConfig]) -> Plan:
         """Return the plan of a sweep of `runs`, after checking its hardware and results folder."""
+        distinct_methods = dict.fromkeys(run.method for run in runs)
+        # When the sweep ends, it calls `report` instead of writing its default tables and figures,
+        # and prints `advice` as a follow-up command.
         sweep = Sweep(
-            dict.fromkeys(run.method for run in runs),
+            distinct_methods,
             name=self.experiments.name,
             metric=str(self.experiments.paper.settings["measure"]),
             advice=self._overview_command(),
             report=lambda *_: self._report(),
         )
         address = sessions.resolve(self.request.address)
-        # The runs form no grid of settings, so `Plan.make` cannot build this plan. Its `grid` is
-        # just a list of (run, label) pairs, in which only reference baselines have a label.
+        # `Plan.make` expands a grid of settings, which these runs do not form, so the plan is built
+        # directly. Its argument `grid` lists (run, label) pairs. Only the named baselines of a
+        # sweep have a label, and there are none here.
         plan = Plan(
             sweep,
             self.request,
@@ -166,10 +196,14 @@ class Reproduction:
         return plan
 
     def _runs(self) -> Iterator[RunConfig]:
-        """Yield each run once. Its `case`, a label in the results, names the first item with it."""
+        """Yield each run of the chosen items once, with its seed."""
         experiments = self.experiments
-        items = reversed(experiments.paper.items)  # Earlier items overwrite later ones.
-        cases = {run_id: item.name for item in items for run_id in experiments.runs([item])}
+        # A run's `case` is a label in the results. It names the paper's first item that uses the
+        # run, so the items are visited in reverse and earlier ones overwrite later ones.
+        cases = {}
+        for item in reversed(experiments.paper.items):
+            for run_id in experiments.runs([item]):
+                cases[run_id] = item.name
         # `counted` yields its items unchanged, and shows the progress.
         for run_id, (config, seed) in counted(experiments.runs(self.items).items(), "planning"):
             changes = {"seed": seed, "case": cases[run_id], "workers": self.request.workers}
@@ -182,11 +216,15 @@ class Reproduction:
         return f"{self.experiments.command}{option} --dry-run"
 
     def _report(self) -> list[str]:
-        """Print the chosen tables and their verdicts, and write the paper's whole report."""
-        results = Results.load(self.experiments, self.folder)
+        """Print the chosen tables and their verdicts, and write the paper's whole report.
+
+        Return the paths of the written files.
+        """
+        results = Results.load(self.experiments, self.folder)  # Training may have added results.
         for item in self.items:
             if item.kind == "table":
                 self._print_table(results, item)
+        # A verdict says whether the results support one of the paper's claims.
         verdicts = tables.verdict_table(results, self.items)
         if verdicts.rows:
             self.console.print(for_terminal(verdicts))
