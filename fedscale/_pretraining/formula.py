@@ -7,10 +7,12 @@ Each object is a class. There are two kinds:
   X Y Z m n q r t, the signs & # % ? @ $ + = < > * !, and Γ Θ Π Σ Φ Ψ Ω λ. No letter A–J in either
   case, no digit, and neither O, o nor l, which many fonts draw like digits.
 
-Both are stored as signed distance fields, so they share the code for strokes and blur. An
-object is placed, warped and drawn over a background of gratings, noise and smooth random fields,
-half of the time by absolute difference. No photograph and no image of a data set is read.
+Both are drawn from signed distance fields, which give each point's distance to the outline and are
+positive inside. The two kinds therefore share the code for strokes and blur. An object is placed,
+warped and drawn over a background of gratings, noise and smooth random fields. No photograph and no
+image of a data set is read.
 
+`make_shapes` creates the geometry of all classes once, and `batch` renders the images of one step.
 The numeric ranges and probabilities in the code are the parameters of this random distribution.
 """
 
@@ -49,11 +51,12 @@ class Shapes:
     """The geometry of the synthetic shapes (closed contours and glyphs) used for pretraining.
 
     Attributes:
-        radius: (300, 256) contour radii over one turn, the largest of a class is 1.
-        slope: (300, 256) dr/dθ of the same.
+        radius: (300, 256) each contour's radius r at 256 angles θ, scaled to a maximum of 1.
+        slope: (300, 256) the derivative dr/dθ at the same angles.
         symbols: (n, 1, 32, 32) signed distances of every symbol in every font, positive inside,
             in units of half the symbol's larger side.
-        first: (41,) where each symbol's fonts begin in `symbols`.
+        first: (41,) offsets into `symbols`: symbol i has the rows `first[i] : first[i + 1]`, one
+            for each font.
     """
 
     radius: Tensor
@@ -67,16 +70,20 @@ def make_shapes(seed: int) -> Shapes:
     rng = stream(seed, "pretrain")
     order = np.arange(1, HARMONICS + 1)  # the k of each cosine term
     amplitude = rng.normal(size=(CONTOURS, HARMONICS)) * 0.55 / np.sqrt(order)
-    # Some classes are plain (few harmonics), some are rich.
+    # Each contour keeps only its first 2 to 8 harmonics, so some are plain and others intricate.
     amplitude *= order <= rng.integers(2, HARMONICS + 1, size=(CONTOURS, 1))
     # The first harmonic mostly moves a contour off its centre.
     amplitude[:, 0] *= 0.3
     phase = rng.uniform(0, 2 * np.pi, size=(CONTOURS, HARMONICS))
     angle = np.arange(ANGLES) * 2 * np.pi / ANGLES
+    # `cosine_argument` is kθ + φ_k with shape (contours, harmonics, angles). Summing over the
+    # harmonics gives r(θ) and its derivative, both with shape (contours, angles).
     cosine_argument = order[:, None] * angle + phase[..., None]
     radius = 1 + (amplitude[..., None] * np.cos(cosine_argument)).sum(1)
     slope = -(amplitude[..., None] * order[:, None] * np.sin(cosine_argument)).sum(1)
-    # A smooth lower bound keeps the radius positive, so the outline never crosses itself.
+    # The radius must be positive, or the outline would cross itself. It is replaced by a smooth
+    # version of max(r, 0), namely (r + √(r² + 0.09)) / 2. By the chain rule, this multiplies the
+    # slope by (1 + r / √(r² + 0.09)) / 2.
     root = np.sqrt(radius**2 + 0.09)
     positive_radius = (radius + root) / 2
     slope = slope * (1 + radius / root) / 2
@@ -124,6 +131,8 @@ def render(known: Shapes, labels: np.ndarray, rng: np.random.Generator, easy: fl
     `easy` is the fraction of images that show a grey shape on black, without augmentation.
     """
     count = len(labels)
+    # `mask` (count, 1, 32, 32) is the object's opacity, from 0 to 1. The textures of the background
+    # and of the object have shape (count, 3, 32, 32).
     mask = _mask(_distance_field(known, labels, rng), labels, rng)[:, None]
     back = texture(count, rng, plain=0.35)
     front = texture(count, rng, plain=0.6)
@@ -133,7 +142,8 @@ def render(known: Shapes, labels: np.ndarray, rng: np.random.Generator, easy: fl
     difference = (back - mask * (0.4 + 0.6 * front)).abs()
     images = torch.where(_bernoulli(rng, count, 0.5), painted, difference)
     grey_on_black = mask * (0.3 + 0.7 * front.mean(1, keepdim=True))
-    return torch.where(_bernoulli(rng, count, easy), grey_on_black, _augment(images, rng))
+    is_easy = _bernoulli(rng, count, easy)
+    return torch.where(is_easy, grey_on_black, _augment(images, rng))
 
 
 def _distance_field(geometry: Shapes, labels: np.ndarray, rng: np.random.Generator) -> Tensor:
@@ -142,13 +152,15 @@ def _distance_field(geometry: Shapes, labels: np.ndarray, rng: np.random.Generat
     Each pixel of the result (batch, 32, 32) holds its distance to the outline, positive inside.
     """
     count = len(labels)
-    coordinates = _coordinates(count, rng)
-    size = _uniform(rng, count, 7.0, 14.5)
+    coordinates = _coordinates(count, rng)  # (count, 2, 32, 32): each pixel's x and y, warped
+    size = _uniform(rng, count, 7.0, 14.5)  # half of the shape's extent, in pixels
+    # A shape moves by up to 5 pixels, and a large one by less, so that it stays in the image.
     shift = _uniform(rng, (count, 2), -1, 1) * (16.5 - size)[:, None].clamp(max=5)
     angle = _uniform(rng, count, -0.4, 0.4)
     shear = _uniform(rng, count, -0.25, 0.25)
     aspect = _uniform(rng, count, -0.25, 0.25).exp()
     # Transform the pixel coordinates to the shape's own: shift, rotate, shear, stretch and scale.
+    # In the end, `x` and `y` are (count, 32, 32), and the shape lies between −1 and 1.
     x, y = (coordinates - shift[:, :, None, None]).unbind(1)
     cos = angle.cos()[:, None, None]
     sin = angle.sin()[:, None, None]
@@ -163,25 +175,35 @@ def _distance_field(geometry: Shapes, labels: np.ndarray, rng: np.random.Generat
     is_contour = torch.from_numpy(labels < CONTOURS)
     contour = torch.from_numpy(labels)[is_contour]
     field[is_contour] = _contour(geometry, contour, x[is_contour], y[is_contour])
-    # Each symbol is drawn in a random one of the fonts that have it.
+
+    # Each symbol is drawn in a random one of the fonts that have it; `glyph` is that font's row in
+    # `geometry.symbols`.
     symbol = labels[labels >= CONTOURS] - CONTOURS
     glyph = torch.from_numpy(rng.integers(geometry.first[symbol], geometry.first[symbol + 1]))
+    # `grid_sample` puts the edges of a glyph's square at ±1. The symbol fills only the fraction
+    # 2 · _HALF / _CELL of that square's side, so the coordinates shrink by this factor.
     grid = torch.stack((x[~is_contour], y[~is_contour]), dim=-1) * (2 * _HALF / _CELL)
     drawn = grid_sample(geometry.symbols[glyph], grid, padding_mode="border", align_corners=False)
     field[~is_contour] = drawn[:, 0]
-    return field * size[:, None, None]
+    return field * size[:, None, None]  # This converts the distances to pixels.
 
 
 def _contour(geometry: Shapes, kind: Tensor, x: Tensor, y: Tensor) -> Tensor:
-    """Return the signed distances of the points (x, y) to the contours of the classes `kind`."""
-    distance = (x.square() + y.square()).sqrt()
+    """Return the signed distances of the points (x, y) to the contours of the classes `kind`.
+
+    `kind` has one class per image. `x`, `y` and the result have shape (images, height, width).
+    """
+    # A point has the polar coordinates (ρ, θ). The tables give r(θ) and dr/dθ at its angle.
+    rho = (x.square() + y.square()).sqrt()
     table_position = torch.atan2(y, x) * (ANGLES / (2 * torch.pi))
     index = (table_position.floor().long() % ANGLES).flatten(1)
     radius = geometry.radius[kind].gather(1, index).view_as(x)
     slope = geometry.slope[kind].gather(1, index).view_as(x)
-    # (r(θ) − ρ) / |∇(r(θ) − ρ)| is the distance to the outline, to first order.
-    angular_gradient = slope / distance.clamp(min=0.15)
-    return (radius - distance) * (1 + angular_gradient.square()).rsqrt()
+    # The function g = r(θ) − ρ is 0 on the outline, so g / |∇g| is the distance to first order. The
+    # gradient has the radial component −1 and the angular component (dr/dθ) / ρ. The clamp keeps
+    # the latter finite at the centre.
+    angular_gradient = slope / rho.clamp(min=0.15)
+    return (radius - rho) * (1 + angular_gradient.square()).rsqrt()
 
 
 def _mask(field: Tensor, labels: np.ndarray, rng: np.random.Generator) -> Tensor:
@@ -195,14 +217,21 @@ def _mask(field: Tensor, labels: np.ndarray, rng: np.random.Generator) -> Tensor
     half_line_width = _uniform(rng, per_image, 0.5, 1.8)
     ring_spacing = _uniform(rng, per_image, 3.0, 7.0)
     softness = _uniform(rng, per_image, -0.5, 0.8).exp()
+    # Symbols are outlined with probability 0.2. Contours are outlined with probability 0.35 and
+    # ringed with probability 0.15. All other shapes are filled.
     style = rng.random(count)
     is_symbol = labels >= CONTOURS
-    outlined = torch.from_numpy(style < np.where(is_symbol, 0.2, 0.35)).view(per_image)
-    ringed = torch.from_numpy(~is_symbol & (style > 0.85)).view(per_image)
+    is_outlined = torch.from_numpy(style < np.where(is_symbol, 0.2, 0.35)).view(per_image)
+    is_ringed = torch.from_numpy(~is_symbol & (style > 0.85)).view(per_image)
+
+    # Each style has its own signed distance, which is positive on the pixels that it paints.
+    filled = field + dilation
+    outline = half_line_width - field.abs()
+    # The rings lie where `field` is a multiple of `ring_spacing`. The minimum removes the rings
+    # outside the shape, so the outline is the outermost one.
     to_nearest_ring = (field + ring_spacing / 2).remainder(ring_spacing) - ring_spacing / 2
     rings = torch.minimum(half_line_width - to_nearest_ring.abs(), field + half_line_width)
-    signed_distance = torch.where(outlined, half_line_width - field.abs(), field + dilation)
-    signed_distance = torch.where(ringed, rings, signed_distance)
+    signed_distance = torch.where(is_ringed, rings, torch.where(is_outlined, outline, filled))
     return torch.sigmoid(3 * signed_distance / softness)
 
 
@@ -211,24 +240,27 @@ def texture(count: int, rng: np.random.Generator, *, plain: float) -> Tensor:
 
     `plain` is the probability that a texture is one uniform colour.
     """
-    view = (count, 1, 1, 1)
+    per_image = (count, 1, 1, 1)
     colour = _uniform(rng, (count, 3, 1, 1), 0, 1)
-    grey = _uniform(rng, view, 0, 1)
+    grey = _uniform(rng, per_image, 0, 1)
     # Some grey levels are stretched, so that pure black and white are common.
     grey = torch.where(_bernoulli(rng, count, 0.4), (4 * grey - 1.5).clamp(0, 1), grey)
     colour = torch.where(_bernoulli(rng, count, 0.35), grey.expand_as(colour), colour)
+    # Upsampling a small grid of noise gives a random field; a finer grid gives a rougher one.
     smooth = interpolate(
         _normal(rng, (count, 3, 5, 5)), size=(SIDE, SIDE), mode="bilinear", align_corners=True
     )
     rough = interpolate(
         _normal(rng, (count, 3, 12, 12)), size=(SIDE, SIDE), mode="bilinear", align_corners=True
     )
+    # A grating is a sine wave in a random direction. Amplifying and clipping it sharpens the
+    # stripes, which then get a random colour.
     coordinates = _pixel_grid()
-    angle = _uniform(rng, view, 0, 2 * np.pi)
-    frequency = _uniform(rng, view, np.log(0.25), np.log(2.2)).exp()
+    angle = _uniform(rng, per_image, 0, 2 * np.pi)
+    frequency = _uniform(rng, per_image, np.log(0.25), np.log(2.2)).exp()
     distance_along_wave = coordinates[0] * angle.cos() + coordinates[1] * angle.sin()
-    grating = torch.sin(distance_along_wave * frequency + _uniform(rng, view, 0, 2 * np.pi))
-    grating = grating * _uniform(rng, view, 0, 1.5).exp()
+    grating = torch.sin(distance_along_wave * frequency + _uniform(rng, per_image, 0, 2 * np.pi))
+    grating = grating * _uniform(rng, per_image, 0, 1.5).exp()
     grating = grating.clamp(-1, 1) * _uniform(rng, (count, 3, 1, 1), -0.5, 0.5)
     noise = _normal(rng, (count, 3, SIDE, SIDE))
     pattern = _strength(rng, count, share=0.7, most=0.35) * smooth
@@ -258,8 +290,9 @@ def _augment(images: Tensor, rng: np.random.Generator) -> Tensor:
     images = torch.where(_bernoulli(rng, count, 0.2), 1 - images, images)
     gain = _uniform(rng, (count, 1, 1, 1), 0.6, 1.3)
     offset = _uniform(rng, (count, 1, 1, 1), 0, 1)
+    # A gain below 1 compresses the values, and the offset then shifts them within 0..1.
     images = images * gain + offset * (1 - gain).clamp(min=0)
-    noise = _normal(rng, tuple(images.shape)) * _strength(rng, count, 0.4, 0.08)
+    noise = _normal(rng, tuple(images.shape)) * _strength(rng, count, share=0.4, most=0.08)
     return (images + noise).clamp(0, 1)
 
 
@@ -315,6 +348,7 @@ def _distances(symbol: str, file: Path) -> np.ndarray:
     cell = Image.new("L", (_CELL, _CELL))
     cell.paste(glyph.resize((width, height)), ((_CELL - width) // 2, (_CELL - height) // 2))
     inside = np.asarray(cell) > 127
+    # The transform gives each true pixel its distance to the nearest false one, and others 0.
     distance = distance_transform_edt(inside) - distance_transform_edt(~inside)
     # Average 2×2 blocks of pixels, and measure in units of half the symbol's size.
     return distance.reshape(_CELL // 2, 2, _CELL // 2, 2).mean((1, 3)) / _HALF
@@ -335,6 +369,7 @@ def _normal(rng: np.random.Generator, shape: tuple[int, ...]) -> Tensor:
 
 
 def _bernoulli(rng: np.random.Generator, count: int, share: float) -> Tensor:
+    """Return a mask (count, 1, 1, 1) that selects each image with probability `share`."""
     return torch.from_numpy(rng.random(count) < share).view(count, 1, 1, 1)
 
 

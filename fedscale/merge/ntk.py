@@ -38,9 +38,12 @@ from fedscale.payload import Payload
 from fedscale.tasks.classification import CLASSES
 
 SENT = "sent.jacobian"
-"""The entry with the bytes (C,) that a client sends to each neighbour besides its weights."""
+"""Name of the tensor with the bytes that each client sends to a neighbour besides its weights."""
 LAYERS = ("body.1.weight", "body.1.bias", "head.weight", "head.bias")
-"""The parameters of the two-layer MLP, with the shapes (h, d), (h,), (K, h) and (K,) per client."""
+"""The parameters of the two-layer MLP with d inputs, h hidden units and K classes.
+
+For one client, their shapes are (h, d), (h,), (K, h) and (K,).
+"""
 
 DOUBLINGS = 12
 """The number of intervals, of growing length, over which the gradient flow is integrated."""
@@ -86,12 +89,16 @@ class NTK(Merge):
         A message contains the averaged weights and the Jacobian, outputs and labels of the client's
         samples.
         """
-        samples = clients.client_stats["samples"]
+        # `client_stats` describes all clients of the run: their sample counts (clients,) and their
+        # label counts (clients, K). This call concerns only the clients `clients.ids`.
+        all_sample_counts = clients.client_stats["samples"]
         (_, classes) = clients.client_stats["labels"].shape
+        # Each trainable tensor has one row per client, so `value[0]` belongs to a single model.
         parameter_count = sum(value[0].numel() for value in clients.trained.values())
-        counts = torch.as_tensor(samples[list(clients.ids)], dtype=torch.int64)
+        sample_counts = torch.as_tensor(all_sample_counts[list(clients.ids)], dtype=torch.int64)
         values_per_sample = classes * parameter_count + classes + 1  # Jacobian, outputs and label
-        return Payload({SENT: 4 * (parameter_count + counts * values_per_sample)})  # in float32
+        message_values = parameter_count + sample_counts * values_per_sample
+        return Payload({SENT: 4 * message_values})  # A float32 value takes 4 bytes.
 
     def message_bytes(self, name: str, values: torch.Tensor) -> np.ndarray | None:
         """Return the bytes that each client would send for its Jacobian in NTK-DFL.
@@ -109,24 +116,27 @@ class NTK(Merge):
         """
         from fedscale.local.ondemand import preprocess_rows
 
-        device = neighbourhood.model.device
+        learner: Any = neighbourhood.model  # the object that runs the MLP
+        device = learner.device
+        # `mean` holds w̄. Each of its tensors has one row per receiving client, and the loop
+        # overwrites the rows of the clients that train in this round, which `active` marks.
         mean = neighbourhood.mean()
         train = neighbourhood.dataset.train
-        # `place` is a position among the receiving clients, and `active` marks those that train.
         for place in np.flatnonzero(neighbourhood.active).tolist():
+            # These are the IDs of the clients whose models enter row `place` of the mean.
             neighbours = neighbourhood.senders[neighbourhood.sender_indices(place)].tolist()
             # `partition` has the indices of each client's training samples.
             rows = np.concatenate([neighbourhood.partition[client] for client in neighbours])
             if not len(rows):
                 continue
-            # `view.ready` normalizes a batch; only the learners of full models have a `view`.
-            learner: Any = neighbourhood.model
+            # `preprocess_rows` loads these samples as one batch, and `view.ready` normalizes it.
             x = learner.view.ready(preprocess_rows(train, rows, learner.inputs)).flatten(1)
             y = torch.as_tensor(train.labels[rows], device=device)
             start = [mean[name][place].to(device) for name in LAYERS]
             evolved = evolve(start, x, y, self.time, self.times, self.loss)
             for name, value in zip(LAYERS, evolved, strict=True):
                 mean[name][place] = value.to(mean[name])
+        # The message sizes that `initial` has computed are passed on unchanged.
         return mean | neighbourhood.payload.only(SENT)
 
 
@@ -168,20 +178,23 @@ def evolve(
     # where the sum over j is `hidden_grad_products`.
     hidden_grad_products = (relu_slopes * head.square().mean(0)) @ relu_slopes.T
     kernel = (hidden @ hidden.T + 1 + hidden_grad_products * (x @ x.T + 1)) / len(x)
+
+    # The intervals of the integration end at time/2048, …, time/4, time/2 and time. Only the last
+    # `tried` of these are candidate times; the earlier ones merely subdivide the integration.
+    interval_ends = [time / 2**n for n in reversed(range(DOUBLINGS))]
+    integrals = _residuals(kernel, outputs, targets, interval_ends, loss)
     best = list(start)
     lowest = math.inf
-    times = [time / 2**n for n in reversed(range(DOUBLINGS))]
-    residuals = _residuals(kernel, outputs, targets, times, loss)
-    # The shorter times only subdivide the integration; the last `tried` are the candidates.
-    for total in islice(residuals, DOUBLINGS - tried, None):
-        residual = total / len(x)
-        # Jᵀ r by backpropagation, in the order of `LAYERS`.
+    for integral in islice(integrals, DOUBLINGS - tried, None):
+        residual = integral / len(x)  # (1/N) ∫ r ds, with shape (N, K)
+        # Backpropagating `residual` through the MLP multiplies it by Jᵀ. The result, `change`, has
+        # one tensor for each of `LAYERS`.
         hidden_grad = (residual @ head) * relu_slopes
         change = (hidden_grad.T @ x, hidden_grad.sum(0), residual.T @ hidden, residual.sum(0))
         candidate = [value - step for value, step in zip(start, change, strict=True)]
         # Candidates are compared by the loss of the real model, not the linearized one.
         logits = F.linear(F.linear(x, *candidate[:2]).relu(), *candidate[2:])
-        cross_entropy = CLASSES.total(logits, y) / len(y)
+        cross_entropy = CLASSES.total(logits, y) / len(y)  # `total` sums over the samples.
         error = cross_entropy if loss == "cross_entropy" else F.mse_loss(logits, targets)
         if float(error) < lowest:
             best = candidate
@@ -208,12 +221,16 @@ def _residuals(
     slope, steps = (0.5, STEPS) if loss == "cross_entropy" else (1.0, 1)
     eigenvalues, eigenvectors = torch.linalg.eigh(kernel)
     eigenvalues = eigenvalues.clamp(min=1e-12)[:, None]
-    total = torch.zeros_like(outputs)  # The integral so far, in the basis of the eigenvectors.
+    # The kernel is H = U Λ Uᵀ, where U holds the eigenvectors and Λ the eigenvalues. `total` is the
+    # integral so far in that basis, Uᵀ ∫ r ds. Integrating f' = −H r gives the current logits:
+    #     f(t) = f(0) − H ∫ r ds = outputs − U Λ total.
+    total = torch.zeros_like(outputs)
     last_t = 0.0
     for t in times:
         # Along an eigenvector with eigenvalue λ, the logits move at the rate −λ r, so the residual
         # r decays as exp(−slope λ t). Its integral over a step of length Δ is its initial value
-        # times (1 − exp(−slope λ Δ)) / (slope λ). This effective step length is Δ for small λ.
+        # times (1 − exp(−slope λ Δ)) / (slope λ). `lengths` holds this factor for each λ, where
+        # Δ = (t − last_t) / steps.
         lengths = -torch.expm1(-slope * eigenvalues * (t - last_t) / steps) / (slope * eigenvalues)
         for _ in range(steps):
             logits = outputs - eigenvectors @ (eigenvalues * total)

@@ -42,7 +42,8 @@ def afl_message(R: Tensor, C: Tensor, rg: float) -> Message:
 
 def afl_join(u: Message, v: Message) -> Message:
     """Combine two clients' ridge classifiers and Gram matrices into those of their pooled data."""
-    # A classifier solves gram @ weight = C, so this product recovers the client's sums C.
+    # A classifier solves gram @ weight = C, so this product recovers the client's sums C. Both Gram
+    # matrices already include their regularization, so no more is added.
     return afl_message(u.gram + v.gram, u.gram @ u.weight + v.gram @ v.weight, 0.0)
 
 
@@ -59,14 +60,17 @@ def afl_aggregate(
             "afl_aggregate needs at least one message (a client's classifier and Gram matrix) "
             "and non-negative rg and lam (the ridge regularization strengths)"
         )
-    total = torch.stack([gram for _, gram in pairs]).sum(0)
-    sums = torch.stack([gram @ weight for weight, gram in pairs]).sum(0)
-    lam = len(pairs) * rg if lam is None else lam
-    # Each Gram matrix includes `rg` on its diagonal, which is exchanged for a single `lam`.
-    system = total + (lam - len(pairs) * rg) * _identity(total)
-    # The subtraction may cancel, so the solver gets the diagonal's magnitude before it as well.
-    size = torch.maximum(total.diagonal(), system.diagonal())
-    return solve(system, sums, size, lam=lam, name="the aggregated Gram matrix")
+    total_gram = torch.stack([gram for _, gram in pairs]).sum(0)
+    total_sums = torch.stack([gram @ weight for weight, gram in pairs]).sum(0)  # Σ C
+    # Every client has added `rg` to its diagonal, so the total contains it once per client.
+    included_lam = len(pairs) * rg
+    wanted_lam = included_lam if lam is None else lam
+    system = total_gram + (wanted_lam - included_lam) * _identity(total_gram)
+    # `solve` returns X with system @ X = total_sums, and estimates the rounding error of `system`
+    # from `magnitude`. If the line above has shrunk the diagonal, the error is still that of the
+    # larger values in `total_gram`.
+    magnitude = torch.maximum(total_gram.diagonal(), system.diagonal())
+    return solve(system, total_sums, magnitude, lam=wanted_lam, name="the aggregated Gram matrix")
 
 
 def message_bytes(width: int, num_classes: int, prompts: int = 0) -> int:

@@ -41,7 +41,8 @@ class FrozenLinear:
     ) -> None:
         weight = weight.detach().to(device, dtype).contiguous()
         self.bias = None if bias is None else bias.detach().to(device, dtype)
-        # The packed weight and its transpose, for the forward and the backward pass.
+        # Exactly one of these attributes is None. `packed` holds W and Wᵀ in oneDNN's layout, for
+        # the forward and the backward pass. If oneDNN cannot be used, `weight` holds the plain W.
         self.packed = _pack(weight, self.bias)
         self.weight = weight if self.packed is None else None
 
@@ -84,20 +85,23 @@ def _pack(weight: Tensor, bias: Tensor | None) -> tuple[Tensor, Tensor] | None:
         return None
     try:
         pack = torch.ops.mkldnn._reorder_linear_weight
-        pair = pack(weight, None), pack(weight.t().contiguous(), None)
-        # These operators are private, so verify them on a small input.
+        packed_weight = pack(weight, None)
+        packed_transpose = pack(weight.t().contiguous(), None)
+        # These operators are private, so both passes are tested on a small input. The forward test
+        # adds the correct output `y` as the residual, and must therefore give 2·y. The backward
+        # test uses `y` as the output gradient, and must give y·W.
         x = torch.eye(2, weight.shape[1], dtype=weight.dtype)
-        expected = F.linear(x, weight, bias)
-        products = _product(x, expected, pair[0], bias), _product(expected, None, pair[1], None)
+        y = F.linear(x, weight, bias)
+        forward_result = _product(x, y, packed_weight, bias)
+        backward_result = _product(y, None, packed_transpose, None)
     except (AttributeError, RuntimeError, TypeError):
         return None
-    # The first product added `expected` as its residual, which doubles the result.
-    references = expected.float() * 2, expected.float() @ weight.float()
-    for product, reference in zip(products, references, strict=True):
-        tolerance = 0.03 * float(reference.abs().max())  # allows for bfloat16 rounding
-        if not torch.allclose(product.float(), reference, rtol=0, atol=tolerance):
+    tests = (forward_result, y.float() * 2), (backward_result, y.float() @ weight.float())
+    for result, expected in tests:
+        tolerance = 0.03 * float(expected.abs().max())  # allows for bfloat16 rounding
+        if not torch.allclose(result.float(), expected, rtol=0, atol=tolerance):
             return None
-    return pair
+    return packed_weight, packed_transpose
 
 
 @dataclass(frozen=True)
@@ -153,13 +157,15 @@ class FrozenMLP:
         """
         norm_tape, hidden = tape
         grad = self.fc2.backward(g)
-        # Both branches multiply by the activation's derivative in place.
+        # Both branches multiply `grad` by the activation's derivative in place.
         if self.activation == "quick_gelu":
+            # With s = sigmoid(a·x), the derivative of x·s is s·(1 + a·x·(1 − s)).
             gate = torch.sigmoid(_QUICK_GELU_SCALE * hidden)
             grad = grad.mul_(gate * (1 + _QUICK_GELU_SCALE * hidden * (1 - gate)))
         else:
             gelu_backward = torch.ops.aten.gelu_backward.grad_input
             grad = gelu_backward(grad, hidden, approximate=self._approximate, grad_input=grad)
+        # The residual connection adds `g` itself to the gradient.
         return self.norm.backward(norm_tape, self.fc1.backward(grad)).add_(g)
 
     @property
@@ -179,12 +185,16 @@ def attention(qkv: Tensor, images: int, heads: int) -> tuple[Tensor, Tape]:
 
 
 def _fused_attention(qkv: Tensor) -> tuple[Tensor, Tape]:
-    """Attend with PyTorch's fused kernel; the tape holds the ends of a small autograd graph."""
+    """Attend with PyTorch's fused kernel, whose backward pass is left to autograd.
+
+    The tape holds the kernel's input and output, between which autograd has recorded a graph.
+    """
     with torch.enable_grad():
         qkv = qkv.detach().requires_grad_()
         # (images, tokens, 3, heads, head width) → 3 × (images, heads, tokens, head width)
         q, k, v = qkv.permute(2, 0, 3, 1, 4)
         out = F.scaled_dot_product_attention(q, k, v, scale=1.0)
+    # (images, heads, tokens, head width) → (images · tokens, heads · head width)
     return out.detach().transpose(1, 2).flatten(2).flatten(0, 1), (qkv, out)
 
 
@@ -193,14 +203,17 @@ def _plain_attention(qkv: Tensor) -> tuple[Tensor, Tape]:
     images, tokens, _, heads, head_width = qkv.shape
     result = qkv.new_empty(images, tokens, heads, head_width)
     group_size = max(1, ATTENTION_BYTES // (qkv[0].numel() * qkv.element_size()))
-    groups = []
-    for part, target in zip(qkv.split(group_size), result.split(group_size), strict=True):
-        q, k, v = part.permute(2, 0, 3, 1, 4).reshape(3, -1, tokens, head_width)
+    group_tapes = []
+    for group, target in zip(qkv.split(group_size), result.split(group_size), strict=True):
+        # Each head of each image is one matrix of the batched products. With M such matrices, `q`,
+        # `k` and `v` are (M, tokens, head width), and the attention is (M, queries, keys).
+        q, k, v = group.permute(2, 0, 3, 1, 4).reshape(3, -1, tokens, head_width)
+        # The softmax uses float32, and `weights` is its result in the dtype of the values.
         probabilities = torch.softmax(torch.bmm(q, k.transpose(1, 2)).float(), -1)
         weights = probabilities.to(v.dtype)
         target.copy_(torch.bmm(weights, v).view(-1, heads, tokens, head_width).transpose(1, 2))
-        groups.append((q, k, v, probabilities, weights))
-    return result.view(images * tokens, heads * head_width), (result.shape, groups)
+        group_tapes.append((q, k, v, probabilities, weights))
+    return result.view(images * tokens, heads * head_width), (result.shape, group_tapes)
 
 
 def attention_backward(tape: Tape, g: Tensor, rows: slice = slice(None)) -> Tensor:
@@ -209,7 +222,10 @@ def attention_backward(tape: Tape, g: Tensor, rows: slice = slice(None)) -> Tens
     Return the gradient of the queries, keys and values at the token positions `rows`. `tape` holds
     the tensors saved by the forward pass.
     """
-    if isinstance(tape[0], Tensor):  # The tape of `_plain_attention` starts with a shape instead.
+    # The first block passes the prompts' positions as `rows`, because its other tokens are inputs
+    # that need no gradient. The result has one row for each selected token of each image.
+    is_fused = isinstance(tape[0], Tensor)  # The tape of `_plain_attention` starts with a shape.
+    if is_fused:
         return _fused_attention_backward(tape, g, rows)
     return _plain_attention_backward(tape, g, rows)
 
@@ -223,24 +239,34 @@ def _fused_attention_backward(tape: Tape, grad: Tensor, rows: slice) -> Tensor:
 
 
 def _plain_attention_backward(tape: Tape, grad: Tensor, rows: slice) -> Tensor:
-    (images, tokens, heads, head_width), groups = tape
-    first_queries = groups[0][0]  # (images in the group × heads, tokens, head width)
+    """Backpropagate through `_plain_attention`, in the same groups of images."""
+    (images, tokens, heads, head_width), group_tapes = tape
+    # The saved queries of a group have one matrix per image and head, which gives the group size.
+    first_queries = group_tapes[0][0]
     group_size = len(first_queries) // heads
-    grad_qkv = grad.new_empty(images, len(range(tokens)[rows]), 3 * heads * head_width)
-    grad_parts = grad.view(images, tokens, heads, head_width).split(group_size)
-    for part, target, saved in zip(grad_parts, grad_qkv.split(group_size), groups, strict=True):
+    selected_tokens = len(range(tokens)[rows])
+    grad_qkv = grad.new_empty(images, selected_tokens, 3 * heads * head_width)
+    grad_groups = grad.view(images, tokens, heads, head_width).split(group_size)
+    targets = grad_qkv.split(group_size)
+    for group, target, saved in zip(grad_groups, targets, group_tapes, strict=True):
         q, k, v, probabilities, weights = saved
-        grad_out = part.transpose(1, 2).reshape(-1, tokens, head_width)
+        # The forward pass was: scores = q·kᵀ, weights = softmax(scores), out = weights·v. With
+        # M = images in the group × heads, `grad_out` is (M, tokens, head width), and the scores and
+        # weights are (M, queries, keys).
+        grad_out = group.transpose(1, 2).reshape(-1, tokens, head_width)
         grad_weights = torch.bmm(grad_out, v.transpose(1, 2)).float()
         grad_scores = torch._softmax_backward_data(grad_weights, probabilities, -1, torch.float32)
         grad_scores = grad_scores.to(q.dtype)
+        # `rows` selects along the query axis for `q`, and along the key axis for `k` and `v`. Each
+        # of these gradients is (M, selected tokens, head width).
         grad_q = torch.bmm(grad_scores[:, rows], k)
         grad_k = torch.bmm(grad_scores[:, :, rows].transpose(1, 2), q)
         grad_v = torch.bmm(weights[:, :, rows].transpose(1, 2), grad_out)
-        # Concatenating the heads is faster than copying from the transposed tensor.
+        # A token's row of `target` lists all heads of the query, then of the key, then of the
+        # value. Concatenating these pieces is faster than copying from a transposed tensor.
         pieces: list[Tensor] = []
         for all_heads in (grad_q, grad_k, grad_v):
-            pieces += all_heads.view(len(part), heads, -1, head_width).unbind(1)
+            pieces += all_heads.view(len(group), heads, -1, head_width).unbind(1)
         torch.cat(pieces, -1, out=target)
     return grad_qkv.view(-1, 3 * heads * head_width)
 
@@ -276,6 +302,8 @@ class FrozenBlock:
         grad_residual, grad_qkv = self.mix_backward(mix_tape, g)
         return self.norm.backward(norm_tape, self.qkv.backward(grad_qkv)).add_(grad_residual)
 
+    # `mix` is the part of `forward` after the qkv projection. It is a separate method because the
+    # backbone calls it directly for its first block, whose projections it computes in advance.
     def mix(self, x: Tensor, qkv: Tensor, images: int) -> tuple[Tensor, Tape]:
         """Apply the block's attention and MLP, given precomputed queries, keys and values `qkv`.
 
@@ -321,8 +349,13 @@ class FrozenLastBlock:
 
         `x` has one row per token of each image, and `images` is the batch size.
         """
+        # Let Q, K, V and P be one head's query, key, value and output weights, c the normalized CLS
+        # token and t any normalized token. Apart from biases, the score of t and the output are
+        #     (Q c)·(K t) = (Kᵀ Q c)·t               where `probe` applies Kᵀ Q,
+        #     P Σ weight(t) V t = P V Σ weight(t) t  where `gather` applies P V and sums the heads.
         normed, norm_tape = self.norm.forward(x)
-        normed = normed.view(images, -1, x.shape[1])
+        normed = normed.view(images, -1, x.shape[1])  # (images, tokens, d); token 0 is CLS.
+        # `probes` and `means` are (images, heads, d), and `weights` is (images, heads, tokens).
         probes = self.probe.forward(normed[:, 0].contiguous()).view(images, self.heads, -1)
         weights = torch.softmax(torch.bmm(probes, normed.transpose(1, 2)).float(), -1)
         means = torch.bmm(weights.to(normed.dtype), normed)
@@ -341,11 +374,13 @@ class FrozenLastBlock:
         grad_weights = torch.bmm(grad_means, normed.transpose(1, 2)).float()
         grad_scores = torch._softmax_backward_data(grad_weights, weights, -1, torch.float32)
         grad_scores = grad_scores.to(normed.dtype)
-        # Each token enters both the means and the scores; one product adds the two gradients.
+        # The tokens enter both means = weights·normed and scores = probes·normedᵀ, so
+        #     grad_normed = weightsᵀ·grad_means + grad_scoresᵀ·probes.
+        # Concatenating the factors along the head axis computes this sum with one product.
         coefficients = torch.cat([weights.to(normed.dtype), grad_scores], 1)
         grad_normed = torch.bmm(coefficients.transpose(1, 2), torch.cat([grad_means, probes], 1))
-        # The CLS token also enters the probes and the residual connection.
+        # The CLS token also enters the probes, whose gradient is grad_scores·normed.
         grad_normed[:, 0] += self.probe.backward(torch.bmm(grad_scores, normed).flatten(1))
         grad_input = self.norm.backward(norm_tape, grad_normed.flatten(0, 1))
-        grad_input.view(normed.shape)[:, 0] += grad_cls
+        grad_input.view(normed.shape)[:, 0] += grad_cls  # the residual connection of the CLS token
         return grad_input

@@ -1,11 +1,16 @@
 """Trains prompts and linear classifiers on a frozen backbone, for many clients at once.
 
-The clients' mini-batches are concatenated and processed in chunks that fit the CPU cache.
+The clients' mini-batches are concatenated, and a list `counts` gives each client's number of
+images. They are processed in chunks that fit the CPU cache, with one forward pass per chunk.
 
-A `Payload` is a dict of tensors with one row per client: here `prompts`, `head.weight` and
-`head.bias`. If clients have different numbers of prompts, `prompts` is padded with zeros and the
-entry `PROMPT_COUNTS` holds each client's number. The backbone (`model`) embeds images with
-`tokens`, and maps these embeddings and the prompts to CLS features with `features`.
+The clients' parameters are in a `Payload`, a dict of tensors with one row per client:
+
+    prompts        (clients, prompts, width)
+    head.weight    (clients, classes, width)
+    head.bias      (clients, classes)
+
+If clients have different numbers of prompts, `prompts` is padded with zeros, and a further tensor
+named `PROMPT_COUNTS` holds each client's number.
 """
 
 from __future__ import annotations
@@ -38,8 +43,9 @@ The CPU value was tuned with benchmarks/local_update.py. The CUDA value limits a
 2 GB for ViT-B in bfloat16 on the reference GPU; see `pass_size`.
 """
 PASSES = 8
+"""A CPU training step is split into at most this many passes, if `STEP_VALUES` allows it."""
 STEP_VALUES = (2**16, 2**19)
-"""A CPU training step is split into about 8 passes of 2**16 to 2**19 activation values.
+"""The smallest and the largest preferred size of such a pass, in activation values.
 
 For `nano`, passes of 16 images are 13 % slower per image than passes of 128, and passes of 40 are 4
 % slower. ViT-B reaches full speed at 4 images.
@@ -97,6 +103,7 @@ class PromptLearner(Learner):
         if not self.selected:
             return tokens
         with torch.no_grad():
+            # Without prompts, `model.features` returns the plain CLS features (images, width).
             parts = tokens.split(_chunk_size(self.model, tokens, prompts=0))
             queries = torch.cat([*parallel_map(self.model.features, parts, self.device)])
         return torch.cat([tokens, queries[:, None].to(tokens.dtype)], 1)
@@ -119,6 +126,7 @@ class PromptLearner(Learner):
         width = self.model.width
         # Xavier's uniform bound for a layer that maps an RGB patch to a token.
         bound = (6 / (3 * patch * patch + width)) ** 0.5
+        # There is one random generator per client; with "shared", they all draw the same numbers.
         streams = seeds.initialization_streams(seed, "prompts", clients, init)
         draws = [rng.uniform(-bound, bound, (count, width)) for rng in streams]
         return Payload(
@@ -128,6 +136,118 @@ class PromptLearner(Learner):
                 "head.bias": torch.zeros(len(clients), num_classes),
             }
         )
+
+    def _nearest(
+        self, query: Tensor, prompts: Tensor, counts: Sequence[int], allowed: Tensor | None
+    ) -> tuple[Tensor, Tensor, Tensor]:
+        """Find the prompts in each image's pool with the highest cosine similarity to its query.
+
+        Args:
+            query: (images, width) the images' prompt-free CLS features.
+            prompts: (clients, pool, width) each client's pool.
+            counts: each client's number of images.
+            allowed: (clients, pool) which prompts may be selected; None allows all.
+
+        Returns:
+            Each image's client (images,), and the similarities and the pool indices of its nearest
+            prompts, both (images, selected).
+        """
+        owners, _ = _padded_indices(tuple(counts), max(counts), prompts.device)
+        keys = F.normalize(prompts, dim=-1)[owners]  # (images, pool, width)
+        cosine = torch.einsum("bd,bnd->bn", F.normalize(query.float(), dim=-1), keys)
+        if allowed is not None:
+            cosine = cosine.masked_fill(~allowed[owners], -torch.inf)
+        best, index = cosine.topk(min(self.selected, prompts.shape[1]), dim=1)
+        return owners, best, index
+
+    def _select(
+        self, query: Tensor, prompts: Tensor, counts: Sequence[int], allowed: Tensor | None = None
+    ) -> tuple[Tensor, Tensor]:
+        """For each image, select the prompts in its client's pool that best match its features.
+
+        The arguments are those of `_nearest`. Return the selected prompts (images, selected, width)
+        and, for each image, the sum of their cosine similarities to its query.
+        """
+        owners, best, index = self._nearest(query, prompts, counts, allowed)
+        return prompts[owners[:, None], index], best.sum(1)
+
+    @torch.no_grad()
+    def _selectable(
+        self, inputs: Tensor, payload: Mapping[str, Tensor], counts: Sequence[int], training: bool
+    ) -> Tensor | None:
+        """Return a mask (clients, pool) of the prompts that each client's batch may select.
+
+        The mask excludes padding. In batchwise training, it keeps only the prompts that the most
+        images of the batch selected, and the lower index wins a tie. None allows all prompts.
+        """
+        prompts = payload["prompts"]
+        allowed = None
+        if self.selected and PROMPT_COUNTS in payload:
+            positions = torch.arange(prompts.shape[1], device=prompts.device)
+            allowed = positions < payload[PROMPT_COUNTS].to(positions.device)[:, None]
+        takes_vote = self.batchwise and training
+        if not takes_vote:
+            return allowed
+        query = inputs[:, -1, : self.model.width]  # The method `inputs` appended it as a token.
+        owners, _, index = self._nearest(query, prompts, counts, allowed)
+        # `votes[client, prompt]` counts the client's images that have selected the prompt.
+        votes = index.new_zeros(prompts.shape[:2])
+        votes.index_put_((owners[:, None], index), index.new_ones(()), accumulate=True)
+        winners = votes.argsort(dim=1, descending=True, stable=True)[:, : self.selected]
+        return torch.zeros_like(votes, dtype=torch.bool).scatter_(1, winners, value=True)
+
+    def _backbone_features(
+        self,
+        inputs: Tensor,
+        prompts: Tensor,
+        counts: list[int],
+        prompt_counts: list[int] | None,
+        allowed: Tensor | None,
+    ) -> tuple[Tensor, Tensor | None]:
+        """Compute each image's backbone features with the prompts of the client that holds it.
+
+        `counts` and `prompt_counts` give each client's numbers of images and of prompts. If images
+        select their prompts from a pool, also return each image's summed cosine similarity to its
+        selection; otherwise the second result is None. `allowed` comes from `_selectable`.
+        """
+        if self.selected:
+            # The method `inputs` appended the query as the last token.
+            query = inputs[:, -1, : self.model.width]
+            chosen, similarity = self._select(query, prompts, counts, allowed)
+            # Without `counts`, the backbone expects one set of prompts per image.
+            return self.model.features(inputs[:, :-1], chosen), similarity
+        # With `counts`, the backbone expects one set of prompts per client, all of the same length.
+        if prompt_counts is None:
+            return self.model.features(inputs, prompts, counts), None
+        if len(set(prompt_counts)) == 1:
+            unpadded_prompts = prompts[:, : prompt_counts[0]]
+            return self.model.features(inputs, unpadded_prompts, counts), None
+        # The lengths differ, so the backbone runs once for each group of clients with equal length.
+        batches = list(inputs.split(counts))
+        features_by_client: dict[int, Tensor] = {}
+        for length in sorted(set(prompt_counts)):
+            group = [client for client, held in enumerate(prompt_counts) if held == length]
+            sizes = [counts[client] for client in group]
+            x = torch.cat([batches[client] for client in group])
+            features = self.model.features(x, prompts[group, :length], sizes).split(sizes)
+            features_by_client.update(zip(group, features, strict=True))
+        return torch.cat([features_by_client[client] for client in range(len(counts))]), None
+
+    def _features(
+        self,
+        inputs: Tensor,
+        prompts: Tensor,
+        counts: list[int],
+        prompt_counts: list[int] | None,
+        allowed: Tensor | None = None,
+    ) -> tuple[Tensor, Tensor | None]:
+        """Return the result of `_backbone_features`, normalized if the head expects that."""
+        features, similarity = self._backbone_features(
+            inputs, prompts, counts, prompt_counts, allowed
+        )
+        if self.normalise:
+            features = normalise(features)
+        return features, similarity
 
     def gradients(
         self,
@@ -154,8 +274,11 @@ class PromptLearner(Learner):
         allowed = self._selectable(inputs, payload, counts, training=True)
 
         def chunk_gradients(job: tuple[slice, slice, list[int]]) -> tuple[slice, Payload, Tensor]:
-            # One chunk: its clients, its rows of `inputs`, and each client's number of these rows.
+            """Return one chunk's clients, and its contribution to their gradients and losses."""
+            # `clients` and `samples` are the chunk's slices of the clients and of `inputs`. `sizes`
+            # has each client's number of images in the chunk, which may be a part of its batch.
             clients, samples, sizes = job
+            # Detaching the chunk's parameters gives it an autograd graph of its own.
             leaves = {name: payload[name][clients].detach().requires_grad_() for name in names}
             prompt_counts = (
                 payload[PROMPT_COUNTS][clients].tolist() if PROMPT_COUNTS in payload else None
@@ -169,6 +292,7 @@ class PromptLearner(Learner):
             )
 
             # Pad every client's batch to `pad` rows, so that one product applies all the heads.
+            # For each image, `owners` is its client in the chunk and `padded_rows` its new row.
             owners, padded_rows = _padded_indices(tuple(sizes), pad, features.device)
             padded = features.new_zeros(len(sizes) * pad, features.shape[1])
             padded = padded.index_copy(0, padded_rows, features)
@@ -187,6 +311,7 @@ class PromptLearner(Learner):
             chunk_grads = torch.autograd.grad(total, list(leaves.values()))
             return clients, Payload(zip(leaves, chunk_grads, strict=True)), loss.detach()
 
+        # `parallel_map` yields the results in order; on a CPU, it computes them in several threads.
         for clients, chunk_grads, loss in parallel_map(
             chunk_gradients, chunks(counts, chunk), self.device
         ):
@@ -210,24 +335,12 @@ class PromptLearner(Learner):
         return Outputs(_apply_heads(payload, features), features)
 
     def _module_factory(self, entries: Mapping[str, Tensor]) -> PromptModules:
+        """Return the object that presents a client's prompts and classifier as an `nn.Module`."""
         return PromptModules(self, entries)
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
         """Return the number of images per forward pass during evaluation on this device."""
         return _chunk_size(self.model, inputs, payload["prompts"].shape[1])
-
-    @torch.no_grad()
-    def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
-        """Evaluate every client's model on the same batch; return logits (clients, batch, classes).
-
-        `payload` holds the clients' stacked parameters.
-        """
-        weights = payload["head.weight"]
-        biases = payload["head.bias"]
-        logits_by_client: list[list[Tensor]] = [[] for _ in biases]
-        for _, client, features in self._iter_features(payload, inputs):
-            logits_by_client[client].append(F.linear(features, weights[client], biases[client]))
-        return torch.stack([torch.cat(parts) for parts in logits_by_client])
 
     def _iter_features(
         self, payload: Payload, inputs: Tensor
@@ -244,19 +357,22 @@ class PromptLearner(Learner):
         )
 
         def features_of(job: tuple[slice, slice]) -> list[tuple[slice, int, Tensor]]:
+            """Return the features of a slice of `inputs` for each client in a slice of clients."""
             samples, clients = job
             x = inputs[samples].to(self.device)
             query = None
             if self.selected:  # The method `inputs` appended the query as the last token.
                 query = x[:, -1, : self.model.width]
                 x = x[:, :-1]
-            # No prompt affects the first block's attention projections of the image tokens, so
-            # `project` appends them once for all of these clients. Wider tokens already have them.
+            # The image tokens' queries, keys and values in the first block do not depend on the
+            # prompts. `project` computes them once for all of these clients, and appends them to
+            # each token. Tokens that are wider than the model have been projected already.
             if x.shape[2] == self.model.width:
                 x = self.model.project(x)
             results = []
             for client in range(clients.start, clients.stop):
                 active_prompts = prompts[client : client + 1, : int(prompt_counts[client])]
+                # All `len(x)` images count as this one client's batch.
                 if query is not None:
                     chosen, _ = self._select(query, active_prompts, [len(x)])
                     features = self.model.features(x, chosen)
@@ -267,12 +383,25 @@ class PromptLearner(Learner):
                 results.append((samples, client, features))
             return results
 
-        # Each job is a slice of the samples and a slice of the clients.
+        # The jobs are (slice of the samples, slice of the clients), and cover all pairs of the two.
         jobs = plan_evaluation_passes(
             len(inputs), self.scored_at_once(payload, inputs), len(prompt_counts)
         )
         for results in parallel_map(features_of, jobs, self.device):
             yield from results
+
+    @torch.no_grad()
+    def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
+        """Evaluate every client's model on the same batch; return logits (clients, batch, classes).
+
+        `payload` holds the clients' stacked parameters.
+        """
+        weights = payload["head.weight"]
+        biases = payload["head.bias"]
+        logits_by_client: list[list[Tensor]] = [[] for _ in biases]
+        for _, client, features in self._iter_features(payload, inputs):
+            logits_by_client[client].append(F.linear(features, weights[client], biases[client]))
+        return torch.stack([torch.cat(parts) for parts in logits_by_client])
 
     @torch.no_grad()
     def features(
@@ -285,103 +414,6 @@ class PromptLearner(Learner):
         client_params = payload.at(slice(client, client + 1))
         for samples, _, features in self._iter_features(client_params, inputs):
             yield samples, features
-
-    def _features(
-        self,
-        inputs: Tensor,
-        prompts: Tensor,
-        counts: list[int],
-        prompt_counts: list[int] | None,
-        allowed: Tensor | None = None,
-    ) -> tuple[Tensor, Tensor | None]:
-        """Return the result of `_backbone_features`, normalized if the head expects that."""
-        features, similarity = self._backbone_features(
-            inputs, prompts, counts, prompt_counts, allowed
-        )
-        if self.normalise:
-            features = normalise(features)
-        return features, similarity
-
-    def _backbone_features(
-        self,
-        inputs: Tensor,
-        prompts: Tensor,
-        counts: list[int],
-        prompt_counts: list[int] | None,
-        allowed: Tensor | None,
-    ) -> tuple[Tensor, Tensor | None]:
-        """Compute each image's backbone features with the prompts of the client that holds it.
-
-        `counts` and `prompt_counts` give each client's numbers of images and of prompts. If images
-        select their prompts from a pool, also return each image's summed cosine similarity to its
-        selection; otherwise the second result is None. `allowed` comes from `_selectable`.
-        """
-        if self.selected:
-            # The method `inputs` appended the query as the last token.
-            query = inputs[:, -1, : self.model.width]
-            chosen, similarity = self._select(query, prompts, counts, allowed)
-            return self.model.features(inputs[:, :-1], chosen), similarity
-        if prompt_counts is None or len(set(prompt_counts)) == 1:
-            active_prompts = prompts if prompt_counts is None else prompts[:, : prompt_counts[0]]
-            return self.model.features(inputs, active_prompts, counts), None
-        # Clients with equal numbers of prompts go through the backbone together.
-        batches = list(inputs.split(counts))
-        features_by_client: dict[int, Tensor] = {}
-        for count in sorted(set(prompt_counts)):
-            group = [client for client, held in enumerate(prompt_counts) if held == count]
-            sizes = [counts[client] for client in group]
-            x = torch.cat([batches[client] for client in group])
-            features = self.model.features(x, prompts[group, :count], sizes).split(sizes)
-            features_by_client.update(zip(group, features, strict=True))
-        return torch.cat([features_by_client[client] for client in range(len(counts))]), None
-
-    def _select(
-        self, query: Tensor, prompts: Tensor, counts: Sequence[int], allowed: Tensor | None = None
-    ) -> tuple[Tensor, Tensor]:
-        """For each image, select the prompts in its client's pool that best match its features.
-
-        `query` holds the images' prompt-free CLS features. Return the selected prompts and, for
-        each image, the sum of their cosine similarities to its query.
-        """
-        owners, best, index = self._nearest(query, prompts, counts, allowed)
-        return prompts[owners[:, None], index], best.sum(1)
-
-    def _nearest(
-        self, query: Tensor, prompts: Tensor, counts: Sequence[int], allowed: Tensor | None
-    ) -> tuple[Tensor, Tensor, Tensor]:
-        """Return each image's client, and the similarities and indices of its nearest prompts."""
-        owners, _ = _padded_indices(tuple(counts), max(counts), prompts.device)
-        keys = F.normalize(prompts, dim=-1)[owners]
-        cosine = torch.einsum("bd,bnd->bn", F.normalize(query.float(), dim=-1), keys)
-        if allowed is not None:
-            cosine = cosine.masked_fill(~allowed[owners], -torch.inf)
-        best, index = cosine.topk(min(self.selected, prompts.shape[1]), dim=1)
-        return owners, best, index
-
-    @torch.no_grad()
-    def _selectable(
-        self, inputs: Tensor, payload: Mapping[str, Tensor], counts: Sequence[int], training: bool
-    ) -> Tensor | None:
-        """Return a mask (clients, pool) of the prompts that each client's batch may select.
-
-        The mask excludes padding. In batchwise training, it keeps only the prompts that the most
-        images of the batch selected, and the lower index wins a tie. None allows all prompts.
-        """
-        prompts = payload["prompts"]
-        allowed = None
-        if self.selected and PROMPT_COUNTS in payload:
-            positions = torch.arange(prompts.shape[1], device=prompts.device)
-            allowed = positions < payload[PROMPT_COUNTS].to(positions.device)[:, None]
-        takes_vote = self.batchwise and training
-        if not takes_vote:
-            return allowed
-        query = inputs[:, -1, : self.model.width]
-        owners, _, index = self._nearest(query, prompts, counts, allowed)
-        # `votes[client, prompt]` counts the client's images that have selected the prompt.
-        votes = index.new_zeros(prompts.shape[:2])
-        votes.index_put_((owners[:, None], index), index.new_ones(()), accumulate=True)
-        winners = votes.argsort(dim=1, descending=True, stable=True)[:, : self.selected]
-        return torch.zeros_like(votes, dtype=torch.bool).scatter_(1, winners, value=True)
 
 
 def _apply_heads(payload: Mapping[str, Tensor], features: Tensor) -> Tensor:
@@ -412,6 +444,7 @@ def _padded_indices(
 
 def _chunk_size(model: FastPrompted, tokens: Tensor, prompts: int) -> int:
     """Return the number of images per pass, if each gets `prompts` additional tokens."""
+    # `pass_size` adapts a GPU's limit to the memory of this worker, and leaves a CPU's unchanged.
     values = pass_size(CHUNK_VALUES.get(model.device.type, CHUNK_VALUES["cuda"]), model.device)
     return max(1, values // ((tokens.shape[1] + prompts) * model.width))
 
@@ -419,15 +452,18 @@ def _chunk_size(model: FastPrompted, tokens: Tensor, prompts: int) -> int:
 def _training_chunk_size(model: FastPrompted, tokens: Tensor, prompts: int, pad: int) -> int:
     """Return the number of images to process in one forward and backward pass.
 
-    On a CPU, passes run in parallel threads. Whether a client's batch is split depends only on the
-    maximum batch size `pad`, so rounding does not depend on the other clients.
+    `tokens` holds all clients' images, and every image gets `prompts` additional tokens. `pad`
+    is the size of the largest client batch.
     """
     if model.device.type != "cpu":
         return _chunk_size(model, tokens, prompts)
+    # On a CPU, passes run in parallel threads, so the images are spread over up to `PASSES` passes.
     values_per_image = (tokens.shape[1] + prompts) * model.width
     fewest_images, most_images = (max(1, values // values_per_image) for values in STEP_VALUES)
     passes = max(1, min(PASSES, len(tokens) // fewest_images))
     images_per_pass = math.ceil(len(tokens) / passes)
+    # A pass has room for a whole client batch unless that exceeds `most_images`. How a batch is
+    # split, and thus its rounding, therefore does not depend on the other clients.
     return min(most_images, max(pad, images_per_pass))
 
 
@@ -437,19 +473,24 @@ def chunks(counts: Sequence[int], size: int) -> Iterator[tuple[slice, slice, lis
     `counts` gives each client's batch size. A chunk is (client slice, sample slice, samples per
     client).
     """
-    # With counts [2, 2, 7] and size 5, the chunks have [2, 2], [5] and [2] samples per client.
+    # A chunk has at most `size` samples, and a batch is split only if it is larger than that. With
+    # counts [2, 2, 7] and size 5, the chunks are:
+    #     clients 0:2, samples 0:4,  [2, 2]
+    #     clients 2:3, samples 4:9,  [5]
+    #     clients 2:3, samples 9:11, [2]
+    # These three variables describe the open chunk, which is still being filled.
     first_client = 0
-    start = 0
-    sizes: list[int] = []  # the samples per client in the chunk that is being filled
+    start = 0  # its first sample
+    sizes: list[int] = []  # its samples per client
     for client, count in enumerate(counts):
-        if sizes and sum(sizes) + count > size:
+        if sizes and sum(sizes) + count > size:  # The batch does not fit, so close the open chunk.
             yield slice(first_client, client), slice(start, start + sum(sizes)), sizes
             start += sum(sizes)
             sizes = []
         remaining = count
-        if not sizes:
+        if not sizes:  # This client opens a new chunk.
             first_client = client
-            while remaining > size:  # a large batch fills whole chunks on its own
+            while remaining > size:  # A large batch first fills whole chunks on its own.
                 yield slice(client, client + 1), slice(start, start + size), [size]
                 start += size
                 remaining -= size
