@@ -1,15 +1,13 @@
 """Run the stages of a sweep as Ray Tune experiments, and keep the workers from one to the next.
 
-Tune ends its processes with its experiment, and each new process spends seconds on imports. The
-test runs of `--tune` therefore join the experiment of the validation trials. For that, the code
-that prepares a stage is a generator: it yields a `Stage`, and continues once the trials have ended.
+A stage is a set of trials: a grid or a search. With `--tune`, for example, a stage of validation
+trials is followed by a stage of test runs. The stages come from a generator, which can prepare the
+next stage only after the trials of the previous one have ended.
 
-Tune takes its trials from a single searcher, so `_Relay` stands in for the searchers of successive
-stages. `stop` handles Ctrl-C and other signals, and `stop.requested` says whether one has arrived.
-
-The generator is advanced once after each stage, in one of two places. If the stage `is_followed`,
-`_Relay` advances it while the experiment is still running, so that the next stage can join.
-Otherwise, `run_stages` advances it after the experiment has ended.
+Tune ends its processes with its experiment, and each new process spends seconds on imports. A stage
+therefore joins the running experiment if it can. Tune takes all trials of an experiment from a
+single searcher, so `_Relay` acts as that searcher, and switches from one stage to the next.
+`run_stages` starts a new experiment for each stage that has not joined one.
 """
 
 from __future__ import annotations
@@ -40,13 +38,15 @@ class Stage:
     """The trials of a grid or a search, and what Ray Tune needs to run them.
 
     Attributes:
+        searcher: The source of the trials' configurations.
         shared: The settings and data that all trials read.
         resources: The placement group of one trial.
         options: Further arguments of `tune.TuneConfig`.
         parallel: The number of trials that fit on the cluster now.
         on_abort: Receives the reason if the experiment fails as a whole.
-        is_followed: Whether the next stage may join this one's experiment. The searcher must then
-            end the stage itself, after its last trial, and Ray must stay connected afterwards.
+        is_followed: Whether the next stage may join this one's experiment. It may be set only
+            if the searcher returns FINISHED after its last trial has ended, and if Ray stays
+            connected after this stage.
     """
 
     searcher: Searcher
@@ -71,12 +71,12 @@ def run_stages(first: Stage, following: Stages, stop: StopHandler) -> None:
     stage: Stage | None = first
     while stage is not None:
         relay = _Relay(stage, following, stop)
-        if not stop.requested:
-            _fit(relay, stop)
+        if not stop.requested:  # Neither Ctrl-C nor a termination signal has arrived.
+            _fit(relay, stop)  # This runs `stage` and every later stage that joins its experiment.
         if relay.error is not None:
             raise relay.error
-        # A postponed stage is one that the relay took from `following` but could not run. Without
-        # one, every stage so far has ended, and an exhausted generator just gives None again.
+        # The relay may have taken a stage from `following` that could not join. That stage comes
+        # next. Otherwise, the generator prepares the next stage now, if any is left.
         stage = relay.postponed or next(following, None)
 
 
@@ -97,8 +97,7 @@ class _Relay(Searcher):
         self.postponed: Stage | None = None
         self.error: BaseException | None = None
         self.context: dict[str, Any] = {}
-        """Added to each trial's configuration: nothing in the experiment's first stage, and after
-        that {"shared": a reference to the current stage's `TrialContext`}."""
+        """The items that are added to each trial's configuration; see `_join_next_stage`."""
 
     def __getstate__(self) -> dict[str, Any]:
         """Return an empty state for Ray Tune to pickle; sweeps resume from their saved results."""
@@ -112,7 +111,7 @@ class _Relay(Searcher):
         """Return the next trial's configuration, None to wait, or FINISHED."""
         config = self.stage.searcher.suggest(trial_id)
         if config == self.FINISHED and self._join_next_stage():
-            return self.suggest(trial_id)
+            return self.suggest(trial_id)  # `self.stage` is now the next stage.
         if isinstance(config, dict):
             return config | self.context
         return config
@@ -122,16 +121,20 @@ class _Relay(Searcher):
         if not self.stage.is_followed or self.stop.requested:
             return False
         try:
-            with self.stop.immediate():  # No trial is running, so none has to be shut down.
+            # No trial is running, so Ctrl-C may raise KeyboardInterrupt at once.
+            with self.stop.immediate():
                 stage = next(self.following, None)
-        except BaseException as error:  # Tune would skip its clean-up, or report its own failure.
+        except BaseException as error:
+            # If the error reached Tune, Tune would skip its clean-up or report a failure of its
+            # own. `run_stages` raises it instead, after the experiment has ended.
             self.error = error
             return False
         if stage is None or not stage.can_join(self.stage):
             self.postponed = stage  # Unless it is None, `run_stages` starts an experiment for it.
             return False
         self.stage = stage
-        # The experiment was created with the first stage's `shared`, so later trials bring theirs.
+        # `_fit` has bound the first stage's `shared` to all trials of the experiment. A `Trial`
+        # uses this Ray reference instead if it finds one in its configuration.
         self.context = {"shared": ray.put(stage.shared)}
         return True
 
@@ -154,7 +157,7 @@ class _Relay(Searcher):
 
 def _fit(relay: _Relay, stop: StopHandler) -> None:
     """Run one Ray Tune experiment; if it aborts, keep the error for the final report."""
-    first = relay.stage
+    first = relay.stage  # `relay.stage` changes when a later stage joins.
     with (
         stop.graceful(),  # A signal lets Tune shut its trials down instead of raising at once.
         # Tune may queue enough trials to fill the cluster; by default, it queues only one.
@@ -174,7 +177,8 @@ def _fit(relay: _Relay, stop: StopHandler) -> None:
             run_config=tune.RunConfig(
                 name="sweep",
                 storage_path=scratch,
-                stop=ShowProgress(),  # It only passes results to the display, and stops no trial.
+                # Tune shows every result to its stopper. This one only updates the display.
+                stop=ShowProgress(),
                 # Runs write their own checkpoints to the results folder.
                 checkpoint_config=tune.CheckpointConfig(checkpoint_at_end=False),
                 verbose=0,

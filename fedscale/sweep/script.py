@@ -1,8 +1,8 @@
 """`fedscale sweep --save`: write a command-line sweep as a Python script.
 
-`plan.sweep` holds the methods and the swept keys (`axes`), and `plan.request` the options and the
-fixed KEY=VALUE arguments. Values from the command line are text, so their types are taken from the
-planned configurations.
+`render_script` turns the sweep into the source code of a `Sweep(...)` call, and `write` saves that
+code. Values from the command line are text, so they are converted to the types that the settings
+have in the planned runs: `local.lr=0.1` becomes `"local.lr": 0.1` instead of `"local.lr": "0.1"`.
 """
 
 from __future__ import annotations
@@ -47,36 +47,8 @@ def write(written: str, path: str) -> None:
 def render_script(plan: Plan) -> str:
     """Return the source code of a Python script that reproduces the planned sweep."""
     sweep = plan.sweep
-    request = plan.request
-    settings = _typed_settings(plan)
-    axes = {key: _axis_literal(axis, settings, key) for key, axis in sweep.axes.items()}
-    # A custom method keeps the path given on the command line.
-    algorithms = getattr(sweep, "_algorithms", {})
-    methods = tuple(algorithms.get(name, name) for name in sweep.methods)
-    methods_literal = _literal(methods[0] if len(methods) == 1 else methods)
-
-    lines = [f"    {methods_literal},", f"    name={_literal(sweep.name)},"]
-    if request.benchmark:
-        lines.append(f"    benchmark={_literal(getattr(sweep, 'benchmark', request.scale))},")
-    if request.baselines:
-        lines.append(f"    baselines={_literal(request.baselines)},")
-    if request.winners:
-        lines.append(f"    start_from={_literal(request.winners.folder)},")
-    lines += _dict_argument("grid", axes)
-    lines += _dict_argument("overrides", _override_literals(request, settings))
-    for name, texts in (("labels", request.labels), ("colors", request.colors)):
-        lines += _dict_argument(name, {key: _literal(text) for key, text in texts.items()})
-    if request.search != "grid":
-        lines.append(f"    search={request.num_samples},")
-    if request.tune:
-        lines.append(f"    tune={request.tune},")
-    if request.objective:
-        lines.append(f"    objective={_literal(request.objective)},")
-    lines.append(f"    seeds={_literal(request.seeds)},")
-    if request.until is not None:
-        # The request stores "decided" as 0.
-        lines.append(f"    until={request.until or _literal(DECIDED)},")
-
+    lines = _argument_lines(plan)
+    # `sweep.axes` has an `Axis` for each swept setting: a list of values, or a range to search.
     has_range = any(axis.searched for axis in sweep.axes.values())
     names = "Axis, Sweep" if has_range else "Sweep"
     return "\n".join(
@@ -96,12 +68,56 @@ def render_script(plan: Plan) -> str:
     )
 
 
+def _argument_lines(plan: Plan) -> list[str]:
+    """Return the lines of source code between the parentheses of `Sweep(...)`."""
+    sweep = plan.sweep  # It holds the methods and the swept settings.
+    request = plan.request  # It holds the command's options and fixed KEY=VALUE arguments.
+    settings = _typed_settings(plan)
+    axes = {key: _axis_literal(axis, settings, key) for key, axis in sweep.axes.items()}
+    # `sweep.methods` has only names. The script must find a custom method again, so it gets the
+    # path from the command line, which `_algorithms` stores under the method's name.
+    custom_paths = getattr(sweep, "_algorithms", {})
+    methods = tuple(custom_paths.get(name, name) for name in sweep.methods)
+    methods_literal = _literal(methods[0] if len(methods) == 1 else methods)
+
+    lines = [f"    {methods_literal},", f"    name={_literal(sweep.name)},"]
+    if request.benchmark:
+        # The sweep may record how the benchmark was given. Otherwise, its name is used, which the
+        # request stores as `scale`.
+        benchmark = getattr(sweep, "benchmark", request.scale)
+        lines.append(f"    benchmark={_literal(benchmark)},")
+    if request.baselines:
+        lines.append(f"    baselines={_literal(request.baselines)},")
+    if request.winners:  # The runs start from the best settings of an earlier, tuned sweep.
+        lines.append(f"    start_from={_literal(request.winners.folder)},")
+    lines += _dict_argument("grid", axes)
+    lines += _dict_argument("overrides", _override_literals(request, settings))
+    for name, texts in (("labels", request.labels), ("colors", request.colors)):
+        lines += _dict_argument(name, {key: _literal(text) for key, text in texts.items()})
+    if request.search != "grid":  # The script's `search` is the number of trials.
+        lines.append(f"    search={request.num_samples},")
+    if request.tune:
+        lines.append(f"    tune={request.tune},")
+    if request.objective:
+        lines.append(f"    objective={_literal(request.objective)},")
+    lines.append(f"    seeds={_literal(request.seeds)},")
+    if request.until == 0:  # The request stores `--until decided` as 0.
+        lines.append(f"    until={_literal(DECIDED)},")
+    elif request.until is not None:
+        lines.append(f"    until={request.until},")
+    return lines
+
+
 def _typed_settings(plan: Plan) -> dict[str, Any]:
     """Return each setting's value in the first run that has it, with its type instead of text."""
-    searched = plan.space.examples() if plan.space else []
+    # A run has only the settings of its own components, so a single run is not enough.
+    # `plan.base` is the first method without swept values. `plan.space` is None unless the sweep is
+    # a search, and its examples cover every method and component that the search can choose.
+    search_runs = plan.space.examples() if plan.space else []
+    grid_runs = [config for config, _label in plan.grid]
     settings: dict[str, Any] = {}
-    for run in [plan.base, *searched, *(config for config, _ in plan.grid)]:
-        settings = {**run.flat(), **settings}
+    for run in [plan.base, *search_runs, *grid_runs]:
+        settings = {**run.flat(), **settings}  # `flat` returns the settings by their dotted keys.
     return settings
 
 
@@ -109,11 +125,13 @@ def _override_literals(request: Request, settings: Mapping[str, Any]) -> dict[st
     """Return the source code of the value of each KEY=VALUE argument."""
     literals = {}
     for key, text in request.overrides.items():
-        if ":" in text:  # A custom component keeps the path given on the command line.
+        if ":" in text:  # The path of a custom component, such as "file.py:Class", stays as typed.
             literals[key] = _literal(text)
         else:
             literals[key] = _literal(settings[key])
-    if request.tune and "data.validation" in literals:  # The planned test runs do not have it.
+    # With `--tune`, the planned runs are the final test runs, which set `data.validation` to 0. The
+    # fraction for the tuning trials must therefore come from the command line.
+    if request.tune and "data.validation" in literals:
         literals["data.validation"] = _literal(float(request.overrides["data.validation"]))
     return literals
 
@@ -127,6 +145,7 @@ def _dict_argument(name: str, values: Mapping[str, str]) -> list[str]:
 
 
 def _axis_literal(axis: Axis, settings: Mapping[str, Any], key: str) -> str:
+    """Return the source code of the swept setting `key`: a tuple of values or an `Axis` range."""
     if not axis.searched:
         return _literal(tuple(_convert_like(value, settings[key]) for value in axis.values))
     arguments = f"low={axis.low}, high={axis.high}"

@@ -1,10 +1,8 @@
 """Read data passed as Python objects: arrays, data frames, datasets and data loaders.
 
-`find_clients` and `read_clients` handle data that is passed client by client, and `read_object` all
-other data. In `Clients`, `train` and `test` map each client to its data, and `shared` is a test set
-for all of them. Each split is returned as a `RawSplit` of samples, labels and optional client IDs.
-Its samples are an array, `Texts`, a table's input columns (`Frame`), or one array per model input
-(`InputArrays`).
+If `find_clients` finds that the data is given client by client, `read_clients` reads it.
+`read_object` reads all other data. Both return a training split and a test split or None. A split
+is a `RawSplit`, which holds samples, labels and optional client IDs.
 """
 
 from __future__ import annotations
@@ -32,6 +30,32 @@ SUPPORTED_OBJECTS = (
 )
 
 
+def _is_table(value: Any) -> bool:
+    """Return whether a value is a pandas, Polars or Arrow table, without converting it."""
+    library = type(value).__module__.partition(".")[0]
+    kind = type(value).__name__
+    return library in ("pandas", "polars", "pyarrow") and kind in ("DataFrame", "Table")
+
+
+def _is_array_tuple(value: Any) -> bool:
+    """Return whether a value is (samples, labels) or (samples, labels, clients)."""
+    if not isinstance(value, tuple) or len(value) not in (2, 3):
+        return False
+    return all(hasattr(member, "__len__") and not isinstance(member, str) for member in value)
+
+
+def _is_split(value: Any) -> bool:
+    """Return whether a Python object is a whole dataset split, with both samples and labels."""
+    if _is_array_tuple(value) or hub.is_dataset(value):
+        return True
+    return to_arrow(value) is not None or torch_datasets.is_dataset(value)
+
+
+def _is_stored_table(value: Any) -> bool:
+    """Return whether a value is a Hugging Face dataset without on-the-fly transforms."""
+    return hub.is_dataset(value) and not hub.is_transformed(value)
+
+
 def find_clients(value: Any) -> Clients | None:
     """Return each client's data if a Python object is divided among clients, or else None."""
 
@@ -43,30 +67,34 @@ def find_clients(value: Any) -> Clients | None:
 
 def read_clients(clients: Clients) -> tuple[RawSplit, RawSplit | None]:
     """Read each client's data, and join it into a training split and a test split or None."""
+    # `clients.train` and `clients.test` map client IDs to data. `clients.shared` is a test set that
+    # belongs to no client, or None. All of these parts are read as one list.
     shared = [] if clients.shared is None else [clients.shared]
     parts = [*clients.train.values(), *clients.test.values(), *shared]
-    # `simplify` replaces a `DataLoader` over a Hugging Face dataset by the rows that it samples.
+    # `as_dataset` turns a list of (sample, label) pairs into a dataset. `simplify` replaces a
+    # `DataLoader` over a Hugging Face dataset by the rows that it samples.
     parts = [torch_datasets.simplify(as_dataset(part)) for part in parts]
-    # Datasets are read together, so that their classes and image sizes agree.
-    split_pairs: list[tuple[RawSplit, RawSplit | None]]  # (training, test or None) for each part
-    if all(map(_is_stored_table, parts)):
+    # Each part gives a pair: its rows, and those that it marks as test rows or else None.
+    split_pairs: list[tuple[RawSplit, RawSplit | None]]
+    if all(map(_is_stored_table, parts)):  # `hub` reads Hugging Face datasets.
         split_pairs = [hub.read_splits(part) for part in parts]
     elif all(map(torch_datasets.is_dataset, parts)):
+        # PyTorch datasets are read together, so that their classes and image sizes agree.
         split_pairs = [(split, None) for split in torch_datasets.read_splits(parts, disjoint=True)]
     else:
         split_pairs = [read_object(part) for part in parts]
 
-    # The results are in the order of `parts`.
-    results = iter(split_pairs)
+    # The pairs are consumed in the order of `parts`: training sets, test sets, the shared test set.
+    remaining_pairs = iter(split_pairs)
     train = {}
     test = {}
-    for client in clients.train:
-        train[client], marked_test = next(results)  # A table may mark its own test rows.
+    for client_id in clients.train:
+        train[client_id], marked_test = next(remaining_pairs)
         if marked_test:
-            test[client] = marked_test
-    for client in clients.test:
-        test[client], _ = next(results)
-    shared_test = next(results)[0] if shared else None
+            test[client_id] = marked_test
+    for client_id in clients.test:  # A client's own test set replaces any marked rows.
+        test[client_id], _ = next(remaining_pairs)
+    shared_test = next(remaining_pairs)[0] if shared else None
     training, testing = join_clients(train, test, shared_test)
     return training.with_notes(*clients.notes), testing
 
@@ -74,7 +102,8 @@ def read_clients(clients: Clients) -> tuple[RawSplit, RawSplit | None]:
 def read_object(value: Any, client: str = "") -> tuple[RawSplit, RawSplit | None]:
     """Read a dataset that was passed in Python; return (training split, test split or None).
 
-    `client` names the client column of a table.
+    `client` is the setting `data.client`, which names a table's column of client IDs. With "", the
+    column is recognized by its usual names, and with `NO_CLIENTS` there is none.
 
     Raises:
         BadDataError: the object is invalid or of an unsupported type.
@@ -83,7 +112,8 @@ def read_object(value: Any, client: str = "") -> tuple[RawSplit, RawSplit | None
         return columns.to_splits(rows, client=client)
     if isinstance(value, Mapping):
         return _from_mapping(value, client)
-    # This is either (train, test), or (samples, labels) with optional client IDs.
+    # A short sequence is (train, test) if each member has both samples and labels. Otherwise, it is
+    # (samples, labels) with optional client IDs.
     if isinstance(value, tuple | list) and len(value) in (2, 3):
         if all(map(_is_split, value)):
             if len(value) == 3:
@@ -105,19 +135,19 @@ def _from_arrays(value: Any, client: str) -> RawSplit:
     samples, labels, *id_columns = value  # There is one column of client IDs, or none.
     for column in (labels, *id_columns):
         _check_order(samples, column)
-    frame = _to_frame(samples)
-    names_client_column = client not in ("", NO_CLIENTS)  # "none" turns client columns off.
+    frame = _to_frame(samples)  # It is None unless the samples are a table.
+    names_client_column = client not in ("", NO_CLIENTS)
     if frame is not None and names_client_column and not id_columns:
         return _with_client_column(frame, to_array(labels), client)
 
-    count = len(labels) if hasattr(labels, "__len__") else 0
+    sample_count = len(labels) if hasattr(labels, "__len__") else 0
     # A list may hold one array per sample, or one per model input; `are_columns` tells them apart.
     has_several_inputs = isinstance(samples, Mapping) or (
-        isinstance(samples, tuple | list) and are_columns(samples, count)
+        isinstance(samples, tuple | list) and are_columns(samples, sample_count)
     )
     items: Any
     if has_several_inputs:
-        items = InputArrays(samples, to_array)
+        items = InputArrays(samples, to_array)  # It keeps one array per input of the model.
     elif frame is not None:
         items = frame
     else:
@@ -127,10 +157,12 @@ def _from_arrays(value: Any, client: str) -> RawSplit:
 
 def _with_client_column(frame: Frame, labels: np.ndarray, client: str) -> RawSplit:
     """Return a split whose client IDs are one of the feature columns."""
-    columns.check_client(frame.columns.column_names, client)
-    name = columns.find_column(frame.columns.column_names, client_keys(client)) or ""
-    owners = np.array(frame.columns[name].to_pylist())
-    return RawSplit(Frame(frame.columns.drop_columns([name])), labels, owners, client=name)
+    table = frame.columns  # an Arrow table
+    columns.check_client(table.column_names, client)  # This raises if the column is missing.
+    # The lookup ignores case, so `name` is the table's own spelling. It succeeds after the check.
+    name = columns.find_column(table.column_names, client_keys(client)) or ""
+    client_ids = np.array(table[name].to_pylist())
+    return RawSplit(Frame(table.drop_columns([name])), labels, client_ids, client=name)
 
 
 def _from_mapping(value: Mapping[Any, Any], client: str) -> tuple[RawSplit, RawSplit | None]:
@@ -145,12 +177,14 @@ def _from_mapping(value: Mapping[Any, Any], client: str) -> tuple[RawSplit, RawS
     }
     if named and all(map(_is_stored_table, named.values())):
         return hub.read_splits(named, client=client)
-    # A name is "" if no key denotes that split, and the note lists the splits that are not used.
+    # `choose_splits` returns the keys of the training and the test split, each "" if it is absent,
+    # and a note for the user that lists the other keys.
     train_name, test_name, note = choose_splits(named)
     if train_name and _is_split(named[train_name]):
         splits = [named[name] for name in (train_name, test_name) if name]
         train, test = _from_splits(*splits, client=client)
         return train.with_notes(note), test
+    # The members are not whole splits, so they are separate arrays of samples and labels.
     return arrays.read_named_arrays(named, read=to_array, client=client)
 
 
@@ -164,6 +198,7 @@ def _from_splits(*splits: Any, client: str = "") -> tuple[RawSplit, RawSplit | N
     else:
         converted = []
         for split in splits:
+            # The caller has said which split this is, so test rows that a table marks are dropped.
             rows, marked_test = read_object(split, client)
             if marked_test:
                 rows = rows.with_notes(
@@ -173,25 +208,6 @@ def _from_splits(*splits: Any, client: str = "") -> tuple[RawSplit, RawSplit | N
             converted.append(rows)
     test = converted[1] if len(converted) > 1 else None
     return converted[0], test
-
-
-def _is_table(value: Any) -> bool:
-    """Return whether a value is a pandas, Polars or Arrow table, without converting it."""
-    library = type(value).__module__.partition(".")[0]
-    kind = type(value).__name__
-    return library in ("pandas", "polars", "pyarrow") and kind in ("DataFrame", "Table")
-
-
-def _is_split(value: Any) -> bool:
-    """Return whether a Python object is a whole dataset split, with both samples and labels."""
-    if _is_array_tuple(value) or hub.is_dataset(value):
-        return True
-    return to_arrow(value) is not None or torch_datasets.is_dataset(value)
-
-
-def _is_stored_table(value: Any) -> bool:
-    """Return whether a value is a Hugging Face dataset without on-the-fly transforms."""
-    return hub.is_dataset(value) and not hub.is_transformed(value)
 
 
 def to_arrow(value: Any) -> Any:
@@ -264,20 +280,15 @@ def to_array(value: Any) -> np.ndarray:
     try:
         array = np.asarray(value)
     except ValueError:  # The rows differ in length.
-        return pad_tokens(value)[0]
+        tokens, _note = pad_tokens(value)
+        return tokens
     is_object_vector = array.dtype.kind == "O" and array.ndim == 1
     if is_object_vector and len(array) and np.ndim(array[0]) == 1:  # Each element is a token list.
-        return pad_tokens(array)[0]
+        tokens, _note = pad_tokens(array)
+        return tokens
     if not array.ndim:
         raise BadDataError(
             f"expected an array but got {type(value).__name__}; pass the samples and the labels as "
             "arrays, tensors or lists with one element per sample"
         )
     return array
-
-
-def _is_array_tuple(value: Any) -> bool:
-    """Return whether a value is (samples, labels) or (samples, labels, clients)."""
-    if not isinstance(value, tuple) or len(value) not in (2, 3):
-        return False
-    return all(hasattr(member, "__len__") and not isinstance(member, str) for member in value)

@@ -4,14 +4,9 @@ Images are uint8 (N, H, W, 3), with three equal channels for greyscale. Features
 and token IDs are int64 (N, …).
 
 An array does not say which of them it is, so `read_array` guesses from its dtype, shape and values.
-For images it also guesses `black_white`, the values that stand for black and white. Notes are
-messages for the user, of which an `Info` is not a warning. `_float_images` handles images that were
-standardized per channel, and thus stay floats.
-
-The flag `corrected` never affects a conversion. It marks data that the earliest releases read
-differently, so that their stored results are not reused.
-
-NumPy's `dtype.kind` is "b" for booleans, "u" and "i" for integers, and "f" for floats.
+For images it also guesses the pixel range: the values that stand for black and white. Later,
+`match_training_format` converts new samples for a trained model in the same way. The other
+functions resize images and pad token sequences.
 """
 
 from __future__ import annotations
@@ -84,11 +79,11 @@ class Samples:
 
     Attributes:
         items: a uint8, float32 or int64 array (N, …), texts, or encoded images.
-        notes: messages for the user.
+        notes: messages for the user. They are warnings, unless their type is `Info`.
         about: summaries of the used and the ignored columns.
         names: the feature names of a table.
         corrected: whether the earliest releases read these samples differently, so that their
-            results must not be reused.
+            results must not be reused. It does not affect the conversion.
         revision: the number of the latest reader bug fix that affects this data, or 0 if none does.
         black_white: the original pixel range of images that were given as arrays.
         preprocessing: the settings that `Preprocessor` needs to repeat the conversion.
@@ -119,6 +114,7 @@ def read_array(samples: Any, tokens: bool = False) -> Samples:
         BadDataError: the array is not numeric, or has missing or infinite values.
     """
     array = np.asarray(samples)
+    # `dtype.kind` is "b" for booleans, "u" and "i" for integers, and "f" for floats.
     if array.dtype.kind not in "buif" or array.ndim < 2 or not array.size:
         raise BadDataError(
             f"the samples are {array.dtype} {array.shape}, which is not a batch of numeric "
@@ -146,8 +142,8 @@ def _image_samples(original: np.ndarray, images: np.ndarray, black_white: PixelR
         has_usual_range = black_white == UINT8_RANGE or is_binary
     if has_usual_range:
         return Samples(images, black_white=black_white)
-    # These are also the images that the earliest releases read differently.
     note = Info(f"the samples are read as images: {black:g} is black, {white:g} is white")
+    # The earliest releases read images with an unusual range differently, hence `corrected`.
     return Samples(images, (note,), corrected=True, black_white=black_white)
 
 
@@ -164,7 +160,9 @@ def _integer_samples(array: np.ndarray, tokens: bool) -> Samples:
             f"the samples are read as token IDs from {low} to {high:,}; convert them to float "
             "if they are features"
         )
-        return Samples(array.astype(np.int64, copy=False), () if tokens else (note,))
+        notes: tuple[str, ...] = () if tokens else (note,)  # Only a guess needs to be reported.
+        return Samples(array.astype(np.int64, copy=False), notes)
+    # The earliest releases read integer features differently, hence `corrected`.
     return Samples(array.astype(np.float32), _flat_image_hint(array), corrected=True)
 
 
@@ -172,7 +170,8 @@ def _feature_samples(array: np.ndarray) -> Samples:
     """Convert floats or booleans to float32 features."""
     with np.errstate(over="ignore"):
         numbers = array.astype(np.float32, copy=False)
-    if array.itemsize > 4 and not np.isfinite(numbers).all():
+    may_have_overflowed = array.itemsize > 4  # The dtype is wider than float32.
+    if may_have_overflowed and not np.isfinite(numbers).all():
         raise BadDataError(
             "some values are too large for float32; scale them so that no feature exceeds 3.4e38 "
             "in magnitude"
@@ -222,6 +221,7 @@ def to_images(
         if array.shape[1] not in CHANNELS:
             return None
         array = array.transpose(0, 2, 3, 1)  # The channels move from axis 1 to the end.
+    # The array is now (N, H, W) or (N, H, W, channels).
     has_four_channels = array.shape[3:] == (4,)
     if has_four_channels and array[..., 3].min() != array[..., 3].max():
         return None  # A fourth channel that varies is data, not alpha.
@@ -234,8 +234,9 @@ def to_images(
     if black_white is None:
         return None
     black, white = black_white
-    # If the caller gives the range of the training images, new images may be brighter. Values up to
-    # twice `white` are then clipped, except that a range that ends at 1 is strict.
+    # A detected range covers all values. A given one comes from the training images, and new images
+    # may be brighter. Values up to twice `white` are accepted and clipped, unless `white` is 1, in
+    # which case any larger value is rejected.
     limit = white if white == 1 else 2 * white
     if low < black or high > limit:
         return None
@@ -261,13 +262,17 @@ def _integer_range(array: np.ndarray, low: float, high: float) -> PixelRange | N
 
     `low` and `high` are the array's minimum and maximum.
     """
+    # Integers (N, H, W) with large values may be token IDs, so they must be uint16 to be images.
     may_have_16_bits = array.dtype == np.uint16 or array.ndim == 4
     if low < 0 or high >= (2**16 if may_have_16_bits else 2**8):
         return None
-    # Scanners often use only 10 or 12 of the 16 bits, so white is the next 2ᵏ − 1 from `high`.
+    # Scanners often use only 10 or 12 of the 16 bits, so white is the smallest 2ᵏ − 1 that is at
+    # least `high`. For example, a maximum of 4000 gives 4095.
     if high > 255:
         return 0.0, float(2 ** int(high).bit_length() - 1)
-    return (0.0, max(high, 1.0)) if high < DARK else UINT8_RANGE
+    if high < DARK:  # The brightest value becomes white, as in binary images.
+        return 0.0, max(high, 1.0)
+    return UINT8_RANGE
 
 
 def _float_range(array: np.ndarray, low: float, high: float) -> PixelRange | None:
@@ -276,29 +281,38 @@ def _float_range(array: np.ndarray, low: float, high: float) -> PixelRange | Non
     `low` and `high` are the array's minimum and maximum.
     """
     lacks_channels = array.ndim == 3
-    if not lacks_channels and low >= 0 and high <= 1:
+    is_within_0_and_1 = low >= 0 and high <= 1
+    if is_within_0_and_1 and not lacks_channels:  # This is the usual format of float images.
         return 0.0, 1.0
+
+    # Any other array could also hold features, so it needs more evidence of being images.
     height, width = array.shape[1:3]
     like_time_series = min(height, width) < 8 or max(height, width) > 2 * min(height, width)
     is_constant = high <= low
     if like_time_series or is_constant:
         return None
-    quantized = _is_quantized(array)
-    if lacks_channels and not quantized:
+    has_8_bit_levels = _is_quantized(array)
+    if lacks_channels and not has_8_bit_levels:
         return None
-    # Non-negative values are pixels if they have few levels or three channels. Others are pixels
-    # only if they lie in [−1, 1] and reach below −0.5.
-    if low >= 0 and high <= 255 and (quantized or array.shape[3:] == (3,)):
+
+    is_rgb = array.shape[3:] == (3,)
+    if low >= 0 and high <= 255 and (has_8_bit_levels or is_rgb):
         if high <= 1:
-            return (0.0, 1.0)
-        return (0.0, high) if high < DARK else UINT8_RANGE
-    return (-1.0, 1.0) if -1 <= low < -0.5 and high <= 1 else None
+            return 0.0, 1.0
+        if high < DARK:  # The brightest value becomes white.
+            return 0.0, high
+        return UINT8_RANGE
+    # Images that were scaled to [−1, 1] have dark pixels well below 0.
+    if -1 <= low < -0.5 and high <= 1:
+        return -1.0, 1.0
+    return None
 
 
 def _is_quantized(array: np.ndarray) -> bool:
     """Return whether an array has 3 to 256 distinct values, as rescaled 8-bit pixels do."""
-    rows = max(1, _MAX_INSPECTED // max(1, array[0].size))
-    stride = max(1, len(array) // rows)
+    # Only evenly spaced samples are inspected, which have about `_MAX_INSPECTED` values in all.
+    inspected_samples = max(1, _MAX_INSPECTED // max(1, array[0].size))
+    stride = max(1, len(array) // inspected_samples)
     return 2 < len(np.unique(array[::stride])) <= _LEVELS
 
 
@@ -309,6 +323,8 @@ def resize_to_square(items: np.ndarray, side: int) -> np.ndarray:
         BadDataError: the samples are not images.
     """
     items = np.asanyarray(items)
+    # Images without a pixel range, such as standardized ones, have been kept as float32.
+    # `channel_axis` recognizes them by their shape, and returns None for all other samples.
     are_float_images = _float_images.channel_axis(items.dtype, items.shape[1:]) is not None
     if are_float_images:
         return _float_images.transform(items, lambda images: fit_images(images, side, side))
@@ -319,7 +335,7 @@ def resize_to_square(items: np.ndarray, side: int) -> np.ndarray:
     pixels = unflatten_images(items, side, side)
     if pixels is not None:
         is_byte_range = items.max() > 1
-        if not is_byte_range:
+        if not is_byte_range:  # The values are fractions of white.
             pixels = pixels * np.float32(255)
         if converted := to_images(np.rint(pixels), UINT8_RANGE):
             images, _ = converted
@@ -341,7 +357,7 @@ def fit_images(items: np.ndarray, height: int, width: int) -> np.ndarray:
         image = Image.fromarray(np.ascontiguousarray(item))
         return np.asarray(ImageOps.fit(image, (width, height), Image.Resampling.BICUBIC))
 
-    bytes_per_position = items[:, :1, :1].nbytes  # One pixel of every image
+    bytes_per_position = items[:, :1, :1].nbytes  # the size of one pixel of every image
     size = bytes_per_position * height * width
     if size > process_memory():
         raise BadDataError(
@@ -352,7 +368,9 @@ def fit_images(items: np.ndarray, height: int, width: int) -> np.ndarray:
     for index, item in enumerate(items):
         if items.dtype == np.uint8:
             resized[index] = fit(item)
-        else:  # Pillow's float images have one channel, and are not clipped to their range.
+        else:
+            # Pillow's float images have only one channel, so each channel is resized separately.
+            # Bicubic interpolation can overshoot, so the result is clipped to the channel's range.
             planes = [
                 fit(plane).clip(plane.min(), plane.max()) for plane in item.transpose(2, 0, 1)
             ]
@@ -384,7 +402,8 @@ def pad_tokens(samples: Iterable[Any]) -> tuple[np.ndarray, str]:
         )
     lengths = np.array([len(row) for row in rows])
     tokens = np.full((len(rows), max(1, lengths.max())), PAD, np.int64)
-    tokens[np.arange(tokens.shape[1]) < lengths[:, None]] = np.concatenate(rows)
+    has_token = np.arange(tokens.shape[1]) < lengths[:, None]  # the leading positions of each row
+    tokens[has_token] = np.concatenate(rows)
     return tokens, padding_note(int(lengths.min()), int(lengths.max()))
 
 
@@ -396,7 +415,10 @@ def padding_note(least: int, most: int) -> str:
 
 
 def _restore_pixels(array: np.ndarray, black: Any, white: Any) -> np.ndarray:
-    """Convert images to pixels, given that they are standardized like the training set."""
+    """Convert float images that were standardized like the training images to uint8 images.
+
+    `black` and `white` hold, for each channel, the standardized values of the pixels 0 and 255.
+    """
     if (
         array.dtype.kind == "f"
         and _float_images.channel_axis("float32", array.shape[1:]) is not None
@@ -407,6 +429,14 @@ def _restore_pixels(array: np.ndarray, black: Any, white: Any) -> np.ndarray:
         f"the samples are {array.dtype} {array.shape[1:]}, but this model was trained on "
         "standardized float images; apply the same transform as for training"
     )
+
+
+def _range_of_new_images(array: np.ndarray, high: Any, training_range: PixelRange) -> PixelRange:
+    """Choose between the ranges 0 to 1 and 0 to 255 for new images whose maximum is `high`."""
+    # Integers up to 1 are very dark 8-bit pixels if the model was trained on 0 to 255. In all other
+    # cases, values up to 1 are fractions of white.
+    may_be_fractions = array.dtype.kind == "f" or training_range != UINT8_RANGE
+    return (0.0, 1.0) if high <= 1 and may_be_fractions else UINT8_RANGE
 
 
 def match_training_format(
@@ -424,14 +454,17 @@ def match_training_format(
     """
     array = np.asarray(samples)
     is_numeric = array.dtype.kind in "buif"
-    trained_on_floats = kind.kind == "f"  # The argument `kind` is itself a dtype.
-    if trained_on_floats and is_numeric:  # Such a model takes any numbers without rescaling.
+    training_dtype = kind  # This argument is a whole dtype, unlike the letter `dtype.kind`.
+    trained_on_features = training_dtype.kind == "f"
+    trained_on_images = training_dtype == np.uint8
+
+    if trained_on_features and is_numeric:  # Such a model takes any numbers without rescaling.
         _check_finite(array.astype(np.float32, copy=False))
         return array.astype(np.float32, copy=False)
     # If the training images were standardized, black and white have one value per channel.
-    if np.ndim(black_white[0]):
+    has_range_per_channel = np.ndim(black_white[0]) > 0
+    if has_range_per_channel:
         return _restore_pixels(array, *black_white)
-    trained_on_images = kind == np.uint8
     if not trained_on_images and array.dtype.kind in "ui":  # The samples are token IDs.
         return array
 
@@ -439,20 +472,23 @@ def match_training_format(
     # A model that was trained on 0 to 255 or on 0 to 1 accepts both ranges.
     accepts_both_ranges = black_white in (UINT8_RANGE, (0.0, 1.0))
     if trained_on_images and is_numeric:
-        unflattened = unflatten_images(array, *shape[:2])
+        unflattened = unflatten_images(array, *shape[:2])  # It is None unless the images are flat.
+        pixels = array if unflattened is None else unflattened
+        pixel_range = black_white
         if accepts_both_ranges:
-            # Values up to 1 are fractions of white, except that integers stay dark pixels for a
-            # model of 0 to 255.
-            are_fractions = high <= 1 and (array.dtype.kind == "f" or black_white != UINT8_RANGE)
-            black_white = (0.0, 1.0) if are_fractions else UINT8_RANGE
-        if converted := to_images(array if unflattened is None else unflattened, black_white):
+            pixel_range = _range_of_new_images(array, high, black_white)
+        if converted := to_images(pixels, pixel_range):
             images, _ = converted
             return images
 
-    image_format = f"images with values from {black_white[0]:g} to {black_white[1]:g}"
-    if accepts_both_ranges:
-        image_format = "images: integers from 0 to 255, or floats from 0 to 1"
+    # No conversion has succeeded.
+    if not trained_on_images:
+        expected = f"{training_dtype}"
+    elif accepts_both_ranges:
+        expected = "images: integers from 0 to 255, or floats from 0 to 1"
+    else:
+        expected = f"images with values from {black_white[0]:g} to {black_white[1]:g}"
     raise BadDataError(
         f"the samples are {array.dtype} from {low:.3g} to {high:.3g}, but this model was trained "
-        f"on {image_format if trained_on_images else kind}; convert the samples to that format"
+        f"on {expected}; convert the samples to that format"
     )
