@@ -1,12 +1,12 @@
 """Watch custom hooks that do not declare whether they work on a subset of the clients.
 
-Earlier releases passed every hook all of a worker's clients. A class that sets `cohort_aware` says
-that any subset will do, and never reaches this module. Other classes get a subset under the checks
-here. If one of them fails, the run repeats the work with all clients (the dense layout).
+A hook is a method of a component, such as `train` or `merge`. Earlier releases passed every hook
+all of a worker's clients, whereas the engine now prefers small groups. A component's class declares
+that any group will do by setting `cohort_aware`.
 
-A hook is a method of a component (`part`), such as `train` or `merge`, whose name is `method`. A
-`batched` component gets several clients per call, and any other one client at a time.
-`undeclared_parts` returns the custom components in a call that do not set `cohort_aware`.
+A custom component without that declaration also gets small groups, but under the checks of this
+module. If a check fails, it raises `DenseLayoutError`, and the engine repeats the work with all
+clients in one call.
 """
 
 from __future__ import annotations
@@ -32,18 +32,25 @@ from fedscale.regimes.asynchronous import AsyncServer
 def call_hook(
     call: Callable[..., Payload], part: Part, method: str, clients: Clients, invoke: Any, *rest: Any
 ) -> Payload:
-    """Call a hook under the checks; an error in it may mean that it needs all clients.
+    """Call the hook named `method` of the component `part` under the checks.
 
-    `call` is the engine's function that this one wraps. It splits `clients` as the component needs,
-    and passes each group to `invoke`, which runs the hook. Here, `checked` takes that place.
+    Args:
+        call: the engine's unchecked function, which this one wraps. It calls `invoke` either once
+            for all `clients` or once per client.
+        part: the component.
+        method: the name of the hook.
+        clients: a subset of the worker's clients.
+        invoke: a function that runs the hook itself, as `invoke(group, *arguments)`.
+        rest: the other arguments of `call`, which are passed on unchanged.
     """
 
-    def checked(group: Any, *arguments: Payload) -> Any:
+    def checked_invoke(group: Any, *arguments: Payload) -> Any:
         """Run the hook on one group, and fail if it advanced a global random number generator."""
         watched = _parts_to_watch(part, method, group)
         states_before = _generator_states(group.model.device) if watched else None
-        result = _invoke(part, method, group, invoke, arguments)
+        result = _invoke_with_proxy(part, method, group, invoke, arguments)
         if watched and _generator_states(group.model.device) != states_before:
+            # `as_setting` is the setting that selects a component, such as "merge.name=ot".
             raise DenseLayoutError(
                 f"{watched[0].as_setting} needs all clients in one call because it draws random "
                 "numbers from a global generator instead of clients.rng(client)"
@@ -51,12 +58,14 @@ def call_hook(
         return result
 
     try:
-        return call(part, method, clients, checked, *rest)
+        return call(part, method, clients, checked_invoke, *rest)
     except DenseLayoutError:
         raise
     except Exception as error:
         if is_out_of_memory(error, host=True):  # More clients would need even more memory.
             raise
+        # Any other error may mean that the hook needs all clients, so it leads to a repetition too.
+        # `undeclared_parts` lists the custom components of this call that lack `cohort_aware`.
         suspect = undeclared_parts(part, method, clients)[0].as_setting
         if isinstance(error, ComponentError):  # Its message already names the component.
             failure = str(error)
@@ -65,40 +74,48 @@ def call_hook(
         raise DenseLayoutError(f"round {clients.step.round}, {failure}") from error
 
 
-def _invoke(
+def _parts_to_watch(part: Part, method: str, clients: Clients) -> list[Part]:
+    """Return the components that must not draw from a global random number generator in this call.
+
+    If a call covers several clients, the numbers that each one gets depend on the others in it.
+    """
+    # A `batched` component gets several clients per call, and so does aggregation on a server. Any
+    # other call has one client and freshly seeded generators, so it always draws the same numbers.
+    takes_several_clients = part.batched or getattr(clients, "on_server", False)
+    if not takes_several_clients:
+        return []
+    if method == "eval_parameters":  # Exported models call this hook outside a run.
+        return []
+
+    # The list can contain `part` and, if the hook is `train`, the run's optimizer.
+    watched = []
+    for component in undeclared_parts(part, method, clients):
+        inherits_builtin_hook = component is part and not has_custom_hook(part, method)
+        if not inherits_builtin_hook:
+            watched.append(component)
+    return watched
+
+
+def _invoke_with_proxy(
     part: Part, method: str, clients: Any, invoke: Any, arguments: tuple[Payload, ...]
 ) -> Any:
-    """Run the hook; a custom one may get a proxy for `clients` that detects unsafe uses.
-
-    `GuardedNear` catches an aggregation hook that expects a tensor row for every client ID.
-    `CheckedClients` and its `IndependenceCheck` catch a training hook that mixes clients' rows.
-    """
-    if not has_custom_hook(part, method) or type(part).cohort_aware:
+    """Run the hook; a custom one may get a proxy for `clients` that detects unsafe uses."""
+    is_trusted = not has_custom_hook(part, method) or type(part).cohort_aware
+    if is_trusted:
         return invoke(clients, *arguments)
     if method in ("merge", "receive"):
+        # This proxy catches an aggregation hook that expects a tensor row for every client ID.
         return invoke(GuardedNear(clients), *arguments)
-    # An asynchronous server has never trained all clients together.
+    # An asynchronous server never trains all clients together, so no hook can rely on that there.
     if method == "train" and part.batched and not isinstance(clients.run.regime, AsyncServer):
+        # The check and its proxy catch a training hook that mixes the rows of different clients.
         with IndependenceCheck(part.as_setting) as check:
             return invoke(CheckedClients(clients, check))
     return invoke(clients, *arguments)
 
 
-def _parts_to_watch(part: Part, method: str, clients: Clients) -> list[Part]:
-    """Return the components whose draws from a global generator would depend on the grouping.
-
-    The `eval_parameters` hook is exempt because exported models call it outside a run.
-    """
-    # The generators are seeded before each call, so a call for one client always draws the same.
-    takes_several_clients = part.batched or getattr(clients, "on_server", False)
-    if not takes_several_clients or method == "eval_parameters":
-        return []
-    # The candidates are `part`, which matters only if this hook is custom, and the optimizer.
-    candidates = undeclared_parts(part, method, clients)
-    return [each for each in candidates if each is not part or has_custom_hook(part, method)]
-
-
 def _generator_states(device: torch.device) -> tuple[Any, ...]:
+    """Return the states of Python's, PyTorch's and NumPy's generators, comparable with `==`."""
     states: list[Any] = [torch.get_rng_state(), *np.random.get_state()]
     if device.type == "cuda":
         states.append(torch.cuda.get_rng_state(device))

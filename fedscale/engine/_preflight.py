@@ -1,7 +1,8 @@
 """Check a run against its data and model before any worker starts.
 
-A `Problem` holds the run's loaded dataset, and a learner is the object that builds, trains and
-evaluates its model. Checks that need the initial weights set up a temporary worker in this process.
+Most checks need only the data. An algorithm's own `check_model` hook and a warm start (a run that
+begins with saved weights) also need the initial model, so a temporary worker builds it in this
+process.
 """
 
 from __future__ import annotations
@@ -25,23 +26,33 @@ def check_model(run: RunConfig, problem: Problem) -> Any:
     Raises:
         ConfigError: names the component and, for custom code, the file and line.
     """
+    # `problem` holds the loaded dataset. `check_data` checks that the model accepts it. If that
+    # required a learner (the object that trains and evaluates the model), it returns the learner.
     learner = check_data(run, problem)
     has_model_check = run.algorithm and overrides_hook(run.algorithm, "check_model")
-    if not (has_model_check or run.warm_start):
+    needs_initial_model = has_model_check or run.warm_start
+    if not needs_initial_model:
         return learner
+
     worker_class = pools.import_worker()
-    worker = worker_class(threads=0, device="cpu")
+    worker = worker_class(threads=0, device="cpu")  # 0 keeps PyTorch's thread count.
     worker.reuse_learner(run, learner)
     try:
         partition, client_stats = partition_data(run, problem.dataset)
         worker.setup(run, problem, range(run.data.clients), partition, client_stats)
-        worker.probe(dense=False)  # This creates the initial model and `worker.algorithm`.
-        if saved_weights := worker.context._start:  # None without a warm start
+        # `probe` creates the initial model and `worker.algorithm`. With `dense=False`, it
+        # initializes a few clients instead of all of them.
+        worker.probe(dense=False)
+        saved_weights = worker.context._start  # It is None unless the run has a warm start.
+        if saved_weights:
+            # This fails if the saved run's seed gave the model different frozen weights.
             saved_weights.check_frozen_weights()
         if worker.algorithm and has_model_check:
             worker.algorithm.check_model()
     except (ClientFailedError, ComponentError, ValueError) as error:
         text = str(error)
+        # The message must name the algorithm whose check may have failed. `as_setting` is the
+        # KEY=VALUE text that selects the algorithm.
         if run.algorithm and has_model_check and run.algorithm.as_setting not in text:
             text = f"{run.algorithm.as_setting}: {text}"
         raise ConfigError(text) from None

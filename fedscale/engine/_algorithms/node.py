@@ -1,11 +1,9 @@
 """What one gossip node keeps on its worker's device between the exchanges of a round.
 
 A node is a client together with its own server, and an exchange is one pass of training, sending
-and aggregating. Each model is stored as one vector, so that copying or mixing it is one operation.
-
-A tensor has two names: its key in the module's state dict, which an `Algorithm`'s hooks see, and
-the engine's name for it, such as "head.weight". Tensors under the engine's names are called
-entries. A `Block` has them as arrays whose first axis runs over the clients.
+and aggregating. A `Node` holds its weights and its outgoing `Message`. Each model in them is a
+`FlatModel`: one vector, so that copying or mixing the model is one operation. `FlatLayout` says
+where each tensor lies in that vector.
 """
 
 from __future__ import annotations
@@ -28,26 +26,42 @@ from fedscale.records.state import Block
 class FlatLayout:
     """The places of a model's tensors in one float32 vector.
 
+    Each tensor has a name and a key, which can differ. The engine stores it under its name, such as
+    "head.weight", whereas the hooks of an `Algorithm` see it under its key in the state dict.
+
     Attributes:
-        names: the engine's names of the tensors.
-        keys: for each key of the module's state dict, in its order: (engine's name, dtype).
+        names: the names of the tensors, in their order in the vector.
+        keys: a map from each key to the tensor's name and dtype, in the order of the state dict.
     """
 
     def __init__(self, models: Models) -> None:
+        """Lay out the run's model, which `models` describes."""
         self.models = models
         self.names = tuple(models.names)
-        # `initial` is the block of the initial model, in which every array has one row.
+        # `models.initial` maps each name to the initial weights, with a leading axis of length 1.
         self.shapes = [models.initial[name].shape[1:] for name in self.names]
         self.sizes = [models.initial[name][0].size for name in self.names]
 
-        # `to_state` converts entries to a state dict. An empty tensor reveals an entry's keys.
-        entry_of_key = {}
+        # `to_state` converts {name: tensor} to {key: tensor in the module's dtype}. Only the keys
+        # and dtypes are needed here, so an empty tensor serves as the value.
+        name_and_dtype = {}
         for name in self.names:
             for key, value in models.factory.to_state({name: torch.empty(0)}).items():
-                entry_of_key[key] = name, value.dtype
-        # `with_frozen` returns a state dict in the module's order; with `()`, it adds no weights.
-        ordered_keys = models.with_frozen(dict.fromkeys(entry_of_key, torch.empty(0)), ())
-        self.keys = {key: entry_of_key[key] for key in ordered_keys}
+                name_and_dtype[key] = name, value.dtype
+        # `with_frozen(state, frozen_keys)` adds frozen weights to a state dict and sorts it into
+        # the module's order. With no frozen keys, it only sorts.
+        placeholder_state = dict.fromkeys(name_and_dtype, torch.empty(0))
+        ordered_keys = models.with_frozen(placeholder_state, ())
+        self.keys = {key: name_and_dtype[key] for key in ordered_keys}
+
+    def block(self, matrix: np.ndarray) -> Block:
+        """Split a matrix with one model per row into a `Block`, without copying it.
+
+        A `Block` maps each tensor's name to an array of shape (models, *shape of the tensor).
+        """
+        parts = np.split(matrix, np.cumsum(self.sizes[:-1], dtype=int), axis=1)
+        named = zip(self.names, parts, self.shapes, strict=True)
+        return {name: part.reshape(len(matrix), *shape) for name, part, shape in named}
 
     def matrix(self, block: Block, count: int) -> Tensor:
         """Return the stored models of `count` nodes as the rows of a new matrix on the device."""
@@ -55,12 +69,6 @@ class FlatLayout:
         for name, columns in self.block(matrix).items():
             columns[:] = block[name]  # Writing to these views fills `matrix`.
         return torch.from_numpy(matrix).to(self.models.device, non_blocking=True)
-
-    def block(self, matrix: np.ndarray) -> Block:
-        """Return views of the rows of `matrix` as the engine's named arrays."""
-        parts = np.split(matrix, np.cumsum(self.sizes[:-1], dtype=int), axis=1)
-        named = zip(self.names, parts, self.shapes, strict=True)
-        return {name: part.reshape(len(matrix), *shape) for name, part, shape in named}
 
 
 class FlatModel:
@@ -72,24 +80,29 @@ class FlatModel:
 
     @cached_property
     def entries(self) -> dict[str, Tensor]:
-        """The views under the engine's names."""
+        """The model's tensors by name, as views of the vector."""
         layout = self.layout
         named = zip(layout.names, self.vector.split(layout.sizes), layout.shapes, strict=True)
         return {name: part.view(shape) for name, part, shape in named}
 
     @cached_property
     def views(self) -> dict[str, Tensor]:
-        """The views under the keys of the module's state dict."""
+        """The same views by key, which form a state dict."""
         return {key: self.entries[name] for key, (name, _) in self.layout.keys.items()}
 
     def hand_out(self, source: FlatModel, names: tuple[str, ...]) -> dict[str, Tensor]:
-        """Become a copy of `source`, and return its tensors `names` as a state dict for a hook."""
+        """Become a copy of `source`, and return the tensors listed in `names` as a state dict.
+
+        This model serves as a buffer, so a hook that changes the result leaves `source` intact.
+        """
         self.vector.copy_(source.vector)
         entries = self.entries
-        # Callers pass this very tuple for a whole model, which saves a search for each tensor.
+        # To get the whole model, callers pass `layout.names` itself. The identity test then avoids
+        # searching the tuple once per tensor.
         is_whole = names is self.layout.names
-        # A float32 tensor is a view of the vector, and any other is a converted copy. Unlike
-        # `detach`, `data` gives each view its own version counter for autograd.
+        # A float32 tensor is returned as a view of the vector, and any other as a converted copy.
+        # Views normally share one version counter, so autograd would take an in-place change of one
+        # for a change of all. `.data` gives each view its own counter, which `detach` does not.
         return {
             key: entries[name].data if dtype is torch.float32 else entries[name].to(dtype)
             for key, (name, dtype) in self.layout.keys.items()
@@ -115,7 +128,7 @@ class FlatModel:
             self.vector.add_(model.vector, alpha=weight)
 
     def write(self, entries: Mapping[str, Tensor]) -> None:
-        """Overwrite some or all of the tensors."""
+        """Overwrite some or all of the tensors with `entries`, which holds new values by name."""
         device = self.layout.models.device
         sources = [value.to(device, non_blocking=True) for value in entries.values()]
         copy_all([self.entries[name] for name in entries], sources)
@@ -128,8 +141,8 @@ class Message:
     Attributes:
         model: its model, in which the tensors that it does not send are unchanged.
         names: the names of the tensors that it sends.
-        items: the items of its update other than "model", or None.
-        is_update: whether the node has trained. Otherwise, a custom `aggregate` gets nothing.
+        items: the serialized items other than "model" that `client_update` returned, or None.
+        is_update: whether the node has trained. A custom `aggregate` gets only such messages.
     """
 
     model: FlatModel
@@ -146,9 +159,9 @@ class Node:
         weights: the weights of `server.model`, from which each `client_update` starts.
         message: what it sends in the current exchange.
         module: the `nn.Module` that its client reuses in every exchange.
-        kept: the state of the client, the server and the optimizers, by their names in a `Block`.
+        kept: `client.state`, `server.state` and the optimizers' state, which outlast the round.
         logs: the values that the client logged when it last trained, if that was in this round.
-        structure: the tensor names, extra bytes and receivers of its latest message.
+        structure: all that determines the size of its latest message, such as the tensors' names.
         traffic: the bytes of that message, which are counted again only if `structure` changes.
     """
 

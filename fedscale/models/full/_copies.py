@@ -3,8 +3,8 @@
 For example, `deepcopy` shares the hook `lambda *_: model.log.append(1)` with the original, so the
 copy would write to the original's `log`. `faithful_copy` gives the copy a function of its own.
 
-`copy_faithfully` makes `deepcopy` of a module call `faithful_copy`, and `make_portable` lets the
-hooks of its parameters survive pickling.
+Two other functions prepare a module in place. After `copy_faithfully(module)`, a plain `deepcopy`
+of it calls `faithful_copy`. After `make_portable(module)`, its parameters' hooks survive pickling.
 """
 
 from __future__ import annotations
@@ -20,58 +20,68 @@ from torch.nn.parameter import UninitializedBuffer, is_lazy
 from fedscale._bytecode import referenced_names
 from fedscale.models._state import contents, reachable, tensor_hooks
 
+_ParameterHook = tuple[Any, Callable[..., object], bool]
+"""A parameter, one of its hooks, and whether that is a post-accumulate-grad hook."""
 _HOOKS = "_hooks_of_parameters"
-"""The attribute in which `make_portable` lists (parameter, hook, whether it is post-accumulate)."""
+"""The attribute of a module in which `make_portable` stores a list of `_ParameterHook`."""
 
 
 def faithful_copy(module: nn.Module, memo: dict[int, Any] | None = None) -> nn.Module:
     """Return a deep copy in which every hook and closure refers to the copy."""
+    # `memo` maps the ID of an original object to its copy. `deepcopy` uses any copy that it finds
+    # there, so the objects that it would mishandle are entered in advance.
     if memo is None:
         memo = {}
-    # `deepcopy` takes an object's copy from `memo` if it finds the object's ID there.
     objects = reachable(module).values()  # everything that the module refers to, at any depth
     _copy_unsupported_tensors(objects, memo)
 
-    # The module and its functions refer to each other, so the functions are copied in two steps:
-    # they enter `memo` empty, and are filled once the module's copy exists.
+    # A function needs a copy of its own only if it refers to a part of the module.
     owned = _owned(module)
     functions = [
         item
         for item in objects
         if isinstance(item, FunctionType) and _refers_to(item, owned, seen=set())
     ]
-    cells: dict[int, CellType] = {}
-    for function in functions:
-        memo[id(function)] = _empty_copy(function, cells)
 
-    def copied(value: object) -> object:
+    def copy_or_share(value: object) -> object:
         """Copy a value that refers to the module, and share any other value."""
         if _refers_to(value, owned, seen=set()):
             return copy.deepcopy(value, memo)
         return value
 
-    # The `__deepcopy__` that `copy_faithfully` sets would call this function again.
-    copier = vars(module).pop("__deepcopy__", None)
-    try:
-        result: nn.Module = copy.deepcopy(module, memo)
-    finally:
-        if copier:
-            vars(module)["__deepcopy__"] = copier
+    # The module and these functions refer to each other, so the functions are copied in two steps:
+    # they enter `memo` empty, and are filled once the module's copy exists.
+    cells: dict[int, CellType] = {}
     for function in functions:
-        _fill_copy(memo[id(function)], function, cells, copied)
+        memo[id(function)] = _empty_copy(function, cells)
+    has_copier = bool(vars(module).get("__deepcopy__"))  # `copy_faithfully` sets this attribute.
+    result = _deepcopy_without_copier(module, memo)
+    for function in functions:
+        _fill_copy(memo[id(function)], function, cells, copy_or_share)
 
-    # `deepcopy` has dropped the parameters' hooks, so register their copies.
+    # `deepcopy` drops the hooks that are registered on parameters, so they are copied separately.
+    # Those that `make_portable` has moved to an attribute were copied with the module.
     portable_hooks = vars(result).pop(_HOOKS, [])
     registered_hooks = copy.deepcopy(_parameter_hooks(module), memo)
     _register_hooks(portable_hooks + registered_hooks)
-    if copier:
+    if has_copier:
         copy_faithfully(result)
     return result
 
 
+def _deepcopy_without_copier(module: nn.Module, memo: dict[int, Any]) -> nn.Module:
+    """Deep-copy a module without its own `__deepcopy__`, which would call `faithful_copy` again."""
+    copier = vars(module).pop("__deepcopy__", None)
+    try:
+        return copy.deepcopy(module, memo)
+    finally:
+        if copier:
+            vars(module)["__deepcopy__"] = copier
+
+
 def _copy_unsupported_tensors(objects: Iterable[Any], memo: dict[int, Any]) -> None:
     """Put copies of the tensors that `deepcopy` fails on in `memo`: lazy buffers and non-leaves."""
-    lazy_buffer: Any = UninitializedBuffer
+    lazy_buffer: Any = UninitializedBuffer  # `Any` turns off type checking of the call below.
     for item in objects:
         if is_lazy(item) and not isinstance(item, nn.Parameter):
             memo[id(item)] = lazy_buffer(requires_grad=False, device=item.device, dtype=item.dtype)
@@ -79,8 +89,8 @@ def _copy_unsupported_tensors(objects: Iterable[Any], memo: dict[int, Any]) -> N
             memo.setdefault(id(item), item.detach().clone())
 
 
-def _register_hooks(hooks: Iterable[tuple[Any, Callable[..., object], bool]]) -> None:
-    """Register each (parameter, hook, whether it is post-accumulate); skip frozen parameters."""
+def _register_hooks(hooks: Iterable[_ParameterHook]) -> None:
+    """Register each hook on its parameter, unless that is frozen."""
     for parameter, hook, post_accumulate in hooks:
         if not parameter.requires_grad:
             continue
@@ -93,7 +103,8 @@ def _register_hooks(hooks: Iterable[tuple[Any, Callable[..., object], bool]]) ->
 def _empty_copy(function: FunctionType, cells: dict[int, CellType]) -> FunctionType:
     """Copy a function without its defaults and the contents of its closure.
 
-    `cells` collects the new cells by the IDs of the old ones, so that shared cells stay shared.
+    A closure has one cell per captured variable. `cells` collects the new cells by the IDs of the
+    old ones, so that functions that share a variable have copies that share it too.
     """
     closure = tuple(cells.setdefault(id(cell), CellType()) for cell in function.__closure__ or ())
     namespace = dict(function.__globals__)
@@ -104,19 +115,20 @@ def _fill_copy(
     new: FunctionType,
     original: FunctionType,
     cells: dict[int, CellType],
-    copied: Callable[[object], object],
+    copy_value: Callable[[object], object],
 ) -> None:
-    """Give an `_empty_copy` the `copied` defaults, global variables and closure of its original."""
+    """Fill an `_empty_copy` with the defaults, global variables and closure of its original."""
     new.__qualname__ = original.__qualname__
     new.__module__ = original.__module__
     if original.__defaults__ is not None:
-        new.__defaults__ = tuple(copied(value) for value in original.__defaults__)
+        new.__defaults__ = tuple(copy_value(value) for value in original.__defaults__)
     keyword_defaults = original.__kwdefaults__ or {}
-    new.__kwdefaults__ = {name: copied(value) for name, value in keyword_defaults.items()}
-    new.__globals__.update({name: copied(value) for name, value in _globals(original).items()})
+    new.__kwdefaults__ = {name: copy_value(value) for name, value in keyword_defaults.items()}
+    new.__globals__.update({name: copy_value(value) for name, value in _globals(original).items()})
     for cell in original.__closure__ or ():
-        for value in contents(cell) or ():  # An unassigned variable has no contents.
-            cells[id(cell)].cell_contents = copied(value)
+        # `contents` returns a list with the cell's value, or [] if the variable is unassigned.
+        if held := contents(cell):
+            cells[id(cell)].cell_contents = copy_value(held[0])
 
 
 def copy_faithfully(module: nn.Module) -> nn.Module:
@@ -148,9 +160,9 @@ def make_portable(module: nn.Module) -> nn.Module:
     return module
 
 
-def _parameter_hooks(module: nn.Module) -> list[tuple[Tensor, Callable[..., object], bool]]:
-    """Return (parameter, hook, whether it is post-accumulate) for every hook of a parameter."""
-    found: list[tuple[Tensor, Callable[..., object], bool]] = []
+def _parameter_hooks(module: nn.Module) -> list[_ParameterHook]:
+    """Return all hooks that are registered on a module's parameters."""
+    found: list[_ParameterHook] = []
     for parameter in module.parameters():
         gradient_hooks, post_accumulate_hooks = tensor_hooks(parameter)
         found += [(parameter, hook, False) for hook in gradient_hooks.values()]
@@ -180,6 +192,7 @@ def _refers_to(value: object, owned: set[int], seen: set[int]) -> bool:
 
     `seen` collects the IDs of the visited objects, which are not searched again.
     """
+    # `reachable` maps IDs to objects. It follows attributes and closures, but not global names.
     objects = reachable(value, seen)
     seen |= objects.keys()
     if not owned.isdisjoint(objects):

@@ -1,8 +1,7 @@
 """A loaded language model whose body and LM head can be run separately.
 
-All clients share the model. `adapters` maps layer paths to their LoRA matrices, and
-`PassState(adapters, head_input).activate()` makes the model use them for one forward pass. The
-optional function `head_input` replaces the hidden states that enter the LM head.
+`hidden_states` runs the body, and `token_logits` runs the LM head. All clients share the model, so
+both methods take the clients' LoRA matrices as the argument `adapters`, a dict by layer path.
 """
 
 from __future__ import annotations
@@ -40,20 +39,27 @@ class LanguageNetwork(nn.Module):
         super().__init__()
         self.model = model
         self.causal = causal
+        # The keys of `adapted` are the paths of the layers that get a LoRA adapter.
         modules = {path: model.get_submodule(path) for path in adapted}
         head = model.get_output_embeddings()
+        # This set holds the LM head's path if LoRA adapts the head, and is empty otherwise.
         self._head_paths = {path for path, layer in modules.items() if layer is head}
         self.mixes_samples = bool(self._head_paths) or any(
             "expert" in path or isinstance(layer, nn.Embedding) for path, layer in modules.items()
         )
+        # After this call, `with PassState(adapters, head_input).activate():` controls a forward
+        # pass. The layers apply `adapters`, and the LM head gets `head_input(hidden)` instead of
+        # the hidden states, if that optional function is given.
         layers.install_hooks(model, adapted)
 
+        # One forward pass in training mode reveals both the order of the layers' inputs and whether
+        # the model draws random numbers.
         tokens = torch.ones(2, 3, dtype=torch.long, device=model.device)  # 2 sequences of length 3
         hooks = self._watch_sample_order(modules.values(), tokens)
         with torch.no_grad(), preserve_rng_state(tokens.device):
-            before = rng_state(tokens.device)
+            rng_before = rng_state(tokens.device)
             hidden = self.train().hidden_states(tokens, adapters={})
-            self.has_dropout = rng_state(tokens.device) != before
+            self.has_dropout = rng_state(tokens.device) != rng_before
             self.eval()
             for hook in hooks:
                 hook.remove()
@@ -78,7 +84,9 @@ class LanguageNetwork(nn.Module):
         """Set `rescales_logits` by comparing the LM head's output with the whole model's logits."""
         large = 1000 * hidden  # A soft cap hardly changes small logits.
         from_head = self.model.get_output_embeddings()(large).float()
-        self.rescales_logits = True  # This makes `token_logits` run the whole model.
+        # `token_logits` runs the whole model only if `rescales_logits` is set. The attribute is
+        # therefore set for this one call, and gets its real value afterwards.
+        self.rescales_logits = True
         from_model = self.token_logits(large)
         self.rescales_logits = not torch.equal(from_head, from_model)
 
@@ -100,7 +108,10 @@ class LanguageNetwork(nn.Module):
         if not self.causal:
             with PassState(adapters).activate():
                 return pooled_features(self.model, tokens)
-        captured = []  # `capture` intercepts the hidden states on their way into the LM head.
+
+        # A causal model is run as a whole, and `capture` intercepts the hidden states on their way
+        # into the LM head.
+        captured = []
 
         def capture(hidden: Tensor) -> Tensor:
             captured.append(hidden)
@@ -109,22 +120,25 @@ class LanguageNetwork(nn.Module):
         inputs = {"input_ids": token_ids(tokens)}
         if prompts is not None:
             inputs = {"inputs_embeds": embed_with_prompts(self.model, tokens, prompts)}
-        body = {path: adapter for path, adapter in adapters.items() if path not in self._head_paths}
-        with PassState(body, capture).activate():
+        body_adapters = {
+            path: adapter for path, adapter in adapters.items() if path not in self._head_paths
+        }
+        with PassState(body_adapters, capture).activate():
             # No attention mask is needed: padding follows the text, so the causal mask hides it.
             self.model(**inputs, use_cache=False)
-        return captured[0][:, -tokens.shape[1] :]  # without the positions of the soft prompts
+        # Any soft prompts precede the text, and their positions are dropped.
+        return captured[0][:, -tokens.shape[1] :]
 
     def token_logits(self, hidden: Tensor, adapters: Mapping[str, Adapter] | None = None) -> Tensor:
         """Convert hidden states (tokens, width) to float32 logits (tokens, vocabulary size)."""
-        head = {path: adapters[path] for path in self._head_paths} if adapters else {}
+        head_adapters = {path: adapters[path] for path in self._head_paths} if adapters else {}
         if not self.rescales_logits:
-            with PassState(head).activate():
+            with PassState(head_adapters).activate():
                 logits: Tensor = self.model.get_output_embeddings()(hidden)
             return logits.float()
         # Run the model on one dummy token and give its LM head `hidden` instead, so that the
         # model's own code post-processes the logits.
         dummy = torch.ones(1, 1, dtype=torch.long, device=hidden.device)
-        with PassState(head, lambda _: hidden[None]).activate():
+        with PassState(head_adapters, lambda _: hidden[None]).activate():
             logits = self.model(input_ids=dummy, use_cache=False).logits[0]
         return logits.float()
