@@ -1,17 +1,14 @@
 """Read image folders, labelled either by class subfolders or by a CSV file.
 
-A `File` has a `name` relative to the dataset's folder and a full `path`. Its roles are the split,
-client and class that it belongs to. An `Entry` is a file with its roles, and an `Assignment` has
-all entries. The roles come from a `Layout`, the user's pattern such as {client}/{split}/{label}/*,
-or else are guessed. A site is a top-level folder with its own images and label tables.
+`read` takes the labels from the first of these sources that applies:
 
-The argument `label` names a table's label column, and `client` names its client column or a folder
-level (`LEVELS`, "1" or "2"). Each split is returned as a `RawSplit`, whose `corrected` and
-`revision` mark data that earlier releases read differently. `TRAINS` and `TESTS` are the recognized
-names of splits, with "train" and "test" first.
+1. The user's pattern of paths, such as {client}/{split}/{label}/* (`_from_layout`).
+2. CSV files, called tables here, that list each image with its label (`_from_tables`).
+3. Class folders, whose arrangement is guessed (`_from_folders`).
 
-`read` tries three sources of labels in turn: the user's layout (`_from_layout`), label tables
-(`_from_tables`), and class folders (`_from_folders`).
+Patterns and guesses give each file its roles: the split, client and class that it belongs to. An
+`Entry` is one file with its roles, and an `Assignment` holds all entries. Every source yields the
+training set and, if there is one, the test set, each as a `RawSplit` of still undecoded images.
 """
 
 from __future__ import annotations
@@ -80,8 +77,8 @@ AUXILIARY_EXTENSIONS = (
 )
 """Extensions of the files that commonly accompany images."""
 GENERIC_FOLDERS = {
-    *TRAINS,
-    *TESTS,
+    *TRAINS,  # the recognized names of the training split, starting with "train"
+    *TESTS,  # the recognized names of the test split, such as "test" and "val"
     "images",
     "image",
     "img",
@@ -103,18 +100,18 @@ def read(
 ) -> tuple[RawSplit, RawSplit | None]:
     """Read an image dataset with one folder per class; return its training and test splits.
 
-    The layout is CLASS/FILE.png, or train/CLASS/FILE.png and test/CLASS/FILE.png.
-
-    CLASS may be replaced by clients/CLIENT/CLASS. Without class folders, the labels come from
-    labels.csv, or from train.csv and test.csv. `_guessing` knows other layouts with clients.
+    The layout is CLASS/FILE.png, or train/CLASS/FILE.png and test/CLASS/FILE.png. CLASS may be
+    replaced by clients/CLIENT/CLASS, and `guess_samples` recognizes further layouts with clients.
+    Without class folders, the labels come from labels.csv, or from train.csv and test.csv.
 
     Args:
-        files: all files of the folder.
+        files: all files of the folder. Each has a full `path`, and a `name` relative to the folder.
         label: the name of a table's label column; empty to use the recognized names.
-        client: the column or folder level of the client IDs; empty to detect it.
+        client: the source of the client IDs. It is the name of a table's column, a folder level
+            (`LEVELS`: "1" or "2"), `NO_CLIENTS` to read none, or empty to detect it.
         layout: the user's pattern, if any.
-        natural: whether the run asks for the data's own clients, which decides how A/B/FILE is
-            read.
+        natural: whether the run asks for the data's own clients. If A/B/FILE is ambiguous, A is
+            then read as the client, and otherwise as the class.
 
     Raises:
         BadDataError: the folder has none of these layouts, or an image has no class.
@@ -139,22 +136,24 @@ def _from_folders(
     natural: bool,
 ) -> tuple[RawSplit, RawSplit | None]:
     """Read images whose classes, and perhaps splits and clients, are guessed from their folders."""
-    images = strip_enclosing_folders(image_files)  # Their names lose the common outer folders.
+    # This removes the outer folders that all names share: pets/cat/1.png becomes cat/1.png.
+    images = strip_enclosing_folders(image_files)
+    try:
+        # The simple layouts are CLASS/FILE and clients/CLIENT/CLASS/FILE, with or without splits.
+        guess, is_simple_layout = guess_samples(image_files, files, client, natural)
+        has_only_class_folders = is_simple_layout and CLIENT not in guess.pattern
+        if has_only_class_folders:
+            guess = _check_class_folders(guess, files, images)
+    except LayoutError as error:
+        # `offer` returns the end of the message, which lists the patterns that fit the files.
+        raise BadDataError(f"{error}{offer(image_files, 'images')}") from None
 
-    # `assign_roles` calls `guess` itself, so that it can add the patterns that would fit to any
-    # `LayoutError`. It returns only the roles, so `guess` reports its second result in `is_plain`:
-    # whether the layout is CLASS/FILE, without clients.
-    is_plain = False
-
-    def guess() -> Assignment:
-        nonlocal is_plain
-        guessed, is_simple_layout = guess_samples(image_files, files, client, natural)
-        is_plain = is_simple_layout and CLIENT not in guessed.pattern
-        return _check_class_folders(guessed, files, images) if is_plain else guessed
-
-    roles = assign_roles(image_files, "images", None, guess)
+    # `assign_roles` reviews the guess. It adds a warning, or raises an error, if the guess is
+    # doubtful, for example because some classes are named like splits.
+    roles = assign_roles(image_files, kind="images", layout=None, guess=lambda: guess)
+    # `read_samples` calls `_read_split` with the entries of each split, and adds their clients.
     train, test = read_samples(roles, _read_split)
-    if is_plain and not test:
+    if has_only_class_folders and not test:
         return _find_test_set(train, images, tables)
     return train, test
 
@@ -163,14 +162,19 @@ def _find_test_set(
     train: RawSplit, images: Sequence[File], tables: Sequence[File]
 ) -> tuple[RawSplit, RawSplit | None]:
     """Return `train`, and the images outside it as a test set if a table has their labels."""
+    # `train.files` has the paths of the files that were read, or whose omission a note explains.
     unused = [file for file in images if file.path not in train.files]
     if not unused:
         return train, None
-    with suppress(BadDataError):
+    with suppress(BadDataError):  # The error means that no table labels the unused images.
+        # The unused images are read as a dataset of their own, whose first split is the test set.
         test, _ = _from_label_tables(unused, tables, label="")
-        # Early releases ignored these images, unless they were in a test folder's subfolder.
-        _, test_folder_images = split_files(images)
-        return replace(train, corrected=test_folder_images is None), test
+        # Early releases read these images only if they were in a subfolder of the test folder, such
+        # as test/images/, which is where `split_files` looks. In any other case, `corrected` gives
+        # the dataset a new hash, so that the runs of those releases are not reused.
+        _, images_in_test_subfolders = split_files(images)
+        was_read_differently = images_in_test_subfolders is None
+        return replace(train, corrected=was_read_differently), test
     note = f"{len(unused):,} images outside {TRAINS[0]}/ have no label and are ignored"
     return replace(train.with_notes(note), files=paths_of(images)), None
 
@@ -179,29 +183,38 @@ def _from_tables(
     image_files: Sequence[File], tables: Sequence[File], label: str, client: str
 ) -> tuple[RawSplit, RawSplit | None] | None:
     """Read images whose labels are in tables, or return None if their folders are the classes."""
-    if sites := _from_site_tables(image_files, tables, label, client):
-        return sites
+    # The first possibility is that each top-level folder is a client with its own tables.
+    if splits := _from_site_tables(image_files, tables, label, client):
+        return splits
     images = strip_enclosing_folders(image_files)
     training_images, _ = split_files(images)  # Their names lose a leading train/.
-    # An image that is in no folder contributes "".
-    top_folders = {
-        file.name.rpartition("/")[0].partition("/")[0].lower() for file in training_images
-    }
-    if not images or top_folders == {CLIENTS_FOLDER.strip("/")}:  # clients/CLIENT/CLASS/FILE
+    top_folders = {_top_folder(file).lower() for file in training_images}
+    has_client_folders = top_folders == {CLIENTS_FOLDER.strip("/")}  # clients/CLIENT/CLASS/FILE
+    if not images or has_client_folders:
         return None
+
+    # The tables are used if the user names one of their columns, or if there are no class folders.
     names_client_column = client not in ("", NO_CLIENTS, *LEVELS)
     class_folders = top_folders - GENERIC_FOLDERS - {""}
     if label or names_client_column or len(class_folders) < 2:
         return _from_label_tables(images, tables, label, client)
 
-    # Beside class folders, a table counts only if it labels most images, and does so differently.
+    # There are both class folders and tables. The tables are used only if they label most of the
+    # images and disagree with the folders.
     with suppress(BadDataError):
         train, test = _from_label_tables(images, tables, label, client)
         labelled_count = len(train.labels) + (len(test.labels) if test else 0)
         if 2 * labelled_count > len(images) and _contradicts_folders(train):
             note = f"the classes come from column {train.label}, not from the folder names"
+            # Early releases read such data differently, so `corrected` gives it a new hash.
             return replace(train.with_notes(note), corrected=True), test
     return None
+
+
+def _top_folder(file: File) -> str:
+    """Return the first folder in a file's name, or "" if the file is in no folder."""
+    folder, slash, _ = file.name.partition("/")
+    return folder if slash else ""
 
 
 def _from_layout(
@@ -212,21 +225,37 @@ def _from_layout(
     layout: Layout,
 ) -> tuple[RawSplit, RawSplit | None]:
     """Read the images that match a pattern. Without a {label}, tables give their labels."""
-    # Given a layout, `assign_roles` never calls the function that guesses.
-    roles = assign_roles(images, "images", layout, lambda: Assignment([]))
+    # Given a layout, `assign_roles` matches the paths against it and never calls `guess`.
+    roles = assign_roles(images, kind="images", layout=layout, guess=lambda: Assignment([]))
     if not layout.has(LABEL):
         return _label_by_tables(roles, images, tables, label, layout)
-    inside = strip_enclosing_folders(images)
-    # Unless the pattern names the splits, files such as clipart_train.txt may list their images.
-    split_by_name, list_files = listed_splits(inside, () if layout.has(SPLIT) else files)
-    if split_by_name:
-        split_by_path = {
-            file.path: split_by_name[file.name] for file in inside if file.name in split_by_name
-        }
-        listed = (entry for entry in roles.entries if entry.file.path in split_by_path)
-        entries = [entry._replace(split=split_by_path[entry.file.path]) for entry in listed]
-        roles = replace(roles, entries=entries, lists=list_files)
+    if not layout.has(SPLIT):
+        roles = _with_listed_splits(roles, images, files)
     return read_samples(roles, _read_split)
+
+
+def _with_listed_splits(
+    roles: Assignment, images: Sequence[File], files: Sequence[File]
+) -> Assignment:
+    """Take the splits from text files such as clipart_train.txt, which list their images.
+
+    Images that are not listed are dropped. Without such lists, `roles` is returned unchanged.
+    """
+    stripped_images = strip_enclosing_folders(images)
+    # `listed_splits` returns the split of each listed image by name, and the paths of the lists.
+    split_by_name, list_paths = listed_splits(stripped_images, files)
+    if not split_by_name:
+        return roles
+    # The entries still have their unstripped names, so they are matched by path.
+    split_by_path = {
+        file.path: split_by_name[file.name]
+        for file in stripped_images
+        if file.name in split_by_name
+    }
+    listed = (entry for entry in roles.entries if entry.file.path in split_by_path)
+    entries = [entry._replace(split=split_by_path[entry.file.path]) for entry in listed]
+    # The files in `lists` count as read, so that they are not reported as ignored.
+    return replace(roles, entries=entries, lists=list_paths)
 
 
 def _label_by_tables(
@@ -245,6 +274,7 @@ def _label_by_tables(
         except BadDataError as error:
             notes.append(_ignored_table_note(table.name, error))
             continue
+        # A table's name gives its split, such as "val" for val_labels.csv. The default is "train".
         split_name = split_from_name(os.path.basename(table.name)) or TRAINS[0]
         # `items.get(n)` is the path of the image in row n.
         table_labels = {rows.items.get(n): value for n, value in enumerate(rows.labels)}
@@ -264,6 +294,7 @@ def _label_by_tables(
         )
 
     def read_split(members: Sequence[Entry]) -> tuple[RawSplit, Sequence[int]]:
+        """Read a split as `_read_split` does, but with the labels from the tables."""
         split, entry_indices = _read_split(members)
         labels = np.array([label_by_path[entry.file.path] for entry in members], object)
         return replace(split, labels=labels, label=label_column), entry_indices
@@ -274,7 +305,11 @@ def _label_by_tables(
 
 
 def _images_for_table(table: File, entries: Sequence[Entry]) -> list[File]:
-    """Return the images below a table's folder, named relative to it, or all if there are none."""
+    """Return the images that a table may refer to.
+
+    These are the images below the table's folder: for north/labels.csv, north/img/1.png is returned
+    with the name img/1.png. If that folder has no images, all images are returned.
+    """
     folder = table.name.removesuffix(os.path.basename(table.name))
     below = [
         entry.file._replace(name=entry.file.name.removeprefix(folder))
@@ -310,7 +345,7 @@ def _no_classes(files: Sequence[File], images: Sequence[File]) -> BadDataError:
 def _check_class_folders(
     guess: Assignment, files: Sequence[File], images: Sequence[File]
 ) -> Assignment:
-    """Check a guess of the form CLASS/FILE. Return it without a test set that has no classes.
+    """Check a guess of the form CLASS/FILE and return it. A test set without classes is dropped.
 
     Raises:
         BadDataError: a class folder is empty, or an image is outside the class folders.
@@ -321,13 +356,13 @@ def _check_class_folders(
     # A training entry's name is CLASS/FILE, so the rest of its path is the parent of the classes.
     root = train[0].file.path.removesuffix(train[0].file.name)
     used_folders = {entry.label for entry in train}
-    with os.scandir(root) as entries:
-        names = [
-            entry.name
-            for entry in entries
-            if entry.is_dir() and not entry.name.startswith((".", "__"))
-        ]
-    if empty_folders := sorted(set(names) - used_folders):
+    with os.scandir(root) as children:
+        all_folders = {
+            child.name
+            for child in children
+            if child.is_dir() and not child.name.startswith((".", "__"))
+        }
+    if empty_folders := sorted(all_folders - used_folders):
         raise LayoutError(
             f"class folder {join_first(empty_folders)} has no images; add images to it or remove "
             "the folder"
@@ -337,7 +372,7 @@ def _check_class_folders(
             f"some images are in no class folder: {join_first(unlabelled)}; move each one into the "
             "folder of its class, or remove it"
         )
-    # A folder such as test/images/ is no class.
+    # Test images that are only in generic folders, such as test/images/, have no classes.
     test_folders = {entry.label.lower() for entry in test}
     if test and test_folders <= GENERIC_FOLDERS:
         return replace(guess, entries=train)
@@ -345,9 +380,13 @@ def _check_class_folders(
 
 
 def _read_split(entries: Sequence[Entry]) -> tuple[RawSplit, Sequence[int]]:
-    """Return the entries' undecoded images with their classes, and each image's entry index."""
+    """Return the entries' undecoded images with their classes.
+
+    The second result tells `read_samples` the entry from which each sample came. Here, every entry
+    gives exactly one sample.
+    """
     paths = [entry.file.path for entry in entries]
-    images = EncodedImages(len(paths), paths.__getitem__, lambda n: entries[n].file.name)
+    images = EncodedImages(len(paths), get=paths.__getitem__, name=lambda n: entries[n].file.name)
     labels = np.array([entry.label for entry in entries])
     return RawSplit(images, labels, files=frozenset(paths)), range(len(paths))
 
@@ -355,9 +394,13 @@ def _read_split(entries: Sequence[Entry]) -> tuple[RawSplit, Sequence[int]]:
 def _from_site_tables(
     images: Sequence[File], tables: Sequence[File], label: str, client: str
 ) -> tuple[RawSplit, RawSplit | None] | None:
-    """Read folders that each have their own images and label tables as clients, or return None."""
-    inside = strip_enclosing_folders([*strip_enclosing_folders(images), *tables])
-    sites = _files_by_site(inside)
+    """Read a dataset with one site per client, or return None if it is not arranged in this way.
+
+    A site is a top-level folder with its own images and label tables, such as north/1.png and
+    north/labels.csv. The sites may also be inside clients/.
+    """
+    stripped_images = strip_enclosing_folders(images)
+    sites = _files_by_site([*stripped_images, *tables])
     has_generic_name = any(site.lower() in GENERIC_FOLDERS for site in sites)
     asks_for_other_clients = client not in ("", "1")  # The sites are the folders of level 1.
     if len(sites) < 2 or has_generic_name or asks_for_other_clients:
@@ -373,18 +416,23 @@ def _from_site_tables(
     if 2 * len(splits_by_site) < len(sites):
         return None  # Most folders have no usable table.
     site_labels = [set(train.labels.tolist()) for train, _ in splits_by_site.values()]
+    site_count = len(site_labels)
+    has_one_label_per_site = sum(len(labels) for labels in site_labels) == site_count
     all_labels = set().union(*site_labels)
-    if sum(len(labels) for labels in site_labels) == len(splits_by_site) == len(all_labels):
-        return None  # Each folder has a single label of its own, so it is a class.
+    if has_one_label_per_site and len(all_labels) == site_count:
+        return None  # Each folder has a label that no other has, so the folders are classes.
     if errors:
         raise BadDataError(errors[0])
+    # `join_clients` concatenates the sites' splits, and gives each sample its site as the client.
     train, test = join_clients(
         {site: training for site, (training, _) in splits_by_site.items()},
         {site: testing for site, (_, testing) in splits_by_site.items() if testing},
     )
 
-    # `describe` attaches the pattern of the paths and any warning, which the user then sees.
-    return _site_roles(images, inside).describe(train), test
+    # The roles record how the folder was read. `describe` returns the training set with their
+    # pattern of paths, their revision and any warning for the user attached.
+    roles = _site_roles(images, stripped_images)
+    return roles.describe(train), test
 
 
 def _files_by_site(files: Sequence[File]) -> dict[str, tuple[list[File], list[File]]]:
@@ -400,20 +448,26 @@ def _files_by_site(files: Sequence[File]) -> dict[str, tuple[list[File], list[Fi
     return {site: (images, tables) for site, (images, tables) in sites.items() if images}
 
 
-def _site_roles(images: Sequence[File], inside: Sequence[File]) -> Assignment:
+def _site_roles(images: Sequence[File], stripped_images: Sequence[File]) -> Assignment:
     """Return the roles in which each image's site is its client.
 
-    `inside` has the same images without their common outer folders, followed by the tables.
+    `stripped_images` has the same images, without their common outer folders in their names.
     """
     entries = []
-    for image, file in zip(images, inside, strict=False):  # `zip` omits the tables.
-        site, _, name = file.name.removeprefix(CLIENTS_FOLDER).partition("/")
-        prefix = literal(image.name.removesuffix(f"{site}/{name}"))
-        entries.append(Entry(file, TRAINS[0], site, "", f"{prefix}{CLIENT}/*"))
+    for image, stripped in zip(images, stripped_images, strict=True):
+        # For clients/north/1.png, the site is "north", the outer folders are "clients/", and the
+        # pattern is clients/{client}/*.
+        site, _, name = stripped.name.removeprefix(CLIENTS_FOLDER).partition("/")
+        outer_folders = image.name.removesuffix(f"{site}/{name}")
+        # `literal` replaces the characters that have a meaning in patterns with a wildcard.
+        pattern = f"{literal(outer_folders)}{CLIENT}/*"
+        entries.append(Entry(stripped, split=TRAINS[0], client=site, label="", pattern=pattern))
+    # Early releases did not read sites as clients, so `revision` gives the dataset a new hash.
+    # `level` records that the clients are the folders of level 1.
     guess = Assignment(entries, revision=LAYOUT_REVISION, level="1")
     # `assign_roles` reviews the guess, for example for sites that are named like splits. The kind
     # is "unlabelled" because the classes come from tables, not from the paths.
-    return assign_roles(images, "unlabelled", None, lambda: guess)
+    return assign_roles(images, kind="unlabelled", layout=None, guess=lambda: guess)
 
 
 def _from_label_tables(
@@ -436,9 +490,10 @@ def _from_label_tables(
                 raise BadDataError(f"{name}: {error}") from None
             notes.append(_ignored_table_note(name, error))
             continue
-        split = TRAINS[0]  # A single table is the training set, whatever its name.
-        if len(tables) > 1:
-            split = split_from_name(name) or split
+        # A single table is the training set, whatever its name. With several tables, their names
+        # give the splits, and a name that does not start with a split also means training.
+        named_split = split_from_name(name) if len(tables) > 1 else ""
+        split = named_split or TRAINS[0]
         if split in by_split:
             raise BadDataError(
                 "the image folder has several label tables for the same split "
@@ -446,6 +501,8 @@ def _from_label_tables(
                 "split"
             )
         by_split[split] = rows
+
+    # `choose_splits` prefers "test" to a validation split. Each result is "" if it does not apply.
     train_name, test_name, unused_note = choose_splits(by_split)
     if not train_name:
         raise BadDataError(
@@ -477,7 +534,8 @@ def _contradicts_folders(table: RawSplit) -> bool:
 def _index_by_name(images: Sequence[File]) -> dict[str, File | None]:
     """Build a lookup from the names that a label CSV may use to the image files.
 
-    The keys are paths and file names, with and without extension. Ambiguous keys map to None.
+    The image Cats/1.png gets the keys cats/1.png, cats/1, 1.png and 1. A key that fits several
+    images maps to None.
     """
     by_name: dict[str, File | None] = {}
     for file in images:
@@ -492,24 +550,30 @@ def _read_label_table(
     file: File, by_name: dict[str, File | None], label: str, client: str
 ) -> RawSplit:
     """Read a CSV file of image names, labels and optionally clients."""
-    cells, notes, _ = delimited.read_cells(file.path, label)
+    cells, notes, _ = delimited.read_cells(file.path, label)  # a PyArrow table of strings
+    # `client` is a folder level such as "1", unless the table has a column of that name.
     is_folder_level = client in LEVELS and client not in cells.column_names
-    # Only a training table must have the column that `data.client` names.
-    if not is_folder_level and split_from_name(os.path.basename(file.name)) not in TESTS:
+    # A training table must have the column that `client` names, but a test table may lack it.
+    is_test_table = split_from_name(os.path.basename(file.name)) in TESTS
+    if not is_folder_level and not is_test_table:
         check_client(cells.column_names, client)
+    # `client_column` is None if the table has no such column.
     label_column, client_column = find_label_and_client(cells.column_names, label, client)
 
     image_column, image_of_row = _find_image_column(cells, label_column, by_name)
-    if image_of_row.count(None) >= 0.5 * len(cells):
+    if image_of_row.count(None) >= 0.5 * len(cells):  # At least half of the rows have no image.
         raise BadDataError(
             "no column matches the names of the image files in the label table, whose columns are "
             f"{join_first(cells.column_names, 9)}; add a column with each image's file name"
         )
 
     has_image = np.array([image is not None for image in image_of_row])
-    if lacking := int((~has_image).sum()):
-        first = cells[image_column].to_pylist()[int(np.argmin(has_image))]
-        notes.append(f"{lacking:,} rows are ignored because their images are missing ({first})")
+    if missing_count := int((~has_image).sum()):
+        first_missing_row = int(np.argmin(has_image))
+        example = cells[image_column].to_pylist()[first_missing_row]
+        notes.append(
+            f"{missing_count:,} rows are ignored because their images are missing ({example})"
+        )
     # The nameless column "" holds row numbers, and needs no note.
     used_columns = "", image_column, label_column, client_column or ""
     if note := ignored_note(f"columns of {file.name}", cells.column_names, used_columns):
@@ -520,14 +584,18 @@ def _read_label_table(
     client_source = ""  # the column or folder level that gives the IDs
     revision = 0
     if client_column:
+        # `revision` is 1 if earlier releases misread these IDs, which gives the dataset a new hash.
         parsed_ids, revision = parsing.parse_clients(cells[client_column])
         client_ids = np.array(parsed_ids.to_pylist(), object)[has_image]
         client_source = client_column
     if is_folder_level:
+        # Each image's folder at that level is its client, even if the table has a client column.
         client_ids = folder_clients(images, int(client))
         client_source = client
     return RawSplit(
-        items=EncodedImages(len(images), lambda n: images[n].path, lambda n: images[n].name),
+        items=EncodedImages(
+            len(images), get=lambda n: images[n].path, name=lambda n: images[n].name
+        ),
         labels=np.array(parsing.parse_labels(cells[label_column]).to_pylist(), object)[has_image],
         clients=client_ids,
         note="; ".join(notes),

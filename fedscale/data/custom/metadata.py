@@ -2,8 +2,7 @@
 
 `UserData` holds the training and test samples together, and `UserData.dataset` turns them into the
 `Dataset` of two `Split`s that a run uses. Those classes can join several source datasets, called
-domains. Custom data is a single domain, which explains the one-element tuples and the domain
-indices of 0 below. Natural clients are those that the data itself identifies, such as hospitals.
+domains, but custom data is always a single domain.
 """
 
 from __future__ import annotations
@@ -36,7 +35,8 @@ class ReadOptions(NamedTuple):
         text: name of the text column; empty to detect it.
         amounts: whether integer labels are regression targets rather than classes.
         masks: whether folders named images/ and masks/ hold segmentation pairs rather than classes.
-        mask_classes, mask_ignore: the stated meaning of the values in masks.
+        mask_classes: the pixel values of each class in the masks, such as "255+128+0".
+        mask_ignore: the values of the mask pixels that have no label.
         client: the column or folder level of the client IDs; empty to detect it.
         layout: the pattern of a folder's paths; empty to detect it.
     """
@@ -68,6 +68,7 @@ class DatasetMetadata:
         classes: the class names.
         train, test: the number of samples in each split.
         clients: the number of natural clients with training samples; 0 if there are no client IDs.
+            Natural clients are those that the data itself identifies, such as hospitals.
         shape: the shape of one sample.
         dtype: uint8 (images), float32 (features), int64 (tokens) or text.
         notes: all messages for the user about how the dataset was read.
@@ -79,13 +80,14 @@ class DatasetMetadata:
             (multi-label) or "masks" (segmentation).
         warnings: the notes that may affect results; they are stored with each run.
         preprocessing: JSON from which `Preprocessor` encodes new samples in the same way.
-        unclear: if it is uncertain that the folders are clients, the error to raise unless a run
-            asks for natural clients.
+        unclear: an error message that says that the subfolders may be either clients or classes,
+            or "" if there is no such doubt. It is raised for runs that do not use natural clients.
         layout: the value of `data.layout`, the pattern of paths, by which a folder was read.
         client_layouts: other values of `data.layout` that fit the files and name clients.
-        two_readings: whether the outer folders are clients if a run asks for natural clients, and
-            classes otherwise.
-        earlier_sha256: the hash in earlier releases, if they also hashed files that are not read.
+        two_readings: whether the meaning of paths A/B/FILE depends on the run: A is the client if
+            the run asks for natural clients, and the class otherwise.
+        earlier_sha256: the hash that earlier releases computed, which also covered the files that
+            are not read; "" if there is no such other hash.
     """
 
     sha256: str
@@ -163,7 +165,8 @@ class UserData:
         testing: (N,) mask of the test samples.
         targets: regression or multi-label targets; None for classification.
         revision: the number of the latest reader bug fix that affects this data, or 0 if none does.
-        client_names: the ID in the user's data of each client index.
+            It enters the dataset's hash, so that runs on misread data are not reused.
+        client_names: for each client index, the name that the client has in the user's data.
     """
 
     metadata: DatasetMetadata
@@ -176,23 +179,50 @@ class UserData:
     client_names: Any = ()
 
     def _combined(self) -> Split:
-        """Return the training and test samples as one split, from which `at` can select rows."""
+        """Return the training and test samples as one split."""
         items: Any = self.items
-        domains = np.zeros(len(self.labels), np.int64)
-        return Split((items,), self.labels, domains, self.clients, targets=self.targets)
+        # `Split.images` has one array per domain, and holds samples of any type. All samples belong
+        # to domain 0.
+        return Split(
+            images=(items,),
+            labels=self.labels,
+            domains=np.zeros(len(self.labels), np.int64),
+            clients=self.clients,
+            targets=self.targets,
+        )
 
     def _split(self, train: bool) -> Split:
         """Return the training or the test split without copying its samples."""
         items: Any = self.items
         if not isinstance(items, Concatenation):
             is_test_split = not train
+            # `at` selects rows by storing their indices, and leaves the samples in place.
             return self._combined().at(np.flatnonzero(self.testing == is_test_split))
+
+        # Each split already has its own array of samples. The labels, clients and targets still
+        # cover both splits, with the training rows first.
         samples = items.train if train else items.test
-        rows = slice(len(items.train)) if train else slice(len(items.train), None)
-        clients = None if self.clients is None else self.clients[rows]
-        targets = None if self.targets is None else self.targets[rows]
-        domains = np.zeros(len(samples), np.int64)
-        return Split((samples,), self.labels[rows], domains, clients, targets=targets)
+        train_count = len(items.train)
+        rows = slice(train_count) if train else slice(train_count, None)
+        return Split(
+            images=(samples,),
+            labels=self.labels[rows],
+            domains=np.zeros(len(samples), np.int64),
+            clients=None if self.clients is None else self.clients[rows],
+            targets=None if self.targets is None else self.targets[rows],
+        )
+
+    def _select_from_both_splits(self, is_selected: np.ndarray) -> Split:
+        """Return the training and test samples in the (N,) mask `is_selected` as one split."""
+        selected = self._combined().at(np.flatnonzero(is_selected))
+        items: Any = self.items
+        if not isinstance(items, Concatenation):
+            return selected
+        # The samples are stored in two arrays, so the selected ones are copied into a single one.
+        train_mask, test_mask = np.split(is_selected, [len(items.train)])
+        copied = np.concatenate([items.train[train_mask], items.test[test_mask]])
+        # The copy has only the selected samples, so the indices that `at` put in `rows` are reset.
+        return replace(selected, images=(copied,), rows=None)
 
     def _hold_out(self, names: Sequence[str]) -> tuple[Split, Split, np.ndarray]:
         """Hold out the clients `names`, and return (training set, test set, remaining names).
@@ -200,23 +230,20 @@ class UserData:
         The test set consists of all samples of the held-out clients.
         """
         assert self.clients is not None
-        index = NameIndex(self.client_names)
-        held_out_ids = sorted(index.number(name) for name in names)
-        is_held_out = np.isin(self.clients, held_out_ids)
-        # To leave no gaps, each index drops by the number of held-out clients before it.
-        renumbered = self.clients - np.searchsorted(held_out_ids, self.clients)
-        data = replace(self, clients=np.where(is_held_out, -1, renumbered))
-        is_training = ~self.testing
-        remaining_rows = np.flatnonzero(~is_held_out[is_training])  # within the training split
-        train = data._split(train=True).at(remaining_rows)
+        name_index = NameIndex(self.client_names)  # Its `number` returns a name's client index.
+        held_out_ids = sorted(name_index.number(name) for name in names)
+        is_held_out = np.isin(self.clients, held_out_ids)  # one value per sample
 
-        test = data._combined().at(np.flatnonzero(is_held_out))
-        items: Any = self.items
-        if isinstance(items, Concatenation):  # The rows come from two arrays, so they are copied.
-            in_train, in_test = np.split(is_held_out, [len(items.train)])
-            copied = np.concatenate([items.train[in_train], items.test[in_test]])
-            # `images` holds samples of any type, and `rows=None` means that they are in order.
-            test = replace(test, images=(copied,), rows=None)
+        # To leave no gaps, each client index drops by the number of held-out clients before it.
+        # If client 1 is held out, the indices 0, 1, 2, 3 become 0, −1, 1, 2.
+        held_out_before = np.searchsorted(held_out_ids, self.clients)
+        new_clients = np.where(is_held_out, -1, self.clients - held_out_before)
+        renumbered = replace(self, clients=new_clients)
+
+        is_training = ~self.testing
+        is_kept = ~is_held_out[is_training]  # one value per row of the training split
+        train = renumbered._split(train=True).at(np.flatnonzero(is_kept))
+        test = renumbered._select_from_both_splits(is_held_out)
         return train, test, np.delete(self.client_names, held_out_ids)
 
     def dataset(
@@ -234,26 +261,30 @@ class UserData:
             test = self._split(train=False)
             client_names = self.client_names
         domain = replace(self.metadata.domain(name), train_size=len(train), test_size=len(test))
-        splits = []
-        for split, requested in ((train, train_size), (test, test_size)):
-            # `size` rounds the request down to a multiple of the number of classes.
-            size = domain.size(train=split is train, asked=requested)
-            splits.append(
-                split.at(balanced_subset(split.labels, size)) if size < len(split) else split
-            )
+        # `domain.size` returns the number of samples to keep. It rounds a requested size down to a
+        # multiple of the number of classes.
+        train_subset = _limit_size(train, domain.size(train=True, asked=train_size))
+        test_subset = _limit_size(test, domain.size(train=False, asked=test_size))
         class_names = self.metadata.classes
-        black_white = self.metadata.black_white
         return Dataset(
-            domain.name,
-            (domain.name,),
-            (len(class_names),),
-            *splits,
+            name=domain.name,
+            domains=(domain.name,),
+            classes=(len(class_names),),  # the number of classes of each domain
+            train=train_subset,
+            test=test_subset,
             named=class_names,
-            black_white=black_white,
+            black_white=self.metadata.black_white,
             preprocessing=self.metadata.preprocessing,
             client_names=client_names,
             layout=self.metadata.layout,
         )
+
+
+def _limit_size(split: Split, size: int) -> Split:
+    """Return a class-balanced subset of `size` samples, or the whole split if it is no larger."""
+    if size < len(split):
+        return split.at(balanced_subset(split.labels, size))
+    return split
 
 
 def short_name(name: str) -> str:
