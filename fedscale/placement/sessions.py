@@ -55,7 +55,8 @@ def reachable(address: str) -> bool:
     try:
         with socket.create_connection((host.strip("[]"), int(port)), timeout=2) as connection:
             if os.environ.get("RAY_USE_TLS") == "1":
-                return True
+                return True  # An encrypted server would not answer the plain-text probe below.
+            # An HTTP/2 client opens with this fixed preface, followed by a SETTINGS frame.
             connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + settings)
             reply = b""
             while len(reply) < 4 and (more := connection.recv(len(settings))):
@@ -71,11 +72,12 @@ def running_cluster() -> str:
     address = os.environ.get("RAY_ADDRESS", "")
     if address in ("", "auto"):
         root = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"
-        try:
+        try:  # `ray start` writes the address of its cluster to this file.
             address = (Path(root) / "ray" / "ray_current_cluster").read_text().strip()
         except (OSError, ValueError):  # no cluster, or another user's
             return ""
-    return "" if _diagnose(address) else address
+    problem = _diagnose(address)
+    return "" if problem else address
 
 
 def resolve(address: str) -> str:
@@ -86,18 +88,25 @@ def resolve(address: str) -> str:
     Raises:
         ConfigError: The address is malformed, or this machine cannot join the cluster.
     """
-    key = "address"
-    requested = address
-    if address == "auto":
-        key = "RAY_ADDRESS"
-        requested = os.environ.get("RAY_ADDRESS") or "auto"
-    if requested == "auto":
-        return running_cluster() or "local"
+    if address != "auto":
+        return _checked_address(address, key="address")
+    from_environment = os.environ.get("RAY_ADDRESS") or "auto"
+    if from_environment != "auto":
+        return _checked_address(from_environment, key="RAY_ADDRESS")
+    return running_cluster() or "local"
+
+
+def _checked_address(requested: str, key: str) -> str:
+    """Return `requested` if it is "local" or a usable cluster, and raise ConfigError otherwise.
+
+    `key` is the option or environment variable that gave the address, which the error names.
+    """
     if requested == "local":
         return requested
     host, colon, port = requested.rpartition(":")
-    number = int(port) if re.fullmatch("[0-9]{1,5}", port) else 0
-    if not (colon and host and "/" not in host and 0 < number < 65536):
+    has_valid_host = bool(colon and host) and "/" not in host
+    has_valid_port = bool(re.fullmatch("[0-9]{1,5}", port)) and 0 < int(port) < 65536
+    if not (has_valid_host and has_valid_port):
         raise ConfigError(
             f"{key}={requested}: this is not a Ray address; use auto, local or host:port"
         )
@@ -133,6 +142,7 @@ def _diagnose(address: str) -> str:
         return f"no cluster answers there; {remedy}"
     import_ray()
     logging.getLogger("ray").setLevel(logging.ERROR)
+    # A server answers, so Ray itself is asked next. The result is again a reason or "".
     return ray_internals.diagnose_cluster(address, remedy)
 
 
@@ -149,6 +159,7 @@ def unused_cluster_hint(address: str) -> str:
 
     Return "" unless `address` is "local" and `ray up` has been run on this machine.
     """
+    # `ray up` leaves files named ray-config-* in the temporary directory.
     if address != "local" or not list(Path(tempfile.gettempdir()).glob("ray-config-*")):
         return ""
     command = head_node_command()
@@ -183,14 +194,18 @@ def session(address: str) -> Iterator[None]:
     if shlex.quote(sys.executable) != sys.executable:
         # Ray puts the interpreter path into a shell command unquoted, then retries forever.
         options["runtime_env"] = {"py_executable": shlex.quote(sys.executable)}
-    # Ray replaces the breakpoint hook with one that fails once its session has ended.
-    hook = local.environment_variable("PYTHONBREAKPOINT", os.environ.get("PYTHONBREAKPOINT", ""))
-    with hook, local.session(**options) if address == "local" else _connect(address, options):
-        yield
+    # Ray sets PYTHONBREAKPOINT to its own debugger, which fails once the session has ended. The
+    # context below keeps the variable's current value, and restores it on exit.
+    breakpoint_hook = os.environ.get("PYTHONBREAKPOINT", "")
+    with local.environment_variable("PYTHONBREAKPOINT", breakpoint_hook):
+        connection = local.session(**options) if address == "local" else _connect(address, options)
+        with connection:
+            yield
 
 
 @contextmanager
 def _connect(address: str, options: dict[str, Any]) -> Iterator[None]:
+    """Connect to an existing cluster for the duration of a `with` block."""
     import ray
 
     try:
@@ -211,15 +226,19 @@ def preflight(config: RunConfig, address: str) -> float:
     """Check, before Ray starts, that this machine has enough CPUs and GPUs for a run.
 
     Returns:
-        The number of GPUs to use if the run trains in this process, without Ray workers.
+        The number of GPUs to use if the run trains in this process, without Ray workers. For a run
+        with workers, the GPUs are assigned later, once Ray has started.
 
     Raises:
         ConfigError: The run does not fit.
     """
-    # A cluster's resources are checked after connecting to it.
     if address != "local" and config.uses_ray:
-        return 0.0
-    cpus = cpu_count() if config.uses_ray else float("inf")
+        return 0.0  # A cluster's resources are checked after connecting to it.
+    trains_in_this_process = not config.uses_ray
+    # Only Ray workers reserve CPUs, so a run without them fits on any number.
+    cpus = float("inf") if trains_in_this_process else cpu_count()
     # `gpu_share` is the requested number of GPUs per worker, or -1 for "auto".
-    gpus = local_gpus() if gpu_share(config.gpus_per_worker) > 0 or not config.uses_ray else 0
-    return check_fit(config, [Machine(cpus, gpus)])
+    requests_gpus = gpu_share(config.gpus_per_worker) > 0
+    # Workers that request no GPUs, or "auto", fit with any number, so the GPUs are not counted.
+    gpus = local_gpus() if requests_gpus or trains_in_this_process else 0
+    return check_fit(config, [Machine(cpus, gpus)])  # This returns the GPUs per worker.

@@ -19,9 +19,10 @@ if TYPE_CHECKING:
 WALL_CLOCK = ["train_seconds", "merge_seconds", "measure_seconds"]
 """The columns with measured times, which differ even between identical runs."""
 TRAINING_SETTINGS = ("algorithm.", "local.", "optimizer.")
-"""Prefixes of the settings that are judged by the built-in result columns alone.
+"""Prefixes of the settings whose effect is looked for only in the built-in result columns.
 
-A method may log such a setting as a metric, which would differ even if the training did not.
+A method may log the value of such a setting in a column of its own. That column would differ
+between runs even if their training was identical.
 """
 _LISTED_VALUES = 4
 """A warning names at most this many values, so that it stays short."""
@@ -33,7 +34,8 @@ def warnings(folder: str, run_ids: Collection[str]) -> list[str]:
         runs = reading.load(folder, "runs")
         runs = runs[runs["run_id"].isin(run_ids) & (runs["status"] == "completed")]
         if not runs.duplicated(["method", "seed"]).any():
-            return []  # No setting varies within a method, so the rounds need not be read.
+            # No two runs share their method and seed, so there is nothing to compare.
+            return []
         rounds = reading.load(folder, "rounds")
     except files.StoreError:  # The sweep's summary reports unreadable results.
         return []
@@ -43,35 +45,50 @@ def warnings(folder: str, run_ids: Collection[str]) -> list[str]:
 def find(runs: pd.DataFrame, rounds: pd.DataFrame) -> Iterator[str]:
     """Yield the warnings for the completed `runs`, given their `rounds`.
 
-    A setting has no effect if runs that differ in it agree in every round, unless changing it alone
-    changes the results elsewhere in the sweep.
+    A setting is reported for a method if both of these hold:
+
+    - Two runs with the same seed but different values of the setting agree in every round.
+    - No two runs that differ only in this setting have different results.
     """
     if rounds.empty:
         return
-    numbers = rounds.drop(columns=[*runs, *WALL_CLOCK], errors="ignore").select_dtypes("number")
-    built_in_columns = [
-        column
-        for column in numbers.columns
-        if column in schemas.SCHEMAS["rounds"].names or column.endswith("_mean")
-    ]
+    # The results are the numeric columns of `rounds`, except for the measured times and for the
+    # columns that repeat those of `runs`, such as the settings.
+    excluded = [*runs.columns, *WALL_CLOCK]
+    numbers = rounds.drop(columns=excluded, errors="ignore").select_dtypes("number")
     run_ids = rounds["run_id"].astype(str)
     full_digests = _digests(numbers, run_ids)
+    built_in_columns = [column for column in numbers.columns if _is_built_in(column)]
     built_in_digests = _digests(numbers[built_in_columns], run_ids)
 
-    runs = runs.set_index(runs["run_id"].astype(str))
-    runs = runs[runs.index.isin(full_digests.index)]
-    for method, method_runs in runs.groupby("method", observed=True):
-        settings = method_runs[[column for column in method_runs.columns if "." in column]]
-        varied = settings.loc[:, settings.nunique(dropna=False) > 1]
+    # Like the digests, the runs are now indexed by run ID. Runs without rounds are left out.
+    runs_by_id = runs.set_index(runs["run_id"].astype(str))
+    runs_with_rounds = runs_by_id[runs_by_id.index.isin(full_digests.index)]
+    for method, method_runs in runs_with_rounds.groupby("method", observed=True):
+        varied = _varied_settings(method_runs)
         for key in varied.columns:
             digests = built_in_digests if key.startswith(TRAINING_SETTINGS) else full_digests
-            results = digests.loc[method_runs.index]
-            if values := _tied_values(key, varied, method_runs["seed"], results):
+            method_digests = digests.loc[method_runs.index]
+            seeds = method_runs["seed"]
+            if _has_effect(key, varied, seeds, method_digests):
+                continue
+            if values := _tied_values(varied[key], seeds, method_digests):
                 yield (
                     f"warning: {method}: {key} had no effect, because {_list_values(values)} gave "
                     "identical results in every round; check that the method uses this setting, "
                     "or try other values"
                 )
+
+
+def _is_built_in(column: str) -> bool:
+    """Return whether a column is in the fixed schema of `rounds`, or is a score such as f1_mean."""
+    return column in schemas.SCHEMAS["rounds"].names or column.endswith("_mean")
+
+
+def _varied_settings(runs: pd.DataFrame) -> pd.DataFrame:
+    """Return the columns of the settings that have more than one value among `runs`."""
+    settings = runs[[column for column in runs.columns if "." in column]]
+    return settings.loc[:, settings.nunique(dropna=False) > 1]
 
 
 def _list_values(values: list[Any]) -> str:
@@ -85,21 +102,29 @@ def _list_values(values: list[Any]) -> str:
 
 
 def _digests(numbers: pd.DataFrame, run_ids: pd.Series) -> pd.Series:
-    """Return one hash of its rows for each run."""
+    """Return a digest of each run's results, by run ID: the sum of the hashes of its rows."""
     from pandas.util import hash_pandas_object
 
     return hash_pandas_object(numbers, index=False).groupby(run_ids).sum()
 
 
-def _tied_values(
-    key: str, settings: pd.DataFrame, seeds: pd.Series, results: pd.Series
-) -> list[Any]:
-    """Return the values of `key` that gave identical results, or none if it ever had an effect."""
-    others = [seeds, *(settings[name] for name in settings if name != key)]
-    distinct_results = results.groupby(others, dropna=False, observed=True).nunique()
-    if (distinct_results > 1).any():  # Changing only `key` has changed the results.
-        return []
-    values = settings[key]
-    # A value is tied if another value gave the same results with the same seed.
-    is_tied = values.groupby([seeds, results], observed=True).transform("nunique") > 1
-    return sorted(values[is_tied].dropna().unique().tolist())
+def _has_effect(key: str, settings: pd.DataFrame, seeds: pd.Series, digests: pd.Series) -> bool:
+    """Return whether some runs that differ only in the setting `key` have different results.
+
+    `settings`, `seeds` and `digests` each have one row per run.
+    """
+    # The runs of one group have the same seed and agree in all other settings.
+    held_fixed = [seeds, *(settings[name] for name in settings.columns if name != key)]
+    digests_per_group = digests.groupby(held_fixed, dropna=False, observed=True).nunique()
+    return bool((digests_per_group > 1).any())
+
+
+def _tied_values(values: pd.Series, seeds: pd.Series, digests: pd.Series) -> list[Any]:
+    """Return the values of a setting that gave the same results as another of its values.
+
+    Each argument has one row per run, and only runs with the same seed are compared. If the values
+    1, 2 and 3 gave the digests A, A and B, the result is [1, 2].
+    """
+    # For each run, count the distinct values among the runs that have its seed and its digest.
+    value_counts = values.groupby([seeds, digests], observed=True).transform("nunique")
+    return sorted(values[value_counts > 1].dropna().unique().tolist())

@@ -1,12 +1,11 @@
 """The values that a sweep tries for each setting: lists for grids, ranges for searches.
 
-A key such as `merge.epsilon` names a slot ("merge") and a setting of the component (`Part`) in it.
-`BASES` maps the slots to their base classes, and `OPTIONAL_SLOTS` can be empty. A selector, such as
-`merge.name`, chooses the component. A point maps the searched keys to one trial's values.
+An `Axis` holds the values of one setting. A `Space` holds the axes of a hyperparameter search, and
+turns the values that were sampled for one trial into the configuration of a run.
 
-An `Axis` holds the values of one key. A `Space` combines the axes of a search with the base
-configurations, and turns a point into a run with `run.replace(changes)`, which returns a validated
-copy of a configuration or raises ConfigError.
+A run consists of components (`Part`), each of which fills a slot. For example, the aggregation rule
+fills the slot `merge`. The key `merge.name` selects the component, and `merge.epsilon` is one of
+its settings. Which settings exist therefore depends on the components that a trial selects.
 """
 
 from __future__ import annotations
@@ -30,6 +29,7 @@ MAX_COUNTED_POINTS = 200
 """Searches with up to this many samples count their distinct points before they start."""
 
 
+# The first two decorators keep `grid` working as the old name of the argument and field `values`.
 @backward_compatible("calls.axis")
 @renamed_attributes(grid="values")
 @dataclass(frozen=True)
@@ -92,7 +92,7 @@ class Axis:
                 f"seed={self.text(search)}: the seed cannot be an axis of the grid; use --seeds "
                 "0,1,2 to repeat every configuration with several seeds"
             )
-        if key in LAYOUT_KEYS:
+        if key in LAYOUT_KEYS:  # Settings such as `workers` only say how a run is executed.
             raise ConfigError(
                 f"{key}={self.text(search)}: this setting does not affect results, so it cannot be "
                 "swept; give one value"
@@ -196,6 +196,7 @@ def label(value: Any) -> Any:
         return value.__name__
     if not isinstance(value, Part):
         return value
+    # `model_fields_set` has the names of the settings that were given explicitly.
     settings = ", ".join(
         f"{name}={getattr(value, name)}" for name in sorted(value.model_fields_set)
     )
@@ -207,6 +208,9 @@ class Space:
     """A hyperparameter search space in which a setting is sampled only for runs that use it.
 
     For example, `merge.epsilon` is sampled only if the trial's aggregation rule has that setting.
+
+    A point holds the values of one trial by key, such as {"method": "fedavg", "local.lr": 0.1}.
+    Its key "method" is not an axis: it chooses among `bases`, and is omitted if there is only one.
     """
 
     bases: Mapping[str, RunConfig]
@@ -222,20 +226,26 @@ class Space:
         self._check_keys_are_used()
         distributions = self.distributions()
         for method in self.bases:
-            # This point has every range at its lower bound, and every list at its first value.
-            lowest = {"method": method} if "method" in distributions else {}
-            for key in distributions:
-                if key != "method" and self.applies(lowest, key):
-                    lowest[key] = _first_value(self.axes[key])
+            lowest = self._lowest_point(method, distributions)
             self.run(lowest)  # raises an error if a lower bound is invalid
             self._check_upper_bounds(lowest)
+
+    def _lowest_point(self, method: str, distributions: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a method's point with each range at its lower bound and each list at its start."""
+        point: dict[str, Any] = {"method": method} if "method" in distributions else {}
+        # The keys are in sampling order, so the values so far decide whether the next one applies.
+        for key in distributions:
+            if key != "method" and self.applies(point, key):
+                point[key] = _first_value(self.axes[key])
+        return point
 
     def _check_keys_are_used(self) -> None:
         """Raise ConfigError if no run in the search has one of the searched settings."""
         for key, axis in self.axes.items():
-            if any(self._accepts(run, key) for run in self._candidate_runs(key)):
+            if any(self._accepts(run, key) for run in self._candidate_runs(_slot(key))):
                 continue
-            # A misspelt or inapplicable key raises a more specific error here.
+            # `replace` returns a validated copy of a configuration. It is called here because it
+            # raises a more specific ConfigError if the key is misspelt or does not apply.
             first_base = next(iter(self.bases.values()))
             first_base.replace({key: _first_value(axis)})
             raise ConfigError(
@@ -246,9 +256,8 @@ class Space:
     def _check_upper_bounds(self, lowest: Mapping[str, Any]) -> None:
         """Raise ConfigError if a search range extends beyond the valid values of its setting.
 
-        Settings can constrain each other, so each upper bound is tried twice: with the other
-        settings at their lower bounds (`lowest`), and at their upper bounds. One valid try
-        suffices.
+        Settings can constrain each other, so there are two ways to pass: all upper bounds are valid
+        together, or each is valid while the other settings keep their values from `lowest`.
         """
         highest = {}
         for key, axis in self.axes.items():
@@ -262,8 +271,11 @@ class Space:
         if are_valid_together:
             return
         for key in highest:
-            if self.error({**lowest, key: highest[key]}):
-                self.run({**lowest, key: self.axes[key].high})  # raises the error that explains why
+            is_valid_alone = self.error({**lowest, key: highest[key]}) == ""
+            if not is_valid_alone:
+                # `run` raises the ConfigError. It gets the bound as the user wrote it, so that the
+                # message quotes 2 instead of 1.9999999999999998.
+                self.run({**lowest, key: self.axes[key].high})
 
     def examples(self) -> list[RunConfig]:
         """Return sample run configurations for validating the search and estimating its cost.
@@ -271,11 +283,13 @@ class Space:
         They cover every method and every searched component. If `data.clients` is searched, they
         use its largest value.
         """
+        # `BASES` maps each slot to the base class of its components.
         runs = [run for slot in BASES for run in self._candidate_runs(slot)]
         if axis := self.axes.get("data.clients"):
             most = axis.high if axis.searched else max(axis.values, key=int)
             runs = [run.replace({"data.clients": most}) for run in runs]
-        return list({run.run_id: run for run in runs}.values())
+        distinct_runs = {run.run_id: run for run in runs}
+        return list(distinct_runs.values())
 
     def distributions(self) -> dict[str, Any]:
         """Return the Optuna distribution of each searched setting, in sampling order.
@@ -287,7 +301,8 @@ class Space:
         by_key: dict[str, Any] = {}
         if len(self.bases) > 1:
             by_key["method"] = distributions.CategoricalDistribution(list(self.bases))
-        for key in sorted(self.axes, key=lambda key: not _is_selector(key)):
+        selectors_first = sorted(self.axes, key=lambda name: not _is_selector(name))
+        for key in selectors_first:
             axis = self.axes[key]
             if not axis.searched:
                 by_key[key] = distributions.CategoricalDistribution(list(axis.choices))
@@ -312,10 +327,11 @@ class Space:
         from fedscale.sweep.suggestions import combinations
 
         if most > MAX_COUNTED_POINTS:
-            return most
-        # Each item pairs a point's discrete values with whether it has no continuous ones.
+            return most  # Counting is skipped, and the space is assumed to be large enough.
+        # `combinations` enumerates the values of the integer and categorical settings. It yields
+        # (point, is_complete), where a point is incomplete if it also needs a continuous setting.
         points = list(islice(combinations(self.distributions(), self.applies), most))
-        if all(is_discrete for _, is_discrete in points):
+        if all(is_complete for _, is_complete in points):
             return len(points)
         return most  # A continuous range has any number of values.
 
@@ -326,24 +342,28 @@ class Space:
         """
         if key == "method":
             return True
+        # Only the method and the components that were selected so far decide which settings exist.
         selectors = {name: value for name, value in point.items() if _is_selector(name)}
         run = self.run(selectors)
         is_component_chosen = any(_slot(name) == _slot(key) for name in selectors if name != key)
-        if is_component_chosen:  # If the point has switched the component off, it stays off.
+        if is_component_chosen:
+            # The point's choice for this slot is final, even if that choice is no component.
             return has_setting(run, key)
+        # Otherwise, sampling `key` may also add the component that it belongs to.
         return self._accepts(run, key)
 
     def _accepts(self, run: RunConfig, key: str) -> bool:
-        """Return whether the searched setting `key` can be applied to the configuration `run`.
+        """Return whether `run` has the searched setting `key`, or would have it once it is set.
 
-        A setting of a disabled optional component also counts, provided that assigning one of the
-        values in the search space would switch the component on.
+        The slots in `OPTIONAL_SLOTS` can be empty. Assigning a setting of such a slot may fill it
+        with a component, as `lora.alpha` does for the slot `lora`.
         """
         slot = _slot(key)
         axis = self.axes[key]
-        is_disabled = slot in OPTIONAL_SLOTS and getattr(run, slot) is None
-        if not is_disabled:
+        is_slot_empty = slot in OPTIONAL_SLOTS and getattr(run, slot) is None
+        if not is_slot_empty:
             return has_setting(run, key)
+        # One value that fills the slot is enough. Invalid values are skipped.
         values = (axis.low, axis.high) if axis.searched else axis.values
         for value in values:
             with suppress(ConfigError):
@@ -363,6 +383,7 @@ class Space:
         for key, value in point.items():
             if key != "method":
                 axis = self.axes[key]
+                # For a list of values, the point holds a label, which `choices` maps to its value.
                 changes[key] = value if axis.searched else axis.choices[value]
         if seed is not None:
             changes["seed"] = seed
@@ -376,13 +397,12 @@ class Space:
             return str(error)
         return ""
 
-    def _candidate_runs(self, key: str) -> Iterator[RunConfig]:
-        """Yield the run configurations in which to look for the setting `key`.
+    def _candidate_runs(self, slot: str) -> Iterator[RunConfig]:
+        """Yield a run configuration for each component that a trial can have in `slot`.
 
-        For `merge.epsilon`, these are each method's base configuration and one variant for each
-        aggregation rule (`merge`) in the search space.
+        For the slot `merge`, these are each method's base configuration and one variant of it for
+        each value of the axis `merge.name`.
         """
-        slot = _slot(key)
         for base in self.bases.values():
             yield base
             for name, axis in self.axes.items():
@@ -393,7 +413,8 @@ class Space:
 
     def _is_integer(self, key: str) -> bool:
         """Return whether the hyperparameter named `key` takes integer values."""
-        return any(type(setting_value(run, key)) is int for run in self._candidate_runs(key))
+        runs = self._candidate_runs(_slot(key))
+        return any(type(setting_value(run, key)) is int for run in runs)
 
 
 def _replace_if_used(run: RunConfig, changes: Mapping[str, Any]) -> RunConfig:
@@ -403,28 +424,30 @@ def _replace_if_used(run: RunConfig, changes: Mapping[str, Any]) -> RunConfig:
 
 
 def _slot(key: str) -> str:
-    """Return the component to which a setting belongs, such as "merge" for "merge.epsilon"."""
+    """Return the slot to which a setting belongs, such as "merge" for "merge.epsilon"."""
     return key.partition(".")[0]
 
 
 def _is_selector(key: str) -> bool:
     """Return whether the setting `key` chooses a method or component, as `optimizer.name` does."""
     slot, _, name = key.partition(".")
-    # `selector` is usually "name". A slot alone, such as "optimizer", also chooses the component.
+    # A base class's `selector` is the setting that chooses the component, and is usually "name".
+    # A slot alone, such as "optimizer", also chooses the component.
     return key == "method" or (slot in BASES and name in ("", BASES[slot].selector))
 
 
 def has_setting(run: RunConfig, key: str) -> bool:
     """Return whether the configuration `run` uses the setting or component named `key`."""
-    if key in BASES:
+    if key in BASES:  # The key is a slot alone.
         return getattr(run, key) is not None
     try:
         value = setting_value(run, key)
         if value is None:
             return False
-        # A run can store a setting that has no effect, but refuses to assign it.
+        # A run also holds values of settings that have no effect on it. `replace` refuses to assign
+        # those, so assigning the current value again tests whether the setting is used.
         run.replace({key: value})
-    except ConfigError:  # the run ignores this setting
+    except ConfigError:
         return False
     return True
 
@@ -436,10 +459,12 @@ def setting_value(run: RunConfig, key: str) -> Any:
     """
     slot, _, name = key.partition(".")
     part = getattr(run, slot, None)
-    custom_arguments = getattr(part, "loose", ())  # Only a custom function's component has any.
-    if name in custom_arguments:
+    # A component that wraps a custom function lists in `loose` the settings that it accepts through
+    # `**kwargs`. `flat` omits those that the user did not set, so they are read from the component.
+    keyword_settings = getattr(part, "loose", ())
+    if name in keyword_settings:
         return getattr(part, name)
-    return run.flat().get(key)  # `flat` returns all settings by key.
+    return run.flat().get(key)  # `flat` returns the run's settings by dotted key.
 
 
 def _first_value(axis: Axis) -> Any:

@@ -1,11 +1,10 @@
 """The hyperparameters that `--tune` searches for one method at one grid point.
 
-An `Axis` is the range of one setting if it is `searched`, and otherwise a list of choices. A point
-maps keys to one trial's values. A key such as `local.lr` starts with the slot of a component
-(`Part`), and `BASES` maps the slots to their base classes. `run.replace(changes, [])` ignores the
-settings that the run does not have.
+Each tuned setting, such as `local.lr`, has an `Axis`. This is a range from `low` to `high` if
+`axis.searched` is true, and otherwise a list of choices. A point maps the settings to the values of
+one trial.
 
-The default ranges come from the components (`_declared_axes`) or from a benchmark
+The default ranges come from the run's components (`_declared_axes`) or from a benchmark
 (`_benchmark_axes`). `_default_axes` drops the settings that the user has fixed, and
 `TuningSpace.around` adds the user's own ranges.
 """
@@ -26,7 +25,10 @@ from fedscale.sweep.axes import Axis, Space, has_setting, parse_axis, setting_va
 EDGE = 0.1
 """A continuous value within this fraction of either end of its range is at the edge."""
 _EXPERIMENT_SLOTS = ("data", "task", "metric")
-"""The components that define the problem, which tuning must not change."""
+"""The slots of the components that define the problem, which tuning must not change.
+
+A slot is the role of a component in a run, and is the part of a setting's key before the dot.
+"""
 _MOMENTUM = "optimizer.momentum"
 
 
@@ -54,14 +56,14 @@ class TuningSpace(Space):
             ConfigError: A range is malformed or contains an invalid value.
         """
         axes = _default_axes(base, overrides, benchmark)
-        # `offers` contains "lora" if the model is trained with LoRA.
-        if "lora" in base.backbone.offers and any(key.startswith("lora.") for key in ranges):
-            # The run needs a `lora` component for these ranges to apply. Setting alpha to its
-            # effective value creates one; the default alpha, 0, stands for the rank.
-            alpha = setting_value(base, "lora.alpha") or setting_value(base, "backbone.rank")
-            base = base.replace({"lora.alpha": alpha})
-        axes |= {key: axis for key, axis in ranges.items() if key in axes or has_setting(base, key)}
-        space = TuningSpace({base.method: base}, axes)
+        uses_lora = "lora" in base.backbone.offers
+        if uses_lora and any(key.startswith("lora.") for key in ranges):
+            base = _with_lora_component(base)
+        for key, axis in ranges.items():
+            # The user's ranges are shared by all methods, so those that this one lacks are skipped.
+            if key in axes or has_setting(base, key):
+                axes[key] = axis
+        space = TuningSpace(bases={base.method: base}, axes=axes)
         space.distributions()  # raises an error if a range does not suit its setting's type
         for key, axis in axes.items():
             if key.partition(".")[0] in _EXPERIMENT_SLOTS:
@@ -100,15 +102,18 @@ class TuningSpace(Space):
     def run(self, point: Mapping[str, Any], seed: int | None = None) -> RunConfig:
         """Return the run configuration with the hyperparameter values in `point`.
 
-        In semi-decentralized methods, a run trains for `rounds` × `regime.tau_a` steps. If `tau_a`
-        is tuned, `rounds` is adjusted so that no trial trains longer than the untuned run.
+        In semi-decentralized methods, `rounds` counts cycles of `regime.tau_a` training steps. If
+        `tau_a` is tuned, `rounds` is adjusted so that no trial trains longer than the untuned run.
         """
-        # The untuned values leave the configuration, and so the run ID, exactly as it is.
+        # If the point has only untuned values, none is assigned, so that the trial has exactly the
+        # configuration and the run ID of the untuned run.
         is_untuned = all(value == _untuned_value(self.base, key) for key, value in point.items())
         run = super().run({} if is_untuned else point, seed)
-        if "regime.tau_a" not in point or not run.regime.cycles:
+        # `regime.cycles` says whether the run's communication protocol trains in cycles.
+        tunes_cycle_length = "regime.tau_a" in point and run.regime.cycles
+        if not tunes_cycle_length:
             return run
-        budget = run.rounds * setting_value(self.base, "regime.tau_a")
+        budget = run.rounds * setting_value(self.base, "regime.tau_a")  # in training steps
         length = point["regime.tau_a"]
         if length > budget:
             raise ConfigError(
@@ -135,18 +140,38 @@ class TuningSpace(Space):
             position = _on_scale(axis, value)
             # `below` and `above` are the nearest values outside the range.
             if is_integer:
-                margin = 0.0
+                margin = 0.0  # An integer is at the edge only if it equals a bound.
                 below = axis.low - 1
                 above = axis.high + 1
             else:
                 margin = EDGE * (high - low)
                 below = math.nextafter(axis.low, -math.inf)
                 above = math.nextafter(axis.high, math.inf)
-            for distance, beyond in ((position - low, below), (high - position, above)):
-                # `error` returns "" for a valid value.
-                if distance <= margin and not self.error({key: beyond}):
-                    keys.append(key)
+            if position - low <= margin and self._is_valid(key, below):
+                keys.append(key)
+            if high - position <= margin and self._is_valid(key, above):
+                keys.append(key)
         return keys
+
+    def _is_valid(self, key: str, value: float) -> bool:
+        """Return whether the base configuration stays valid when `key` is set to `value`."""
+        return not self.error({key: value})  # `error` returns the reason if it does not.
+
+
+def _with_lora_component(run: RunConfig) -> RunConfig:
+    """Return an equivalent run that has a `lora` component, so that `lora.*` ranges apply to it.
+
+    A run that sets no LoRA option has no such component. Assigning any option creates it, so alpha
+    is assigned the value that it already has in effect. An unset or zero alpha stands for the rank.
+    """
+    alpha = setting_value(run, "lora.alpha") or setting_value(run, "backbone.rank")
+    return run.replace({"lora.alpha": alpha})
+
+
+def _replace_if_used(run: RunConfig, changes: Mapping[str, Any]) -> RunConfig:
+    """Return a validated copy of `run` with `changes`, ignoring the settings that it lacks."""
+    ignored: list[str] = []  # Given a list, `replace` collects them instead of raising an error.
+    return run.replace(changes, ignored)
 
 
 def _on_scale(axis: Axis, value: float) -> float:
@@ -158,11 +183,14 @@ def _default_axes(
     base: RunConfig, overrides: Mapping[str, Any], benchmark: Benchmark | None
 ) -> dict[str, Axis]:
     """Return the default ranges of the settings that the user's `overrides` leave open."""
+    # `ignored_settings` has the keys of the settings that have no effect in this run.
     fixed = {*overrides, *base.ignored_settings}
+    # An override can be a whole component (`Part`). It fixes the settings that were passed to it.
     for part in overrides.values():
         if isinstance(part, Part):
             fixed |= {f"{part.slot}.{name}" for name in part.model_fields_set}
-    # A range must not switch on a component that the user has switched off.
+    # If the user has overridden a slot and the run has no component in it, the user has switched
+    # that component off. A range must not switch it on again.
     overridden_slots = {key.partition(".")[0] for key in overrides}
     removed_slots = overridden_slots - {part.slot for part in base.parts}
 
@@ -177,18 +205,18 @@ def _default_axes(
 
 
 def _untuned_value(run: RunConfig, key: str) -> Any:
-    """Return the value that the setting `key` has in effect, even if `run` lacks its component.
-
-    The value 0 means "use the default" if the component has a property `default_NAME` for the
-    setting NAME. That property is then returned.
-    """
+    """Return the value that the setting `key` has in effect, even if `run` lacks its component."""
     slot, _, name = key.partition(".")
     value = setting_value(run, key)
     part = getattr(run, slot, None)
+    # If the slot is empty, the default comes from `BASES[slot]`, the base class of its components.
     if part is None and slot in BASES and name in BASES[slot].model_fields:
         return BASES[slot].model_fields[name].default
-    if value == 0 and isinstance(getattr(type(part), f"default_{name}", None), property):
-        return getattr(part, f"default_{name}")
+    # For some settings, 0 stands for a value that the component computes in a property. For
+    # example, a compressor with gamma=0 uses its `default_gamma`.
+    property_name = f"default_{name}"
+    if value == 0 and isinstance(getattr(type(part), property_name, None), property):
+        return getattr(part, property_name)
     return value
 
 
@@ -198,6 +226,7 @@ def _is_set_by_alias(run: RunConfig, overrides: Mapping[str, Any], key: str, axi
     For example, `local.rho` is an old name of `optimizer.rho`. A value set in this way is not
     tuned.
     """
+    # `flat` returns the run's settings by their current keys, so any other key may be an alias.
     known = run.flat()
     aliases = {
         name: value for name, value in overrides.items() if "." in name and name not in known
@@ -208,13 +237,15 @@ def _is_set_by_alias(run: RunConfig, overrides: Mapping[str, Any], key: str, axi
     # it overwrites both bounds with the same value.
     values = set()
     for bound in (axis.low, axis.high):
-        with_aliases = run.replace({key: bound}, []).replace(aliases, [])
+        at_bound = _replace_if_used(run, {key: bound})
+        with_aliases = _replace_if_used(at_bound, aliases)
         values.add(setting_value(with_aliases, key))
     return len(values) == 1
 
 
 def _as_axis(key: str, values: Any) -> Axis:
     """Return the checked axis of a declared range: text such as "0.1..1:log", or any values."""
+    # `parse_axis` returns None if the text is a single value.
     parsed = parse_axis(key, values) if isinstance(values, str) else None
     axis = parsed or Axis.of(values)
     axis.check(key, search=True)
@@ -222,15 +253,19 @@ def _as_axis(key: str, values: Any) -> Axis:
 
 
 def _benchmark_axes(run: RunConfig, benchmark: Benchmark) -> Iterator[tuple[str, Axis]]:
-    """Yield the default tuning ranges on a benchmark, where no method may tune the experiment."""
-    # A condition is a setting that all methods on a benchmark must share.
+    """Yield the default tuning ranges on a benchmark.
+
+    These are the components' ranges, overridden by the benchmark's ranges for all methods, and then
+    by its ranges for the run's method.
+    """
+    # A condition is a setting that all methods on a benchmark must share, so none may tune it.
     axes = {key: axis for key, axis in _declared_axes(run) if not is_condition(key)}
-    shared_ranges = benchmark._shared_ranges
+    shared_ranges = benchmark._shared_ranges  # a new dict, which may be modified
     if _MOMENTUM in shared_ranges and not _admits_momentum(run):
         del shared_ranges[_MOMENTUM]
     ranges = {**shared_ranges, **benchmark._method_ranges.get(run.method, {})}
     for key, values in ranges.items():
-        check_key(key, values)
+        check_key(key, values)  # raises an error if the key is unknown
         if key in axes or has_setting(run, key):
             axes[key] = _as_axis(key, values)
     yield from axes.items()
@@ -251,18 +286,14 @@ def _declared_axes(run: RunConfig) -> Iterator[tuple[str, Axis]]:
     Each range is widened, where possible, to include the value that `run` currently uses.
     """
     for part in run.parts:
-        declared = part.search_space
-        ranges = call_config_hook(declared, run) if callable(declared) else declared
-        if not isinstance(ranges, Mapping):
-            raise ConfigError(
-                f"{part.as_setting}: search_space() must return a dict that maps each setting to "
-                f"its tuning range, such as {{'lr': '0.001..1:log'}}"
-            )
-        for name, values in ranges.items():
-            key = name if "." in name else f"{part.slot}.{name}"
-            # A dotted name refers to a setting of another component.
-            is_foreign = "." in name and _untuned_value(run, key) is not None
-            if not is_foreign and name not in type(part).model_fields:
+        for name, values in _declared_ranges(part, run).items():
+            # A plain name, such as "lr", is a setting of the component itself. A dotted name, such
+            # as "optimizer.momentum", refers to a setting of another component.
+            is_dotted = "." in name
+            key = name if is_dotted else f"{part.slot}.{name}"
+            is_setting_of_other = is_dotted and _untuned_value(run, key) is not None
+            is_own_setting = name in type(part).model_fields
+            if not (is_own_setting or is_setting_of_other):
                 raise ConfigError(
                     f"{part.as_setting}: search_space() returned a tuning range for {name!r}, "
                     "which is not a setting of this component; choose from "
@@ -270,16 +301,33 @@ def _declared_axes(run: RunConfig) -> Iterator[tuple[str, Axis]]:
                 )
             axis = _as_axis(key, values)
             value = _untuned_value(run, key)
-            if is_foreign and not _accepts_value(run, key, value):
-                continue  # The run cannot have the other component.
+            if is_setting_of_other and not _accepts_value(run, key, value):
+                # Even the untuned value is refused, so the run cannot have the other component.
+                continue
             yield key, _widen(axis, run, key, value)
+
+
+def _declared_ranges(part: Part, run: RunConfig) -> Mapping[str, Any]:
+    """Return a component's `search_space`, which is either a dict or a method that returns one."""
+    declared = part.search_space
+    # `call_config_hook` calls the method, and turns an exception in custom code into a ConfigError.
+    ranges = call_config_hook(declared, run) if callable(declared) else declared
+    if not isinstance(ranges, Mapping):
+        raise ConfigError(
+            f"{part.as_setting}: search_space() must return a dict that maps each setting to "
+            f"its tuning range, such as {{'lr': '0.001..1:log'}}"
+        )
+    return ranges
 
 
 def _widen(axis: Axis, run: RunConfig, key: str, value: Any) -> Axis:
     """Return the axis of the setting `key`, extended to include `value` if that is possible."""
     if not axis.searched:
-        # Applying a choice converts it to the setting's type.
-        choices = [setting_value(run.replace({key: choice}, []), key) for choice in axis.values]
+        # Assigning a choice and reading it back converts it to the setting's type, such as "10" to
+        # 10. The list then starts with `value` and has no duplicates.
+        choices = [
+            setting_value(_replace_if_used(run, {key: choice}), key) for choice in axis.values
+        ]
         return Axis(tuple(dict.fromkeys((value, *choices))))
     # A logarithmic range can include only positive numbers.
     if type(value) in (int, float) and (value > 0 or not axis.log):
@@ -289,5 +337,5 @@ def _widen(axis: Axis, run: RunConfig, key: str, value: Any) -> Axis:
 
 def _accepts_value(run: RunConfig, key: str, value: Any) -> bool:
     """Return whether a run stays valid when a search sets `key` to `value`."""
-    space = Space({run.method: run}, {key: Axis((value,))})
+    space = Space(bases={run.method: run}, axes={key: Axis((value,))})
     return not space.error({key: value})
