@@ -1,12 +1,13 @@
 """Generates pretraining images ("scenes") of four objects, one of which must be classified.
 
-Each object is a half-size greyscale shape from `formula.py`. It is drawn in one of eight hues and
-may be inverted or framed, which gives ten attributes. Each scene comes with a list of attributes
-that only the target object can have. No dataset is read.
+Each object is a half-size greyscale shape from `formula.py`, and fills one quadrant. It is drawn in
+one of eight hues and may be inverted or framed, which gives ten attributes. In each scene, a few
+attributes are chosen as relevant. The target object has one of them, and the other three objects,
+the distractors, have none. For example, if "red" and "framed" are relevant, the task is to classify
+the only object that is red or framed.
 
-`skills.py` trains on them. `objects` renders a pool of objects once, and `compose` draws each batch
-from that pool. The code calls an object's attributes its `marks`, and axes of size 4 run over the
-quadrants.
+`objects` renders a pool of objects once. `compose` draws a batch of scenes from that pool, and
+`paint` turns them into images, on which `skills.py` trains. No dataset is read.
 """
 
 from __future__ import annotations
@@ -58,9 +59,10 @@ class Scenes:
         images: (B, 3, 32, 32) float32 in [0, 1].
         grey: (B, 4, 16, 16) the objects before their attributes are applied.
         labels: (B, 4) the objects' classes.
-        marks: (B, 4, 10) bool, each object's attributes (hue, inverted, framed).
-        relevant: (B, 4) attribute indices; the first `count` select the target object.
-        count: (B,) from 1 to 4.
+        marks: (B, 4, 10) bool, whether each object has each of the ten attributes.
+        relevant: (B, MAX_RELEVANT) attribute indices. In scene b, only the first `count[b]` of them
+            are relevant.
+        count: (B,) the number of relevant attributes, from 1 to MAX_RELEVANT.
         place: (B,) the target object's quadrant.
     """
 
@@ -76,6 +78,9 @@ class Scenes:
 def objects(known: formula.Shapes, seed: int, count: int) -> Objects:
     """Render `count` small greyscale images of synthetic shapes for use in pretraining scenes.
 
+    `known` has the geometry of all shapes that can be drawn. About half of the objects are closed
+    contours, and the rest are symbols such as letters.
+
     About 80 % have a black background; the others are blended with a texture.
     """
     grey = []
@@ -84,9 +89,13 @@ def objects(known: formula.Shapes, seed: int, count: int) -> Objects:
     for start in range(0, count, 1000):
         # There are no clients here: `client` only separates this stream from that of the shapes.
         rng = stream(seed, "pretrain", start, client=1)
+        # `formula.py` numbers the contour classes first and the symbol classes after them. Scenes
+        # use only the first `CONTOURS` of its `formula.CONTOURS` contours, but all of its symbols.
         contour = rng.integers(0, CONTOURS, 1000)
         symbol = rng.integers(formula.CONTOURS, formula.CLASSES, 1000)
         label = np.where(rng.random(1000) < 0.5, symbol, contour)
+        # With `easy=1`, every shape is grey on black, and with `plain=0`, no texture is replaced
+        # by a uniform colour. The mean over the RGB channels gives (images, 32, 32).
         images = formula.render(known, label, rng, easy=1).mean(1)
         texture = formula.texture(200, rng, plain=0).mean(1)
         images[:200] = (images[:200] - texture).abs()
@@ -100,29 +109,39 @@ def compose(
 ) -> Scenes:
     """Generate `count` synthetic images of four objects, one of which is to be classified.
 
-    Each image comes with 1 to `most` attributes, such as hues, that identify this target object.
+    The objects are drawn from the pool `known`. Each scene has 1 to `most` relevant attributes.
     """
-    rows = np.arange(count)
+    scenes = np.arange(count)
     pick = torch.from_numpy(rng.integers(0, len(known.grey), (count, 4)))
     grey = known.grey[pick].float() / 255
-    # In each scene, the first `relevant_count` attributes of a random order identify the target.
+
+    # Each row of `order` is a random permutation of the attributes, whose first `relevant_count`
+    # entries are relevant. The order 7, 2, 9, … with a count of 2 makes 7 and 2 relevant.
     order = rng.random((count, ATTRIBUTES)).argsort(1)
     relevant_count = rng.integers(1, most + 1, count)
-    relevant = np.zeros((count, ATTRIBUTES), bool)
-    np.put_along_axis(relevant, order, np.arange(ATTRIBUTES) < relevant_count[:, None], axis=1)
+    is_among_first = np.arange(ATTRIBUTES) < relevant_count[:, None]
+    is_relevant = np.zeros((count, ATTRIBUTES), bool)
+    # This assigns is_relevant[scene, order[scene, i]] = is_among_first[scene, i].
+    np.put_along_axis(is_relevant, order, is_among_first, axis=1)
 
-    # Distractors get only irrelevant attributes: a hue, and occasionally inversion or a frame.
-    hue_scores = rng.random((count, 4, HUES)) - relevant[:, None, :HUES]  # relevant hues lose
+    # All four objects start as distractors, which have only irrelevant attributes. Each gets the
+    # hue with the highest random score in [0, 1). Subtracting 1 rules out the relevant hues.
+    hue_scores = rng.random((count, 4, HUES)) - is_relevant[:, None, :HUES]
+    hues = hue_scores.argmax(2)  # (count, 4)
     marks = np.zeros((count, 4, ATTRIBUTES), bool)
-    np.put_along_axis(marks, hue_scores.argmax(2)[..., None], values=True, axis=2)
+    # This assigns marks[scene, quadrant, hues[scene, quadrant]] = True.
+    np.put_along_axis(marks, hues[..., None], values=True, axis=2)
+    # Inversion and the frame each have a probability of 15 %, unless they are relevant.
     inverted_or_framed = rng.random((count, 4, ATTRIBUTES - HUES)) < 0.15
-    marks[..., HUES:] = inverted_or_framed & ~relevant[:, None, HUES:]
+    marks[..., HUES:] = inverted_or_framed & ~is_relevant[:, None, HUES:]
 
-    # The target gets one relevant attribute. If that is a hue, it replaces the previous hue.
+    # One object then becomes the target by getting one of the relevant attributes.
     target_quadrant = rng.integers(0, 4, count)
-    target_attribute = order[rows, rng.integers(0, relevant_count)]
-    marks[rows, target_quadrant, :HUES] &= (target_attribute >= HUES)[:, None]
-    marks[rows, target_quadrant, target_attribute] = True
+    target_attribute = order[scenes, rng.integers(0, relevant_count)]
+    # An object has a single hue, so the target's hue is cleared if the new attribute is a hue too.
+    keeps_hue = target_attribute >= HUES
+    marks[scenes, target_quadrant, :HUES] &= keeps_hue[:, None]
+    marks[scenes, target_quadrant, target_attribute] = True
     return Scenes(
         images=paint(grey, marks, rng),
         grey=grey,
@@ -137,22 +156,32 @@ def compose(
 def paint(grey: Tensor, marks: np.ndarray, rng: np.random.Generator) -> Tensor:
     """Apply visual attributes to greyscale objects and tile them 2×2 into 32×32 RGB images.
 
-    `grey` is (batch, 4, 16, 16). `marks` (batch, 4, 10) encodes each object's hue, inversion and
-    frame.
+    `grey` is (batch, 4, 16, 16). `marks` is (batch, 4, 10), and says whether each object has each
+    attribute.
     """
     count = len(grey)
+    # Each object's hue index is jittered, and then converted to RGB with three clipped cosines that
+    # are 120 degrees apart. `_tensor` converts a NumPy array to a float32 tensor.
     hue = marks[..., :HUES].argmax(2) + rng.uniform(-0.25, 0.25, (count, 4))
-    # Convert hue to RGB with three clipped cosines, 120 degrees apart.
-    turn = 2 * np.pi * (hue[..., None] / HUES - np.arange(3) / 3)
-    colour = _tensor(np.clip(0.5 + np.cos(turn), 0, 1))
-    pale = _tensor(rng.uniform(0, 0.25, (count, 4, 1)))
-    colour = (colour + (1 - colour) * pale) * _tensor(rng.uniform(0.7, 1, (count, 4, 1)))
-    negative = torch.from_numpy(marks[..., NEGATIVE, None, None])
-    tiles = torch.where(negative, 1 - grey, grey)[:, :, None] * colour[..., None, None]
-    edge = torch.ones(TILE, TILE, dtype=torch.bool)
-    edge[1:-1, 1:-1] = False
-    framed = torch.from_numpy(marks[..., FRAMED, None, None, None]) & edge
-    tiles = torch.where(framed, _tensor(rng.uniform(0.7, 1, (count, 4, 1, 1, 1))), tiles)
+    angle = 2 * np.pi * (hue[..., None] / HUES - np.arange(3) / 3)
+    saturated = _tensor(np.clip(0.5 + np.cos(angle), 0, 1))  # (batch, 4, 3)
+    # The colour is mixed with a little white, and then darkened a little.
+    whiteness = _tensor(rng.uniform(0, 0.25, (count, 4, 1)))
+    brightness = _tensor(rng.uniform(0.7, 1, (count, 4, 1)))
+    colour = (saturated + (1 - saturated) * whiteness) * brightness
+
+    # The intensities (batch, 4, 1, 16, 16) times the colours (batch, 4, 3, 1, 1) give the tiles.
+    is_inverted = torch.from_numpy(marks[..., NEGATIVE, None, None])
+    tiles = torch.where(is_inverted, 1 - grey, grey)[:, :, None] * colour[..., None, None]
+
+    # A frame replaces the outermost pixels of a tile with a light grey.
+    is_border = torch.ones(TILE, TILE, dtype=torch.bool)
+    is_border[1:-1, 1:-1] = False
+    is_frame_pixel = torch.from_numpy(marks[..., FRAMED, None, None, None]) & is_border
+    frame_grey = _tensor(rng.uniform(0.7, 1, (count, 4, 1, 1, 1)))
+    tiles = torch.where(is_frame_pixel, frame_grey, tiles)
+
+    # The four quadrants form 2 rows and 2 columns.
     # Reorder (batch, row, column, channel, y, x) to (batch, channel, row, y, column, x).
     images = tiles.view(count, 2, 2, 3, TILE, TILE).permute(0, 3, 1, 4, 2, 5)
     images = images.reshape(count, 3, formula.SIDE, formula.SIDE)

@@ -1,9 +1,8 @@
 """Extract each client's inference model from its training state, for evaluation and export.
 
-The `ClientStore` keeps one `shared` value of each array, and `private` rows for the clients that
-differ from it, which are called stateful. A `Block` is a dict of arrays with a row per client.
-`Rows` also carry the client IDs, and `assemble` joins them into a block. `Moments` are the running
-mean and variance of models, not optimizer state.
+A client's state is a set of named arrays: its parameters and buffers, and whatever its algorithm
+keeps between rounds. `ModelReader` reads that state and returns only the model that the client
+predicts with. Both are passed as a `Block`, a dict of arrays whose first axis runs over clients.
 """
 
 from __future__ import annotations
@@ -26,20 +25,22 @@ from fedscale.updates._transform import count_honest, is_faulty
 
 
 def model_entries(block: Block) -> Block:
-    """Select the parameters and buffers needed for inference from a dict of client arrays.
-
-    The true lengths of padded arrays, such as each client's number of prompts, are included.
-    """
+    """Select the parameters and buffers needed for inference from a dict of client arrays."""
+    # The names of buffers start with `BUFFERS`. Those that start with `ROWS` hold the true lengths
+    # of zero-padded arrays, such as each client's number of prompts.
     untrained = {name: rows for name, rows in block.items() if name.startswith((ROWS, BUFFERS))}
-    return untrained | blocks.trained(block)
+    trainable = blocks.trained(block)  # This leaves out the buffers and the algorithm's state.
+    return untrained | trainable
 
 
 class ModelReader:
     """Builds each client's inference model from its stored parameters and algorithm state.
 
     Attributes:
-        names: the names of the arrays on which the models depend.
-        individual: whether a custom `eval_parameters` may treat equal clients differently.
+        hooks: the run's components that override the hook `eval_parameters`. With it, a method
+            evaluates another model than the one that it sends, such as Ditto's personal model.
+        names: the names of the stored arrays on which the models depend.
+        individual: whether clients with identical stored arrays may still get different models.
     """
 
     def __init__(
@@ -48,14 +49,25 @@ class ModelReader:
         store: ClientStore,
         model_of: Callable[[int], Block] | None = None,
     ) -> None:
-        """Read the models from `store`, or get them from `model_of(client ID)`."""
+        """Create a reader of the clients in `store`.
+
+        Args:
+            context: the run's configuration and the worker's data.
+            store: the clients' state. `store.shared` has one common value of every array, and
+                `store.private` has, by array name, the rows of the clients with their own value.
+            model_of: a function that returns one client's model, given its ID. It is passed for
+                algorithms that build their own models, and replaces reading them from `store`.
+        """
         self.context = context
         self.store = store
         self.model_of = model_of
-        # These components replace the evaluated parameters, as Ditto does with its personal model.
         self.hooks = [part for part in context.run.parts if overrides_hook(part, "eval_parameters")]
-        # Such a hook may read any stored array. `store.shared` has the names of all of them.
-        self.names = list(store.shared if self.hooks else model_entries(store.shared))
+        if self.hooks:  # A hook may read any stored array.
+            self.names = list(store.shared)
+        else:
+            self.names = list(model_entries(store.shared))
+        # The built-in hooks give equal models to clients with equal arrays. `model_of` and the
+        # custom hooks, which are written by users, may also depend on a client's ID or data.
         self.individual = bool(model_of) or any(
             has_custom_hook(part, "eval_parameters") for part in self.hooks
         )
@@ -68,36 +80,43 @@ class ModelReader:
         return self.store.private.keys().isdisjoint(self.names)
 
     def eval_parameters(self, ids: np.ndarray, block: Block) -> Block:
-        """Return the parameters with which clients `ids` are evaluated, where these need replacing.
+        """Return the arrays that replace those of `block` when the clients `ids` are evaluated.
 
-        Some methods evaluate another model than the one they communicate, such as Ditto's personal
-        model. Their `eval_parameters` methods compute it from `block`, the clients' parameters and
-        state. For other methods, the result is empty.
+        `block` has the stored state of these clients. Without any `hooks`, the result is empty.
         """
-        entries = Payload()
+        entries = Payload()  # a dict of tensors
         if self.hooks:
-            # The hooks receive the clients as one object, with their arrays in `payload`.
+            # A hook receives the clients as one object, with their state as tensors in `payload`.
             clients = self.context.view(ids, blocks.tensors(block, "cpu", len(ids)))
             for part in self.hooks:
                 entries |= call_hook(part, "eval_parameters", clients)
-            # A personal model also has its own BatchNorm statistics.
+            # `current_buffers` returns the buffers of the clients' personal models, if they have
+            # any, such as BatchNorm statistics. The hooks' own results take precedence.
             entries = current_buffers(clients.payload) | entries
-        return blocks.arrays(entries)
+        return blocks.arrays(entries)  # This converts the tensors back to NumPy arrays.
 
     def models(self, ids: np.ndarray) -> Block:
         """Return the inference models of clients `ids`, as named arrays with one row per client."""
         if self.model_of:
+            # `as_rows` tags a model's arrays with its client's ID, given as an array of length 1.
+            # `assemble` stacks the tagged models in the order of `ids`.
             rows = [as_rows(self.model_of(int(client)), client[None]) for client in ids]
-            return assemble({}, ids, rows)
+            return assemble(shared={}, ids=ids, sources=rows)
         block = self.store.read(ids, self.names)
         evaluated = model_entries(block | self.eval_parameters(ids, block))
-        return broadcast(evaluated, len(ids))  # This repeats the rows that all clients share.
+        # An array that all these clients share has a single row, which `broadcast` repeats.
+        return broadcast(evaluated, len(ids))
 
     def moments(self) -> Moments:
-        """Return the mean and variance of the model tensors over non-Byzantine clients."""
+        """Return the mean and variance of the model tensors over the honest clients.
+
+        `Moments.of(arrays, count)` computes them for `count` clients, and `Moments.combine` merges
+        the results of two groups.
+        """
         store = self.store
-        stateful = store.stateful_clients(self.names)
-        stateful = stateful[~is_faulty(self.context.run, stateful)]
+        # A client is stateful if it has its own value of one of the arrays.
+        all_stateful = store.stateful_clients(self.names)
+        stateful = all_stateful[~is_faulty(self.context.run, all_stateful)]  # not Byzantine
         # The stateful clients are read lazily, in chunks that fit in memory.
         chunks = self.context.chunks(stateful, store.row_bytes)
         chunk_moments = (Moments.of(store.read(ids, self.names), len(ids)) for ids in chunks)
@@ -112,27 +131,33 @@ class ModelReader:
         """Deduplicate the clients' inference models.
 
         Return the distinct models, stacked along the first axis, and an array with the index of
-        each client's model in that stack.
+        each client's model in that stack. For the models A, B, A, these are [A, B] and [0, 1, 0].
+        The store must hold all clients of the run, so that their IDs start at 0.
         """
         store = self.store
         everyone = np.arange(len(store.clients))
         may_differ = everyone if self.individual else store.stateful_clients(self.names)
-        # The other clients all have the shared model, so only the first of them is read.
+        # The other clients, if any, all have the shared model, so only the first of them is read.
         sharing = np.delete(everyone, may_differ)
         representative = sharing[:1]
+        clients_to_read = np.union1d(may_differ, representative)
 
-        index = np.zeros(len(everyone), np.int64)
+        index_by_client = np.zeros(len(everyone), np.int64)
         index_by_digest: dict[bytes, int] = {}
-        distinct: list[Rows] = []  # Each model has its index in place of a client ID.
-        for chunk in self.context.chunks(np.union1d(may_differ, representative), store.row_bytes):
+        distinct: list[Rows] = []
+        for chunk in self.context.chunks(clients_to_read, store.row_bytes):
             block = self.models(chunk)
             for row, client in enumerate(chunk):
                 model = {name: value[row : row + 1].copy() for name, value in block.items()}
                 content = b"".join(value.tobytes() for value in model.values())
                 digest = hashlib.sha256(content).digest()
                 if digest not in index_by_digest:
-                    index_by_digest[digest] = len(distinct)
-                    distinct.append(as_rows(model, np.array([len(distinct)])))
-                index[client] = index_by_digest[digest]
-        index[sharing] = index[representative]
-        return assemble({}, np.arange(len(distinct)), distinct), index
+                    new_index = len(distinct)
+                    index_by_digest[digest] = new_index
+                    # The model is tagged with its index, by which `assemble` stacks it below.
+                    distinct.append(as_rows(model, np.array([new_index])))
+                index_by_client[client] = index_by_digest[digest]
+        # The clients that were not read have the same model as their representative.
+        index_by_client[sharing] = index_by_client[representative]
+        stacked = assemble(shared={}, ids=np.arange(len(distinct)), sources=distinct)
+        return stacked, index_by_client

@@ -103,27 +103,31 @@ def fetch(repo: str, name: str) -> Path:
 def fetch_optional(repo: str, *names: str) -> dict[str, Path]:
     """Download whichever of the named files the repository has, and return their paths by name.
 
-    Offline, a file that was never downloaded cannot be told from one that does not exist. If the
-    model itself is cached, such files are assumed not to exist.
+    If a download fails, it remains unknown whether the repository has that file. The file is then
+    assumed not to exist, provided that the cache shows that the model was downloaded before.
 
     Raises:
-        HubError: a download failed and the cache cannot replace it.
+        HubError: a download failed, and the cache has no such earlier download.
     """
-    cached_files = {name: file for name in names if (file := cached_path(repo, name))}
-    files = dict(cached_files)
+    files = {name: file for name in names if (file := cached_path(repo, name))}
+    had_cached_file = bool(files)
     for name in names:
         try:
             files[name] = fetch(repo, name)
         except MissingFileError:
             continue
-        except OfflineError:  # Use what is cached, and do not try the remaining names.
-            if not cached_files:
-                if not _has_cached_weights(repo):
-                    raise
+        except OfflineError:
+            # The remaining names would fail too, so they are not tried.
+            if had_cached_file:
+                return files
+            if _has_cached_weights(repo):
                 _warn_assumed_absent(repo, " or ".join(names), "the Hub cannot be reached")
-            break
-        except HubError as error:  # Another failure is tolerated only if some file is cached.
-            if not cached_files:
+                return files
+            raise
+        except HubError as error:
+            # The Hub is reachable, but this download failed. The failure is tolerated only if one
+            # of `names` is cached; cached weights are not enough.
+            if not had_cached_file:
                 raise
             _warn_assumed_absent(repo, name, str(error))
     return files
@@ -157,21 +161,25 @@ def weight_files(repo: str) -> list[str]:
     """
     if cached_path(repo, WEIGHTS_FILE):
         return [WEIGHTS_FILE]
-    if not cached_path(repo, SHARD_INDEX):
-        # Neither is on disk. Ask the Hub for the single file first, and then for the index.
-        try:
-            _with_fallback(_sha256, repo, WEIGHTS_FILE)  # called only to test that the file exists
-            return [WEIGHTS_FILE]
-        except MissingFileError:
-            if not fetch_optional(repo, SHARD_INDEX):
-                raise
+    if cached_path(repo, SHARD_INDEX):
+        return _shard_names(repo)
+
+    # Neither is on disk, so the Hub is asked. Requesting the checksum of the single file tests
+    # whether it exists, normally without downloading it.
+    try:
+        _with_fallback(_sha256, repo, WEIGHTS_FILE)
+        return [WEIGHTS_FILE]
+    except MissingFileError:
+        is_sharded = bool(fetch_optional(repo, SHARD_INDEX))
+        if not is_sharded:
+            raise  # The model has neither, and the error names the single file.
     return _shard_names(repo)
 
 
 def _shard_names(repo: str) -> list[str]:
     """Return the sorted names of the files that a sharded model's index lists."""
     shards = read_config(repo, SHARD_INDEX).get("weight_map")  # tensor name → file name
-    names = sorted({*map(str, shards.values())}) if isinstance(shards, dict) else []
+    names = sorted({str(name) for name in shards.values()}) if isinstance(shards, dict) else []
     if not names or not all(re.fullmatch(r"[\w.-]+\.safetensors", name) for name in names):
         raise HubError(f"{SHARD_INDEX} does not list safetensors shards; save the model again")
     return names
@@ -282,11 +290,10 @@ def _local_file(repo: str, name: str) -> Path | None:
     entry = try_to_load_from_cache(repo_id, name, revision=revision)
     if isinstance(entry, str):
         return Path(entry)
-    if entry is not None:  # the cache has recorded a 404
-        raise MissingFileError(
-            f"the repository has no {name}; choose a model that includes this file"
-        )
-    return None
+    if entry is None:
+        return None
+    # Any other result is the marker with which the cache records that the Hub has no such file.
+    raise MissingFileError(f"the repository has no {name}; choose a model that includes this file")
 
 
 def _fetch(repo: str, name: str) -> Path:
@@ -317,8 +324,9 @@ def _sha256(repo: str, name: str) -> str:
         if _SHA256.fullmatch(etag):  # the Hub's ETag of a large file is its SHA-256
             return etag
         file = _fetch(repo, name)
-    # A cached file is a link to blobs/<SHA-256>. Follow only that link: the blob may itself link to
-    # a file named after its hash in Xet, the Hub's storage, which also has 64 hexadecimal digits.
+    # A cached file is a symbolic link to blobs/<SHA-256>, so the link's target gives the checksum.
+    # `resolve` would be wrong here: the blob may itself be a link into Xet, the Hub's storage
+    # system, whose file names look like SHA-256 checksums but are a different hash.
     if file.is_symlink() and not local_folder(repo):
         blob = file.readlink()
         if blob.parent.name == "blobs" and _SHA256.fullmatch(blob.name):
@@ -367,6 +375,7 @@ def _check_disk_space(size: int, cache: Path) -> None:
 
 def _translate_error(error: Exception, repo: str, name: str) -> HubError:
     """Convert an exception from huggingface_hub into an error with a one-line message."""
+    # The HTTP response is attached to the error or to its cause. Without one, the status is 0.
     responses = (getattr(cause, "response", None) for cause in (error, error.__cause__))
     status = next((response.status_code for response in responses if response is not None), 0)
     error_type = type(error).__name__

@@ -3,9 +3,8 @@
 Each worker has its own copy of such state and checkpoints omit it, so results would depend on the
 number of workers and on resuming. Values that are computed once and cached are not reported.
 
-The detection compares snapshots taken between calls. In a snapshot, the type of a value tells
-`differs` what it stands for: a dict for a mapping or an object, a list for a container (its length
-and last items), a tuple for an array's summary, and None for a value that is not compared.
+The detection copies the variables into a snapshot after each call, and compares the snapshots.
+`find_hidden_state` does this for a model, and `StateWatcher` for components such as optimizers.
 """
 
 from __future__ import annotations
@@ -36,6 +35,8 @@ Snapshot = dict[str, Any]
 """Size-limited copies of variables, by name."""
 _TOLERANCE = 1e-4
 """Relative change of an array that is attributed to rounding."""
+_CHANGES_TO_WARN = 2
+"""The number of changes at which a component's variable is reported."""
 
 
 def snapshot_model(module: nn.Module) -> Snapshot:
@@ -46,6 +47,7 @@ def snapshot_model(module: nn.Module) -> Snapshot:
 
 
 def _plain_attributes(module: nn.Module) -> Iterator[tuple[str, Any]]:
+    """Yield each layer's own Python attributes, with names such as "self.encoder.counter"."""
     for path, layer in module.named_modules(prefix="self"):
         for name, value in vars(layer).items():
             if name not in MODULE_ATTRIBUTES:
@@ -83,6 +85,7 @@ def snapshot_component(part: Any) -> Snapshot:
 
     This covers its instance and class attributes and the global variables that its methods use.
     """
+    # A component is a Pydantic model, which stores its private attributes separately.
     attributes = {**vars(part), **(part.__pydantic_private__ or {})}
     snapshot = {f"self.{key}": _snapshot(value) for key, value in attributes.items()}
     return snapshot | _snapshot_classes(type(part).__mro__)
@@ -95,20 +98,34 @@ def _snapshot_classes(kinds: Iterable[type]) -> Snapshot:
         if kind.__module__.partition(".")[0] in LIBRARIES:
             continue
         for key, value in vars(kind).items():
-            unwrapped = getattr(value, "__func__", value)  # as for a `classmethod`
-            if isinstance(unwrapped, FunctionType):
-                for name in referenced_names(unwrapped.__code__):
-                    global_value = unwrapped.__globals__.get(name)
-                    if not isinstance(global_value, CODE) and global_value is not None:
-                        snapshot[name] = _snapshot(global_value)
-            # These prefixes belong to Python, Pydantic and `abc`.
-            elif not key.startswith(("__", "model_", "_abc")) and not isinstance(value, CODE):
-                snapshot[f"{kind.__name__}.{key}"] = _snapshot(value)
+            # `classmethod` and `staticmethod` keep the function that they wrap in `__func__`.
+            unwrapped = getattr(value, "__func__", value)
+            if not isinstance(unwrapped, FunctionType):  # a class attribute
+                # These prefixes belong to Python, Pydantic and `abc`.
+                is_internal = key.startswith(("__", "model_", "_abc"))
+                if not is_internal and not isinstance(value, CODE):
+                    snapshot[f"{kind.__name__}.{key}"] = _snapshot(value)
+                continue
+            # `referenced_names` yields the global and attribute names in a method's bytecode. For
+            # a name that is not a global variable, `get` returns None.
+            for name in referenced_names(unwrapped.__code__):
+                global_value = unwrapped.__globals__.get(name)
+                if not isinstance(global_value, CODE) and global_value is not None:
+                    snapshot[name] = _snapshot(global_value)
     return snapshot
 
 
 def _snapshot(value: Any, depth: int = 0) -> Any:
-    """Return a size-limited copy of a value, so that a later change to it can be detected."""
+    """Return a size-limited copy of a value, so that a later change to it can be detected.
+
+    The type of the copy tells `differs` how to compare it:
+
+    - A number or string is copied as it is, and the state of a generator may become a string.
+    - A mapping or an object becomes a dict with the copies of its items or attributes.
+    - A sequence becomes the list [length, copies of its last items…], and a set becomes [length].
+    - An array becomes the tuple (summary of its values, shape).
+    - A value that is not compared becomes None.
+    """
     if isinstance(value, bool | int | float | str | bytes | complex | None):
         return value
     if isinstance(value, CODE) or depth == MAX_DEPTH:
@@ -118,6 +135,7 @@ def _snapshot(value: Any, depth: int = 0) -> Any:
     if isinstance(value, np.random.Generator):
         return _snapshot(value.bit_generator.state, depth)
     if isinstance(value, random.Random | np.random.RandomState | torch.Generator):
+        # Python's generator has `getstate`, and those of NumPy and PyTorch have `get_state`.
         get = getattr(value, "getstate", None) or value.get_state  # type: ignore[union-attr]
         return repr(get())
     if isinstance(value, Mapping):
@@ -125,7 +143,7 @@ def _snapshot(value: Any, depth: int = 0) -> Any:
         return {_key(key): _snapshot(item, depth + 1) for key, item in items}
     if isinstance(value, set | frozenset):  # without an order, only the size can be compared
         return [len(value)]
-    if isinstance(value, Sequence) or hasattr(value, "popleft"):
+    if isinstance(value, Sequence) or hasattr(value, "popleft"):  # `popleft` marks a deque
         last_items = list(value)[-MAX_ITEMS:]
         return [len(value), *(_snapshot(item, depth + 1) for item in last_items)]
     if type(value).__module__ == "itertools":  # the repr of `itertools.count` shows its position
@@ -135,16 +153,18 @@ def _snapshot(value: Any, depth: int = 0) -> Any:
 
 
 def _key(key: Any) -> Any:
+    """Return a mapping's key as it is stored in a snapshot, where objects become their repr."""
     return key if isinstance(key, bool | int | float | str | tuple) else repr(key)
 
 
 def _summarize_array(value: Any) -> Any:
-    """Summarize an array by a subsample of its values, its sum and its shape."""
+    """Return (summary, shape), where the summary is a subsample of the values and their sum."""
     try:
         if isinstance(value, Tensor):
             value = value.detach().cpu().float().numpy()
         flat = np.asarray(value).reshape(-1)
-        sample = flat[:: max(1, len(flat) // MAX_ITEMS)].astype(np.float64)
+        stride = max(1, len(flat) // MAX_ITEMS)
+        sample = flat[::stride].astype(np.float64)
         return np.append(sample, flat.sum(dtype=np.float64)), np.shape(value)
     except (TypeError, ValueError, RuntimeError):  # not numeric, or a tensor inside vmap
         return None
@@ -153,11 +173,12 @@ def _summarize_array(value: Any) -> Any:
 def differs(old: Any, new: Any) -> bool:
     """Return whether a variable's value changed between two snapshots taken by `_snapshot`.
 
-    New dictionary keys and resized arrays do not count as changes.
+    Lazy initialization and caching must not be reported. Therefore, replacing None, changing a
+    value's type, adding a dictionary key and resizing an array do not count as changes.
     """
     if old is None or new is None or type(old) is not type(new):
         return False
-    if isinstance(old, dict):
+    if isinstance(old, dict):  # a mapping or an object
         return any(differs(value, new[key]) for key, value in old.items() if key in new)
     if isinstance(old, list):  # a container's length, followed by its last items
         is_resized = len(old) != len(new) or old[0] != new[0]
@@ -169,7 +190,7 @@ def differs(old: Any, new: Any) -> bool:
             return False
         change = np.linalg.norm(old_values - new_values)
         return bool(change > _TOLERANCE * np.linalg.norm(old_values))
-    both_nan = old != old and new != new
+    both_nan = old != old and new != new  # Only NaN differs from itself.
     return bool(old != new) and not both_nan
 
 
@@ -192,8 +213,9 @@ def find_hidden_state(module: nn.Module, call: Callable[[Tensor], Tensor], x: Te
     after = snapshot_model(module)
     if changed := changed_names(before, after):
         return changed
-    # A variable that follows the input, such as a stored activation, matters only if it
-    # affects the next output.
+    # Repeating the same batch does not change a variable that depends only on the input, such as a
+    # stored activation. The reversed batch serves as another input, which does change it. Such a
+    # variable is reported only if the output for the original batch is different afterwards.
     call(x.flip(0))
     changed = changed_names(after, snapshot_model(module))
     if changed and not torch.allclose(first_output, call(x), rtol=1e-3, atol=1e-5):
@@ -207,8 +229,9 @@ class StateWatcher:
     def __init__(self) -> None:
         """Create a watcher that has not yet recorded the variables of any custom component."""
         self.before: dict[type, Snapshot] = {}
-        # How often each (component class, variable name) has changed. `remarks` warns above 1.
+        """The latest snapshot of each component, by its class."""
         self.times: Counter[tuple[type, str]] = Counter()
+        """The number of changes of each variable, by (component class, variable name)."""
 
     def look(self, part: Any) -> None:
         """Record which variables of the custom component `part` changed since the last call."""
@@ -217,10 +240,13 @@ class StateWatcher:
         kind = type(part)
         now = snapshot_component(part)
         for name in changed_names(self.before.get(kind, {}), now):
-            # A variable may change once, when it is initialized lazily. A mapping or an object is
-            # initialized by new keys, which `differs` ignores, so any change to it counts twice and
-            # is reported at once.
-            self.times[kind, name] += 2 if isinstance(now[name], dict) else 1
+            if isinstance(now[name], dict):
+                # The variable is a mapping or an object. Initializing it only adds keys, which
+                # `differs` ignores, so its first change is already enough for a warning.
+                self.times[kind, name] += _CHANGES_TO_WARN
+            else:
+                # Any other variable may change once, when it is initialized lazily.
+                self.times[kind, name] += 1
         self.before[kind] = now
 
     def remarks(self, parts: Iterable[Any]) -> list[str]:
@@ -234,9 +260,10 @@ class StateWatcher:
             names = [
                 name
                 for (kind, name), changes in self.times.items()
-                if kind is type(part) and changes > 1
+                if kind is type(part) and changes >= _CHANGES_TO_WARN
             ]
-            # The payload holds each client's tensors; those named `kept.*` stay on the client.
+            # `as_setting` names the component as a setting. The payload is the dict of a client's
+            # tensors, which checkpoints save. Its entries named `kept.*` are not sent to others.
             texts += [
                 f"{part.as_setting}: {name} changes from call to call, so "
                 "results depend on the number of workers; store it in the payload as kept.NAME"

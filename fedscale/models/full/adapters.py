@@ -15,15 +15,20 @@ _CONVOLUTIONS: dict[object, Callable[..., Tensor]] = {
     nn.Conv2d.forward: F.conv2d,
     nn.Conv3d.forward: F.conv3d,
 }
-"""The function of each convolutional layer, unless its class replaces `forward`."""
+"""The functional form of each convolutional layer, by the `forward` method of the layer's class.
+
+Looking up `type(layer).forward` also finds subclasses, except those that override `forward`.
+"""
 
 
 class Adapter(NamedTuple):
     """One client's LoRA adapter for one layer.
 
     Attributes:
-        a, b: the low-rank factors, with shapes (rank, inputs, …) and (outputs, rank).
-        residual: a full-size weight update left by aggregation with `merge.name=products`, or None.
+        a, b: the low-rank factors A and B. For a weight of shape (outputs, inputs, *kernel), their
+            shapes are (rank, inputs, *kernel) and (outputs, rank). Only convolutions have a kernel.
+        residual: a further update with the shape of the weight, or None. It arises when the server
+            averages the clients' products B·A instead of their factors (`merge.name=products`).
         scale: alpha / rank.
         dropout: the dropout probability for the input of `a`.
     """
@@ -49,19 +54,30 @@ class Adapter(NamedTuple):
         if self.residual is not None:
             output = output + self.scale * _apply(layer, x, self.residual)
         b = self.scale * self.b
-        if isinstance(layer, nn.Embedding):  # Token IDs get no dropout, as in PEFT.
-            # An embedding's weight has one row per token, so B comes first.
+
+        if isinstance(layer, nn.Embedding):
+            # An embedding's weight is (vocabulary, width), so B is (vocabulary, rank) and A is
+            # (rank, width). Looking up the tokens in B and multiplying by A gives their rows of
+            # B·A. A layer with an `embed_scale` multiplies its embeddings by that number.
             update = _apply(layer, x, b) @ self.a * getattr(layer, "embed_scale", 1.0)
             return output + update
-        if self.dropout:
+
+        if self.dropout:  # The token IDs of an embedding get no dropout, as in PEFT.
             x = F.dropout(x, self.dropout)
         spatial_dims = self.a.ndim - 2  # 0 for a linear layer, 2 for `nn.Conv2d`
-        if spatial_dims > 0 and layer.groups > 1:
-            # All groups share A and have their own rows of B.
+        is_grouped_convolution = spatial_dims > 0 and layer.groups > 1
+        if is_grouped_convolution:
+            # All groups share A, so it is repeated once per group. For `nn.Conv2d`, `hidden` is
+            # (batch, groups · rank, height, width).
             hidden = _apply(layer, x, torch.cat([self.a] * layer.groups))
-            pointwise = b.view(*b.shape, *[1] * spatial_dims)  # B as a kernel of size 1
+            # B becomes the kernel (outputs, rank, 1, 1) of a grouped 1 × 1 convolution, in which
+            # each output channel reads the `rank` hidden channels of its own group.
+            pointwise = b.view(*b.shape, *[1] * spatial_dims)
             convolve = _CONVOLUTIONS[type(layer).forward]
             return torch.add(output, convolve(hidden, pointwise, groups=layer.groups))
+
+        # B is applied with `F.linear`, which needs the channels on the last axis. For `nn.Conv2d`,
+        # `hidden` is (batch, height, width, rank). For a linear layer, no axis moves.
         channel_axis = -1 - spatial_dims
         hidden = _apply(layer, x, self.a).movedim(channel_axis, -1)
         update = F.linear(hidden, b)

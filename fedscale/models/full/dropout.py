@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -13,22 +13,42 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 _DROPOUTS = (F.dropout, F.dropout1d, F.dropout2d, F.dropout3d)
+"""The functions whose masks `ClientDropout` draws."""
 _SEED_STRIDE = 0x9E3779B1
-"""Seed offset between dropout calls in one forward pass; successive batches differ by 1."""
-_MIN_KEEP_PROBABILITY = 1e-30
-"""Makes dropout with p = 1 give zeros instead of 0 / 0."""
+"""The difference between the seeds of successive dropout calls in one forward pass.
 
-_SWITCHES: dict[Any, tuple[int, str, float]] = {
-    **dict.fromkeys((*_DROPOUTS, F.alpha_dropout, F.feature_alpha_dropout), (2, "training", False)),
-    **{
-        getattr(torch, f"{kind}dropout{in_place}"): (2, "train", False)
-        for kind in ("", "alpha_", "feature_", "feature_alpha_")
-        for in_place in ("", "_")
-    },
-    F.scaled_dot_product_attention: (4, "dropout_p", 0.0),
-    F.multi_head_attention_forward: (13, "training", False),
+It is large because the seeds of a client's successive mini-batches differ by only 1.
+"""
+_MIN_KEEP_PROBABILITY = 1e-30
+"""The lower limit of the divisor 1 − p, with which p = 1 gives zeros instead of 0 / 0."""
+
+
+class _Switch(NamedTuple):
+    """The argument of a function that controls its dropout, and the value that turns it off."""
+
+    position: int
+    name: str
+    off: float
+
+
+_FUNCTIONAL_DROPOUTS = (*_DROPOUTS, F.alpha_dropout, F.feature_alpha_dropout)
+_NATIVE_DROPOUTS = (
+    torch.dropout,
+    torch.dropout_,
+    torch.alpha_dropout,
+    torch.alpha_dropout_,
+    torch.feature_dropout,
+    torch.feature_dropout_,
+    torch.feature_alpha_dropout,
+    torch.feature_alpha_dropout_,
+)
+_SWITCHES: dict[Any, _Switch] = {
+    **dict.fromkeys(_FUNCTIONAL_DROPOUTS, _Switch(position=2, name="training", off=False)),
+    **dict.fromkeys(_NATIVE_DROPOUTS, _Switch(position=2, name="train", off=False)),
+    F.scaled_dot_product_attention: _Switch(position=4, name="dropout_p", off=0.0),
+    F.multi_head_attention_forward: _Switch(position=13, name="training", off=False),
 }
-"""For each function with dropout, the position, name and value of the argument that disables it."""
+"""The switch of each PyTorch function that can apply dropout."""
 
 
 def preserve_rng_state(device: torch.device, needed: bool = True) -> AbstractContextManager[None]:
@@ -71,6 +91,14 @@ class ClientDropout(TorchFunctionMode):
 
     A mask depends only on the client's seed and the number of earlier dropout calls, not on the
     other clients or on padding at the end of the batch.
+
+    One instance serves one forward pass, which has one of three forms:
+
+    - Under vmap, the model runs for all clients at once, and sees the shape of one client's batch.
+    - Without vmap, the clients' equally large batches are concatenated along dimension 0.
+    - In plain training, a single client trains an ordinary module, also without vmap. It may divide
+      a mini-batch into parts (micro-batches), and must get the same masks whether these run in one
+      forward pass or in separate ones.
     """
 
     def __init__(
@@ -80,17 +108,16 @@ class ClientDropout(TorchFunctionMode):
 
         Args:
             keys: each client's dropout seed.
-            place: under vmap, a batched tensor with each client's index in `keys`. Without vmap it
-                is None, and the batch consists of equally many samples of each client in turn.
-            parts: (batch size, part size) if a single client trains on an ordinary module (the
-                plain path), and otherwise (0, 0). With a nonzero part size, the batch gets the same
-                masks as if it were run in separate forward passes of that many samples.
+            place: under vmap, a batched tensor with each client's index in `keys`; otherwise None.
+            parts: in plain training, (batch size, micro-batch size), where a micro-batch size of 0
+                means that the batch is not divided. The other two forms pass (0, 0).
         """
         super().__init__()
         self.keys = keys
         self.place = place
         self.parts = parts
-        self.shapes: list[tuple[int, ...]] = []  # Of the masks that have been drawn
+        self.shapes: list[tuple[int, ...]] = []
+        """The shape of the mask of each dropout call so far."""
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
@@ -102,47 +129,59 @@ class ClientDropout(TorchFunctionMode):
         if not training or not p:
             return x
         batch_size, _ = self.parts
-        plain_training = batch_size > 0
+        plain_training = batch_size > 0  # Only plain training passes a batch size.
         if plain_training and _is_checkpointed():
             # Checkpointing repeats this call in the backward pass and must get the same mask. It
             # restores only the global generator, so PyTorch's own dropout has to draw the mask.
             return func(*args, **(kwargs or {}))
         shape = tuple(x.shape)
-        if func is not F.dropout:  # The others drop whole channels.
+        if func is not F.dropout:
+            # `dropout1d`, `dropout2d` and `dropout3d` drop whole channels, so the mask has the
+            # shape (batch, channels, 1, …, 1).
             shape = shape[:2] + (1,) * (x.ndim - 2)
         noise = self._noise(shape, x.device)
         keep_probability = max(1 - p, _MIN_KEEP_PROBABILITY)
-        if plain_training:  # Without vmap and the compiler, this saves two copies.
+        if plain_training:
+            # This is the formula of the last line with in-place operations, which save two copies.
+            # They are used only here, where neither vmap nor `torch.compile` is involved.
             mask = noise.ge_(p).to(x.dtype)
             return (x * mask).div_(keep_probability)
         return x * (noise >= p) / keep_probability
 
     def _noise(self, shape: tuple[int, ...], device: torch.device) -> Tensor:
-        """Draw the uniform random numbers for the next dropout call.
+        """Draw uniform random numbers of the given shape for the next dropout call.
 
-        Each draw has its own seed: there is one per client, or one per part of a client's batch.
+        They are drawn in pieces, each with its own seed. There is one piece per client, or one per
+        micro-batch if the batch is divided.
         """
-        self.shapes.append(shape)  # `len(self.shapes)` now numbers this call.
-        if self.place is None:  # Each client has an equal share of dimension 0.
-            shape = (shape[0] // len(self.keys), *shape[1:])
+        self.shapes.append(shape)
+        call_number = len(self.shapes)
+        client_shape = shape
+        if self.place is None:  # Without vmap, each client has an equal share of dimension 0.
+            client_shape = (shape[0] // len(self.keys), *shape[1:])
+
         batch_size, part_size = self.parts
-        draws: list[tuple[int, tuple[int, ...]]]  # (key, shape)
-        if 0 < part_size < batch_size and shape[0] == batch_size:
-            # A separate pass from sample `start` would have the client's key plus `start`.
-            draws = []
+        is_divided = 0 < part_size < batch_size
+        pieces: list[tuple[int, tuple[int, ...]]] = []  # (key, shape)
+        # A tensor can be cut into micro-batches only if its dimension 0 is the batch.
+        if is_divided and client_shape[0] == batch_size:
+            # When micro-batches run separately, the caller seeds each pass with the client's key
+            # plus the index of its first sample. The same keys are used here. With key 100, 10
+            # samples and micro-batches of 4, the keys 100, 104 and 108 draw 4, 4 and 2 rows.
             for start in range(0, batch_size, part_size):
                 samples = min(part_size, batch_size - start)
-                draws.append((self.keys[0] + start, (samples, *shape[1:])))
+                pieces.append((self.keys[0] + start, (samples, *client_shape[1:])))
         else:
-            draws = [(key, shape) for key in self.keys]
+            pieces = [(key, client_shape) for key in self.keys]
+
         noise = []
-        for key, part_shape in draws:
-            seed = (key + len(self.shapes) * _SEED_STRIDE) % 2**63
+        for key, piece_shape in pieces:
+            seed = (key + call_number * _SEED_STRIDE) % 2**63
             rng = torch.Generator(device).manual_seed(seed)
-            noise.append(torch.rand(part_shape, generator=rng, device=device))
+            noise.append(torch.rand(piece_shape, generator=rng, device=device))
         if self.place is None:
             return torch.cat(noise) if len(noise) > 1 else noise[0]
-        # Under vmap, each client selects its own row.
+        # Under vmap, each client selects its own piece, as in `torch.stack(noise)[self.place]`.
         return torch.stack(noise).index_select(0, self.place.view(1))[0]
 
 
