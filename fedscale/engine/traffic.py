@@ -72,63 +72,76 @@ class Traffic:
             block: the clients' tensors by name, each with one row per client.
             sent: the names of the tensors that the clients send.
             outgoing: their updates after transforms such as compression; None without transforms.
-            extra: the bytes that a message holds besides these tensors.
+            extra: the bytes that each message holds besides the tensors in `sent`.
             model: for each client, the bytes that a server sends it.
             links: the receivers, if there is only one client and it sends them different things.
         """
-        parts = run.parts  # These are the run's components, which may declare a tensor's size.
+        # `blocks.message_bytes` returns the size of the named tensors for each client. It gets the
+        # run's components, because a component may declare another size for a tensor.
+        components = run.parts
+        sent_names = sent  # In the result, the field `sent` is a number of bytes instead.
+        message_bytes = blocks.message_bytes(block, sent_names, components) + extra
+        # The soft prompts are the tensor named "prompts". Their size is 0 if it is not sent.
+        prompt_bytes = blocks.message_bytes(block, {"prompts"} & set(sent_names), components)
 
-        # The next four arrays have one value per client. The first two count how often it sends its
-        # message and its parameters, and the others are the bytes of one message and its prompts.
-        messages_sent = step.message_counts.at(ids)
-        parameter_copies = messages_sent
-        message = blocks.message_bytes(block, sent, parts) + extra
-        prompts = blocks.message_bytes(block, {"prompts"} & set(sent), parts)
+        # This array says how many messages each client sends, such as one per neighbour.
+        message_counts = step.message_counts.at(ids)
+        # Each message normally has one copy of the trainable parameters, including the prompts.
+        parameter_copies = message_counts
 
-        # If a transform has encoded the trainable parameters, their encoded size counts instead.
+        # With compression, the trainable parameters count at their compressed size, which is the
+        # same for all clients. The other tensors, such as buffers, keep their size.
         if outgoing is not None and outgoing.parameter_bytes is not None:
-            encoded_bytes = outgoing.parameter_bytes
-            numel = {name: math.prod(block[name].shape[1:]) for name in parameters(sent)}
-            unencoded_bytes = blocks.message_bytes(block, numel.keys(), parts)
-            message = message - unencoded_bytes + encoded_bytes
-            # The prompts' share of the encoded bytes is their share of the parameters' elements.
-            prompts = np.full(
-                len(ids), encoded_bytes * numel.get("prompts", 0) / sum(numel.values())
+            compressed_bytes = outgoing.parameter_bytes
+            # `parameters` selects the names of the trainable parameters.
+            numel = {name: math.prod(block[name].shape[1:]) for name in parameters(sent_names)}
+            uncompressed_bytes = blocks.message_bytes(block, numel.keys(), components)
+            message_bytes = message_bytes - uncompressed_bytes + compressed_bytes
+            # The prompts' share of the compressed bytes is their share of the parameters' elements.
+            prompt_bytes = np.full(
+                len(ids), compressed_bytes * numel.get("prompts", 0) / sum(numel.values())
             )
+            # Compressed gossip sends only the changes of the parameters, so a peer needs them even
+            # in a round in which it does not mix with the client. `audience` then says how many
+            # peers get each client's compressed parameters. In other runs, it is None.
             if outgoing.audience is not None:
-                # In compressed gossip, the encoded parameters go to every peer that may mix with
-                # the client later, and `audience` counts these peers. The additional copies are
-                # spread over the messages: with 5 peers and 2 messages, each grows by 1.5 copies.
                 parameter_copies = outgoing.audience
-                additional_bytes = encoded_bytes * (parameter_copies - messages_sent)
-                message = message + additional_bytes / np.maximum(messages_sent, 1)
+                # The total below is the number of messages times their size, so the additional
+                # copies are added to that size. For example, 5 peers and 2 messages leave 3
+                # additional copies, and each message grows by the size of 1.5 copies.
+                additional_bytes = compressed_bytes * (parameter_copies - message_counts)
+                message_bytes = message_bytes + additional_bytes / np.maximum(message_counts, 1)
 
         if links is not None:
-            # There is one client, so `message` and `prompts` have a single value. Every receiver
-            # gets `extra` and its own items, but only some receivers get the model tensors.
-            tensor_bytes = message - extra
-            by_link = links.has_model * tensor_bytes + extra + links.extra_bytes
-            total = float(by_link.sum())
+            # There is only one client, so `message_bytes` and `prompt_bytes` have a single value.
+            # Its message is split up, because only some receivers get the model's tensors. All of
+            # them get the `extra` bytes, and each also gets the items that are meant for it alone.
+            tensor_bytes = message_bytes - extra
+            bytes_per_receiver = links.has_model * tensor_bytes + extra + links.extra_bytes
+            uploaded = float(bytes_per_receiver.sum())
             return cls(
-                message=message,
+                message=message_bytes,
                 model=model,
-                sent=total,
-                prompts=float(links.has_model.sum() * prompts[0]),
-                downloaded=total,
-                by_link=by_link,
+                sent=uploaded,
+                prompts=float(links.has_model.sum() * prompt_bytes[0]),
+                downloaded=uploaded,
+                by_link=bytes_per_receiver,
             )
 
-        total = float(messages_sent @ message)
-        downloaded = total  # Peers receive what other peers send.
-        # `mixing.row` exists if all clients aggregate with the same weights, so that there is one
-        # global model. The server sends it to the sampled clients, for which `cohort.at` is True.
-        if has_server(run, step) and step.mixing.row is not None:
-            downloaded = float(step.cohort.at(ids) @ model)
+        uploaded = float(message_counts @ message_bytes)
+        # `step.mixing` holds the aggregation weights. It has a single `row` of them if all clients
+        # get the same average, which is then the global model.
+        downloads_global_model = has_server(run, step) and step.mixing.row is not None
+        if downloads_global_model:
+            is_sampled = step.cohort.at(ids)  # Only the clients of this round get the model.
+            downloaded = float(is_sampled @ model)
+        else:
+            downloaded = uploaded  # Every byte that one client sends is received by another.
         return cls(
-            message=message,
+            message=message_bytes,
             model=model,
-            sent=total,
-            prompts=float(parameter_copies @ prompts),
+            sent=uploaded,
+            prompts=float(parameter_copies @ prompt_bytes),
             downloaded=downloaded,
         )
 

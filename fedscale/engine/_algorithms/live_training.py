@@ -37,11 +37,14 @@ class LiveTraining:
     def __init__(self, live: LiveNodes, step: Step) -> None:
         """Prepare the exchange with the plan `step` for this worker's nodes, which `live` holds."""
         self.live = live
+        """The worker's nodes, with their weights, messages and state on the device."""
         self.runner = live.runner
         """The object that holds the run's settings and model, and calls the algorithm's hooks."""
         self.step = step
         self.report = StageReport()
-        self.seeds = dict(zip(live.store.clients, live.seeds("client_update", step), strict=True))
+        """The losses, logged values, traffic and time of this exchange, which `run` returns."""
+        node_ids = live.store.clients  # The store holds this worker's nodes between rounds.
+        self.seeds = dict(zip(node_ids, live.seeds("client_update", step), strict=True))
         """The seed of each node's call, by node ID."""
         self.clients: dict[int, Client] = {}
         """The `client` argument of each call that has been made, by node ID."""
@@ -69,7 +72,7 @@ class LiveTraining:
                         self._train(node, receivers)
                     else:
                         self._rest(node, receivers)
-                except WORKER_ERRORS:
+                except WORKER_ERRORS:  # These errors already have a complete message.
                     raise
                 except Exception as error:
                     text = failure_text(f"round {step.round}", [node.id], error)
@@ -101,40 +104,52 @@ class LiveTraining:
         client = live.client(node, self.step, "client_update")
         self.clients[node.id] = client
 
-        # The hook receives the node's weights as a state dict.
+        # 1. Build the state dict that the hook receives as `message["model"]`.
         weights = node.weights.views  # These tensors are views of the node's flat vector.
-        may_modify_weights = not runner.ignores_message["client_update"]
-        if may_modify_weights:
-            # `hand_out` copies the weights into a reusable buffer and returns its state dict.
+        # A hook that is known to leave its message unchanged, as the default hook does, can be
+        # given these views. Any other hook gets a copy, which protects the node's weights.
+        leaves_message_unchanged = runner.ignores_message["client_update"]
+        if not leaves_message_unchanged:
+            # `scratch(0)` is the first of the worker's model-sized buffers, which all calls reuse.
+            # `hand_out` copies the weights into it, and returns them as a state dict.
             weights = live.scratch(0).hand_out(node.weights, live.layout.names)
         # The nodes do not store frozen weights, so `with_frozen` adds them if the model has any.
         model = runner.models.with_frozen(weights) if runner.models.frozen else dict(weights)
 
-        # `Client` refuses assignments, so its private attributes are set through `vars`. It reuses
-        # the node's module. By comparing the message with `_delivered`, it notices if a subclass
-        # of the algorithm replaces some of the tensors.
-        vars(client).update(_module=node.module, _delivered=dict(model))
+        # 2. Prepare the client. `Client` refuses assignments, so they go through `vars`.
+        vars(client).update(
+            # `client.model` reuses the node's module instead of building a new one.
+            _module=node.module,
+            # A subclass may replace tensors in the message before it calls the default hook. That
+            # hook finds the replacements by comparing the message with this copy of the dict.
+            _delivered=dict(model),
+        )
         # The client's optimizers continue from their last state, which is called their moments.
         vars(client)["_moments"] = node.kept[OPTIMIZERS].value()
         # `_activity` records what the call does, such as its losses. `watches` is true for one call
         # per round, and only that call gets the expensive checks for mistakes.
         client._activity.is_watched = runner.outcomes.watches(self.step.round)
 
+        # 3. Call `client_update(client, message)` with the node's seed. `call_among_many` leaves
+        # the final checks and the reading of the loss to `run`, which does them once for all nodes.
         message = {"model": model}
         update = runner.hooks.call_among_many("client_update", client, self.seeds[node.id], message)
 
-        # `check_update` separates the update's model from its other items. Its argument `like`
-        # would list the tensors that change in size, which a live node does not have.
+        # 4. Keep the results. `check_update` separates the update's model from its other items. Its
+        # argument `like` would list the tensors that change in size, but a live node has none.
         checked = check_update(runner, client, update, like={})
         self._write_message(node, checked)
-        # The node keeps `client.state` and the optimizers' moments for its next call.
+        # The node keeps `client.state` and the optimizers' moments for its next call. `keep_state`
+        # also returns whether the hook has used that state and left something in it.
         has_state = live.keep_state("client_update", client)
         live.keep_moments("client_update", client, node.kept[OPTIMIZERS])
         has_new_structure = self._count_bytes(node, checked, receivers)
 
-        # To save time, a call is checked for mistakes in only two cases: if its message differs in
-        # structure from the last one, and in the round's second mini-batch. That mini-batch is the
-        # first in which an optimizer can have lost its momentum.
+        # 5. Look for mistakes. To save time, a call is checked in only two cases:
+        # - Its message has other tensors, sizes or receivers than the node's last message.
+        # - The nodes mix after every mini-batch, so that the hook is called once per mini-batch,
+        #   and this is the round's second one. It is the first that can reveal an optimizer that
+        #   loses its momentum between calls.
         is_second_batch = self.step._position.batch == 2
         if has_new_structure or is_second_batch:
             other_items = [value for key, value in update.items() if key != "model"]
@@ -142,7 +157,7 @@ class LiveTraining:
             self._look_for_mistakes(node, client, checked, other_values)
 
     def _write_message(self, node: Node, update: CheckedUpdate) -> None:
-        """Copy an update into the node's message."""
+        """Copy an update into the node's message, whose model is the node's row of the outbox."""
         message = node.message
         # The engine has its own names for a model's tensors. `layout.names` lists all of them, and
         # `to_entries` converts the keys of a state dict to these names.
@@ -189,8 +204,9 @@ class LiveTraining:
                 links=links,
             )
         self.report.add_traffic(node.traffic)
-        # `report.links` lists (sender, receiver, bytes). By convention, 0 bytes from a node to
-        # itself mark a node that has chosen its receivers.
+        # If a node chooses its own receivers, the graph's mixing rate `rho` does not describe the
+        # round. The results omit that rate if `report.links` has any (sender, receiver, bytes)
+        # entry, so an entry of 0 bytes from the node to itself is added for this purpose.
         if links is not None:
             self.report.links.append((node.id, node.id, 0))
         return is_new
@@ -205,9 +221,10 @@ class LiveTraining:
         runner = self.runner
         sent_names = node.message.names
         has_model = bool(sent_names)
-        # Sending the received weights back is usually a mistake. It is correct if the training step
-        # may be taken in another call (`defers_step`), as when the client has sent or kept a
-        # gradient. `has_values` returns whether there are arrays that could be such a gradient.
+        # A client that sends back exactly the weights that it received has probably forgotten to
+        # train them. Comparing the weights is expensive, so only the watched call does it.
+        # `defers_step` excuses a client that may take its gradient step in a later call. One sign
+        # of that is an array among `other_values`, which may be a gradient; `has_values` finds it.
         is_unchanged = (
             client._activity.is_watched
             and has_model
@@ -216,13 +233,18 @@ class LiveTraining:
         )
         self.unchecked.append((client, has_model, is_unchanged))
 
-        # Warn if the loss has used parameters outside the model that nothing trains.
+        # Warn if the loss has used parameters outside the model that nothing trains. The argument
+        # `message` is for the result of a custom `broadcast` hook, which live nodes do not get.
         runner.context.warnings.update(untrained_module_warnings(client, message=None))
-        # `outcomes` records whether trained parameters were lost, because they were neither sent
-        # nor kept.
+        # `record_update` notes whether the client has trained parameters that it neither sent nor
+        # kept. If so, the run ends with a warning that this training was discarded.
         sends_whole_model = len(sent_names) == len(self.live.layout.names)
         runner.outcomes.record_update(
-            client, node.weights.views, update.model, other_values, sends_whole_model
+            client,
+            received=node.weights.views,
+            sent=update.model,
+            others=other_values,
+            is_kept=sends_whole_model,
         )
 
     def _record_measurements(self, ids: np.ndarray) -> None:
@@ -245,12 +267,14 @@ class LiveTraining:
                 latest = activity.latest()
                 self._keep_logs(self.live.nodes[node_id], {name: latest[name] for name in logs})
             report.gradient_steps += activity.gradient_steps
-            report.effort.add(activity.effort)
+            report.effort.add(activity.effort)  # the samples and weights of its backward passes
+            # These are the additional bytes that the hook has declared with `count_bytes`.
             report.bytes_sent += activity.sent
             report.bytes_downloaded += activity.received
         report.losses.append(losses)
 
-        # The rows of `outbox` are the models in the nodes' messages. An idle node has no loss.
+        # `check_finite` raises an error if a node has diverged. It checks the losses of the nodes
+        # that are not idle, and the matrix `outbox`, whose rows `_write_message` has filled.
         check_finite(self.runner.run, self.step, ids, losses, is_idle, {"models": self.live.outbox})
         for client, has_model, is_unchanged in self.unchecked:
             warnings = advice.update_warnings(client, has_model, is_unchanged)
@@ -258,13 +282,16 @@ class LiveTraining:
 
     def _keep_logs(self, node: Node, latest: dict[str, float]) -> None:
         """Set `node.logs`, which is written to the client store at the end of the round."""
-        if self.step._position.exchanges <= 1:
+        has_single_exchange = self.step._position.exchanges <= 1
+        if has_single_exchange:
             node.logs = latest
             return
-        # Each of several exchanges may log other names, so the earlier values are kept too. Until
-        # the node has logged something in this round, these are the values in the store.
+        # With several exchanges, the hook may log "a" in the first and "b" in the second. The node
+        # must then keep both, so the latest values are added to the earlier ones.
         earlier = node.logs
         if not earlier:
+            # The node has logged nothing in this round yet. Its values from earlier rounds are in
+            # the store's entry `LOGS`, as bytes from which `decode` restores the dict.
             stored = self.live.store.read(np.array([node.id]), [LOGS])
             earlier = self.runner.hooks.decode(stored[LOGS])
         node.logs = earlier | latest

@@ -37,8 +37,9 @@ class CheckedUpdate:
         model: the state dict in its item "model", with sparse tensors made dense.
         items: everything else in the update, packed for transport. It is None if `model` alone
             describes the update.
-        extra_bytes: the bytes that every receiver gets in addition to the dense `model`. It can be
-            negative, because the bytes that sparse tensors save are subtracted here.
+        extra_bytes: the bytes to add to the dense size of `model`, for every receiver. For example,
+            a further item of 40 bytes adds 40, and a tensor of 400 bytes that is sent as a sparse
+            one of 100 bytes adds −300.
         links: what each receiver gets, if the update has addressed items.
     """
 
@@ -53,8 +54,9 @@ def check_update(
 ) -> CheckedUpdate:
     """Check the result of `client_update`, and separate its model from its other items.
 
-    The model's tensors must have the shapes of the run's initial model, except that `like` has the
-    current shapes of tensors that change in size, such as a set of prompts.
+    Each of the model's tensors must have the shape that it has in the run's initial model. The
+    exceptions are tensors that change in size, such as a set of prompts. Each of those must be
+    shaped like the tensor with the same key in `like`.
 
     Raises:
         ConfigError: the update has a mistake.
@@ -91,28 +93,35 @@ def check_update(
         engine_names = list(runner.models.factory.to_entries(checked.model))
         runner.check_transforms(client._step, update, engine_names)
 
-    # Without packed items, a receiver assumes that the update is just {"model": checked.model}.
-    # Frozen weights are never sent, because all clients have them. A custom `aggregate` still gets
-    # those that the sender included, so their keys must be listed.
-    needs_frozen_keys = runner.has_custom_aggregate and frozen
+    # A receiver assumes that the update is just {"model": checked.model} unless `checked.items`
+    # says otherwise. That assumption is wrong if the update has other or addressed items, if it is
+    # empty, or if a custom `aggregate` must also get the frozen weights that the sender included.
+    aggregate_needs_frozen = runner.has_custom_aggregate and frozen
     is_empty = not update
-    if others or addressed or needs_frozen_keys or is_empty:
+    if others or addressed or is_empty or aggregate_needs_frozen:
+        # For example, the update {"model": state, "loss": 0.5, "x": fs.To({3: a})} gives these
+        # items if the key "embed.weight" of `state` is frozen:
+        #     {"loss": 0.5, "x": {3: a}, "model": {"embed.weight": None}, RECEIVERS: {"x": [3]}}
         items = {key: addressed.get(key, value) for key, value in others.items()}
         if "model" in update:
-            items["model"] = {key: None for key in model if key in frozen}  # Only the keys matter.
+            # The trained weights travel in `checked.model`. Every receiver already has the frozen
+            # weights, so it needs only their keys to complete the state dict.
+            items["model"] = {key: None for key in model if key in frozen}
         if addressed:
+            # `addressing.delivered` reads this entry to give each receiver only its own values.
             items[RECEIVERS] = {key: list(entries) for key, entries in addressed.items()}
         # `hooks.pack` checks that a value can be sent. The result's `size` is in bytes.
         checked.items = hooks.pack("client_update", items, "update")
 
-    # Count the bytes. Addressed items are counted per receiver in `links`, and all other items once
-    # in `extra_bytes`.
+    # Count the bytes of the items besides the model.
     if addressed:
-        common = {key: value for key, value in others.items() if key not in addressed}
-        checked.extra_bytes = hooks.pack("client_update", common, "update").size
+        # The ordinary items go to every receiver, so their size is a single number. The addressed
+        # items have a size for each receiver, which `links` holds.
+        ordinary = {key: value for key, value in others.items() if key not in addressed}
+        checked.extra_bytes = hooks.pack("client_update", ordinary, "update").size
         has_item_for_all = len(update) > len(addressed)
         checked.links = _links(runner, client, addressed, reaches_all=has_item_for_all)
-    elif checked.items is not None:
+    elif checked.items is not None:  # Every receiver gets all items.
         checked.extra_bytes = checked.items.size
     _count_sparse(runner, checked, model)
     return checked
@@ -151,9 +160,11 @@ def _checked_entries(runner: AlgorithmRunner, client: Client, key: Any, item: To
     }
     if problem := _addressing_problem(runner, client, key, entries):
         raise runner.hooks.error("client_update", problem)
-    if key == "model" and not entries:
-        # A client that sends its model to nobody still keeps it, so it becomes the only receiver.
-        # After `fs.To.fromkeys([], state)`, `item._value` is that state dict. Otherwise it is None.
+    sends_model_to_nobody = key == "model" and not entries
+    if sends_model_to_nobody:
+        # The client's own `aggregate` still needs the model, so the client addresses it to itself,
+        # which costs no bytes. `fs.To.fromkeys([], state)` has no entries, but remembers `state` in
+        # `_value`. After a plain `fs.To({})`, that is None, and the client's current model is used.
         entries[client.id] = item._value or client.model.state_dict()
     return entries
 
@@ -166,9 +177,10 @@ def _addressing_problem(
         return obstacle
     if not runner.has_custom_aggregate:
         return "fs.To needs a custom aggregate(), which may call super()"
-    # `client._step` is the plan of the current round, and `mixing` holds its mixing weights. The
-    # result has all neighbours in the graph, even those that the hook `select` has left out.
-    neighbours = client._step._position.neighbours(client._step.mixing, client.id)
+    # An item may be addressed to any neighbour in the graph, even to one that the hook `select` has
+    # left out of this exchange. `neighbours` returns all of them.
+    step = client._step  # This is the plan of the current exchange, with its `mixing` weights.
+    neighbours = step._position.neighbours(step.mixing, client.id)
     reachable = {client.id, *neighbours.tolist()}
     for receiver in entries:
         if receiver not in reachable:
@@ -204,7 +216,8 @@ def _links(
 
     `reaches_all` means that the update also has an ordinary item, which every neighbour gets.
     """
-    # These are the other clients that give this client a nonzero mixing weight in this round.
+    # Only the neighbours that mix with this client in the current exchange receive anything. An
+    # entry for a neighbour that `select` has left out is allowed, but costs no bytes.
     receivers = client._step.mixing._receivers_of(client.id).tolist()
     if not reaches_all:
         receivers = [
@@ -228,8 +241,11 @@ def _links(
 class Arrival(NamedTuple):
     """One sender's update as it reaches one receiver.
 
-    `items` is the receiver's own copy of the update, and `weight` is the sender's mixing weight.
-    `staleness` counts the server updates since the sender got its model in an asynchronous run.
+    Attributes:
+        sender: the ID of the client that has sent the update.
+        weight: the sender's mixing weight.
+        items: the receiver's own copy of the update's dict, including any "model".
+        staleness: in an asynchronous run, the server updates since the sender got its model.
     """
 
     sender: int
@@ -280,13 +296,17 @@ def replaces_weights(
     """
     if runner.run.regime.server:  # There is no graph.
         return False
-    # An algorithm without a class attribute such as `protocol = "gossip"` may have been written for
-    # an earlier release, so its results keep `rho`.
+    # Only an algorithm that declares its protocol, as in `protocol = "gossip"`, is judged. One that
+    # declares none may have been written for an earlier release, so its results keep `rho`.
     if not runner.has_protocol:
         return False
     if applied:
+        # The hook has called `super().aggregate()`, but it may first have left out some updates or
+        # changed their weights.
         return any(weights != given for weights in applied)
-    # The hook has mixed the models by itself. It can have used the graph's weights only by reading
-    # `update.weight`, so look for "weight" among the names that the algorithm's code uses.
+    # The hook has mixed the models by itself, so the weights that it used cannot be observed. It
+    # can learn the graph's weights only from `update.weight`. If the word "weight" is not among the
+    # names in the algorithm's code, it has therefore used weights of its own.
     algorithm_class: type = type(runner.algorithm)
-    return "weight" not in declarations.names(algorithm_class)
+    names_in_code = declarations.names(algorithm_class)
+    return "weight" not in names_in_code
