@@ -3,9 +3,11 @@
 A learner trains many clients at once. Methods that are written in plain PyTorch need an ordinary
 module for one client instead, which the learner's `ModuleFactory` builds.
 
-`StackedModules` is the factory of `Stacked`, the learner for any `nn.Module`. That learner's `part`
-is the backbone component, which constructs the model, and its `network` records what the learner
-has found out about the model. `CNNModules` is the factory of the built-in CNN, `ConvNet`.
+`StackedModules` is the factory of `Stacked`, the learner for any `nn.Module`. Its method `template`
+recreates the run's initial model, and `build` creates a model with new random weights. Both apply
+the run's settings, such as LoRA, through `_prepared`. `CNNModules` is the factory of the built-in
+CNN, `ConvNet`. The base class `ModuleFactory` and the helpers that all learners share are in the
+parent package's module of the same name, which is imported here as `_modules`.
 """
 
 from __future__ import annotations
@@ -39,54 +41,12 @@ MIN_POOLED_SIDE = 4
 """The built-in CNN pools only feature maps of at least this height, so that 2 × 2 pixels remain."""
 
 
-class _Call(NamedTuple):
-    """A forward pass of a model that has a custom loss.
-
-    A custom loss is a method of the model, but `StackedModules.loss` gets only the outputs. These
-    records let it find the model that returned them, without keeping either alive.
-    """
-
-    module: weakref.ref[nn.Module]
-    outputs: list[weakref.ref[Tensor]]
-    differentiable: bool
-
-
-_recent_calls = deque[_Call](maxlen=16)
-"""The latest forward passes of all such models, oldest first."""
-
-
-def _record_call(module: nn.Module, _: object, outputs: object) -> None:
-    """Add a forward pass to `_recent_calls`; this is a forward hook."""
-    tensors = [leaf for leaf in tree_leaves(outputs) if isinstance(leaf, Tensor)]
-    call = _Call(
-        module=weakref.ref(module),
-        outputs=[weakref.ref(tensor) for tensor in tensors],
-        differentiable=any(tensor.requires_grad for tensor in tensors),
-    )
-    _recent_calls.append(call)
-
-
-def _caller_of(outputs: object, logits: Tensor) -> nn.Module | None:
-    """Return the model that returned `outputs`, or None if no recorded model still exists."""
-    # None is left out, because that is also what a dead weak reference gives.
-    output_ids = {id(leaf) for leaf in tree_leaves(outputs) if leaf is not None}
-    calls = [call for call in reversed(_recent_calls) if call.module() is not None]  # newest first
-    for call in calls:
-        if any(id(reference()) in output_ids for reference in call.outputs):
-            return call.module()
-    # No model returned these very tensors, so they were computed from a model's outputs, as in
-    # `model(x) / 2`. Prefer the newest call that agrees with them in `requires_grad`, which tells a
-    # trained model from a teacher under `no_grad`. Otherwise, take the newest call of all.
-    for call in calls:
-        if call.differentiable == logits.requires_grad:
-            return call.module()
-    return calls[0].module() if calls else None
-
-
 class StackedModules(ModuleFactory):
     """Builds the backbone's own module, with the learner's frozen weights and LoRA adapters."""
 
     def __init__(self, learner: Any) -> None:
+        # The network records what the learner has found out about the model, such as its output
+        # layer and the tensors of which each client has its own copy.
         network: Network = learner.network
         self.channels_last = False  # The base class's constructor calls `build`, which reads this.
         # `tensor_paths` maps the learner's name of each per-client tensor to its state dict key.
@@ -97,13 +57,15 @@ class StackedModules(ModuleFactory):
     @property
     def _must_stay_as_built(self) -> bool:
         """Whether nothing may be assumed about the model, so that no optimization is safe."""
-        # `plain_reason` says why the learner must run one client at a time on an ordinary module.
+        # `plain_reason` is a text that says why the learner must run one client at a time on an
+        # ordinary module. It is empty if the learner need not do so.
         reason = self.learner.plain_reason
         if not reason:  # The learner knows the model well enough to batch the clients.
             return False
         if reason == "fast_paths=false":  # The user has turned the optimizations off.
             return True
-        is_declared_stateless = self.learner.part.pure
+        backbone = self.learner.part
+        is_declared_stateless = backbone.pure
         return not is_declared_stateless
 
     @property
@@ -118,21 +80,17 @@ class StackedModules(ModuleFactory):
         that values outside the state dict, such as random constants, are the same.
         """
         network: Network = self.learner.network
-        if network.deep:  # The inputs are cached features, so only the output layer runs.
+        # If only the output layer is trained, the learner may cache the features that enter it. A
+        # client then gets these features as its inputs, and its model is only that layer.
+        inputs_are_features = network.deep
+        if inputs_are_features:
             return self._build_head()
         module: nn.Module = self.learner._new_module()  # It already has the run's frozen weights.
-        # Each client has its own copy of the tensors at these paths. All others are frozen.
-        per_client = network._client_paths
-        frozen = {
-            id(value): value for path, value in module.named_parameters() if path not in per_client
-        }
-        for path in network.entries.values():  # These are the parameters that clients train.
+        # `entries` maps the learner's name of each trained parameter to its path in the module.
+        for path in network.entries.values():
             module.get_parameter(path).requires_grad_()
-        # A `FrozenParameter` cannot be unfrozen, and deep copies of the model share its memory.
-        for layer in module.modules():
-            for name, value in list(layer.named_parameters(recurse=False, remove_duplicate=False)):
-                if id(value) in frozen:
-                    setattr(layer, name, _modules.FrozenParameter(value.data, requires_grad=False))
+        # `_client_paths` has these paths, and those of the buffers that training changes.
+        _freeze_shared_parameters(module, network._client_paths)
         return self._prepared(module, network.head, persist_buffers=True)
 
     @torch.enable_grad()
@@ -143,7 +101,8 @@ class StackedModules(ModuleFactory):
             _use_channels_last(model)
             try:
                 for training in (False, True):
-                    inputs = self.inputs(self.learner.examples)  # a few training samples
+                    # `examples` are a few stored training samples, and `call` runs a model.
+                    inputs = self.inputs(self.learner.examples)
                     with RejectFaultyKernel():  # It raises if a convolution needs channels-first.
                         outputs = self.call(model.train(training), inputs)
                     self.logits(outputs).sum().backward()
@@ -159,34 +118,45 @@ class StackedModules(ModuleFactory):
         """
         learner = self.learner
         network: Network = learner.network
-        part = learner.part.with_arguments(factory_arguments)
+        backbone = learner.part.with_arguments(factory_arguments)
         if factory_arguments and network.train != "all":
             raise ValueError(
                 f"new_model({next(iter(factory_arguments))}=...): with backbone.train="
                 f"{network.train}, all models share one frozen network; set backbone.train=all"
             )
-        if network.deep:  # The inputs are cached features, so only the output layer runs.
+        inputs_are_features = network.deep
+        if inputs_are_features:
             return self._build_head()
-        # `few` is a small batch, from which the model takes its input shape.
-        module: nn.Module = part.new_module(learner.few, learner.classes, learner.weights)
-        # `source[0]` is what the user passed as the backbone. If that is a module, and not a
-        # function or a class, `new_module` has only copied it, so the copy needs new weights.
-        if part.source and isinstance(part.source[0], nn.Module):
-            for layer in module.modules():
-                _reset_parameters(layer)
-        module.to(learner.device)
-        head = network.head
-        per_client = network._client_paths  # the paths of the tensors that are not shared
+        module = self._new_random_module(backbone)
+
+        head = network.head  # This is the path of the output layer, or None.
+        own_paths = network._client_paths  # Each access returns a new set, which may be changed.
         if factory_arguments:
             # The architecture may differ from the one that `network` describes, so the module
             # itself must tell which tensors are its own, and which layer is its output layer.
-            per_client |= {name for name, value in module.named_parameters() if value.requires_grad}
-            per_client |= dict(module.named_buffers()).keys()
+            own_paths |= {name for name, value in module.named_parameters() if value.requires_grad}
+            own_paths |= dict(module.named_buffers()).keys()
             head = self._find_head(module)
-        # All other tensors are replaced by the frozen ones of the learner's model. With `copy`,
-        # those in plain attributes are cloned instead of shared, because the model may change them.
-        _modules.share_tensors(module, network.module, per_client, copy=self._must_stay_as_built)
+        # `share_tensors` replaces all tensors outside `own_paths` by the frozen ones of the
+        # learner's model. An unknown model might change a tensor that is neither a parameter nor a
+        # buffer, so `copy` gives it clones of such tensors.
+        _modules.share_tensors(module, network.module, own_paths, copy=self._must_stay_as_built)
         return self._prepared(module, head, persist_buffers=not factory_arguments)
+
+    def _new_random_module(self, backbone: Any) -> nn.Module:
+        """Return the model of a backbone component, newly initialized, on the learner's device."""
+        learner = self.learner
+        # The model takes its input shape from the small batch `few`, and its number of outputs from
+        # `classes`. `weights` are the backbone's pretrained weights, if it has any.
+        module: nn.Module = backbone.new_module(learner.few, learner.classes, learner.weights)
+        # If the user has supplied the model, `source` is a tuple with that function, class or
+        # module. A module has only been copied by `new_module`, so the copy needs new weights.
+        is_copy_of_users_module = backbone.source and isinstance(backbone.source[0], nn.Module)
+        if is_copy_of_users_module:
+            for layer in module.modules():
+                _reset_parameters(layer)
+        module.to(learner.device)
+        return module
 
     def _prepared(self, module: nn.Module, head: str | None, persist_buffers: bool) -> nn.Module:
         """Apply the run's settings, such as LoRA and the precision, to a new module.
@@ -214,18 +184,21 @@ class StackedModules(ModuleFactory):
         if self.channels_last:
             _use_channels_last(module)
         if learner.part.predicts_tokens:
-            # A language model maps token IDs (batch, length) to flat logits. This hook reshapes
-            # them to (batch, length − 1, vocabulary).
+            # A language model takes the token IDs `args[0]` of shape (batch, length), and predicts
+            # each token except the first. It returns all logits of a sample in one row, which this
+            # hook reshapes to (batch, length − 1, vocabulary).
             module.register_forward_hook(
                 lambda _, args, logits: logits.unflatten(1, (args[0].shape[1] - 1, -1))
             )
         if network.loss is not None:  # The model has a custom loss.
+            # The method `loss` must later find out which model has returned given outputs, so each
+            # forward pass is recorded.
             module.register_forward_hook(_record_call)
-            # An empty record lets `_caller_of` return this module before its first forward pass.
+            # A record without outputs lets `loss` find this module even before it has been called.
             _record_call(module, (), outputs=())
         if self._must_stay_as_built or not self.copyable:
             # An ordinary deep copy may differ from the module, for example if a closure refers to
-            # its layers. This call copies nothing yet, but gives the module its own `__deepcopy__`.
+            # its layers. This call installs a `__deepcopy__` method that makes later copies exact.
             copy_faithfully(module)
         module.train()
         return module
@@ -288,8 +261,8 @@ class StackedModules(ModuleFactory):
             if is_frozen:
                 _modules.keep_in_eval_mode(layer)
             else:
-                # `ForwardContext` registers hooks that run each forward pass inside the context
-                # manager that its second argument returns.
+                # Creating a `ForwardContext` registers hooks on the layer, so the object need not
+                # be kept. The hooks run each forward pass inside the given context manager.
                 ForwardContext(layer, _running_statistics_for_one_sample)
         # Some models apply dropout even in eval mode, as `F.dropout(x)` does. `NoDropout` turns it
         # off for those forward passes.
@@ -317,10 +290,72 @@ class StackedModules(ModuleFactory):
         logits = self.logits(outputs)
         # Use the loss of the model that returned the outputs. The learner's own model stands in if
         # that one is unknown, or if it is only an output layer, which has no `loss` method.
-        module = None if network.deep else _caller_of(outputs, logits)
+        is_only_output_layer = network.deep
+        module = None if is_only_output_layer else _caller_of(outputs, logits)
         if module is None:
             module = network.module
         return network.custom_loss(module, logits, y)
+
+
+class _Call(NamedTuple):
+    """A forward pass of a model that has a custom loss.
+
+    A custom loss is a method of the model, but `StackedModules.loss` gets only the outputs, and a
+    client may use several models, such as a student and a teacher. `_record_call` therefore records
+    every forward pass, and `_caller_of` searches the records for the model that returned given
+    outputs. The references are weak, so they keep neither the model nor its outputs alive.
+    """
+
+    module: weakref.ref[nn.Module]
+    outputs: list[weakref.ref[Tensor]]
+    differentiable: bool
+
+
+_recent_calls = deque[_Call](maxlen=16)
+"""The latest forward passes of all such models, oldest first."""
+
+
+def _record_call(module: nn.Module, _: object, outputs: object) -> None:
+    """Add a forward pass to `_recent_calls`; this is a forward hook."""
+    tensors = [leaf for leaf in tree_leaves(outputs) if isinstance(leaf, Tensor)]
+    call = _Call(
+        module=weakref.ref(module),
+        outputs=[weakref.ref(tensor) for tensor in tensors],
+        differentiable=any(tensor.requires_grad for tensor in tensors),
+    )
+    _recent_calls.append(call)
+
+
+def _caller_of(outputs: object, logits: Tensor) -> nn.Module | None:
+    """Return the model that returned `outputs`, or None if no recorded model still exists."""
+    # None is left out, because that is also what a dead weak reference gives.
+    output_ids = {id(leaf) for leaf in tree_leaves(outputs) if leaf is not None}
+    calls = [call for call in reversed(_recent_calls) if call.module() is not None]  # newest first
+    for call in calls:
+        if any(id(reference()) in output_ids for reference in call.outputs):
+            return call.module()
+    # No model returned these very tensors, so they were computed from a model's outputs, as in
+    # `model(x) / 2`. Prefer the newest call that agrees with them in `requires_grad`, which tells a
+    # trained model from a teacher under `no_grad`. Otherwise, take the newest call of all.
+    for call in calls:
+        if call.differentiable == logits.requires_grad:
+            return call.module()
+    return calls[0].module() if calls else None
+
+
+def _freeze_shared_parameters(module: nn.Module, client_paths: set[str]) -> None:
+    """Replace each parameter whose path is not in `client_paths` by a `FrozenParameter`.
+
+    A `FrozenParameter` cannot be unfrozen, and deep copies of the model share its memory.
+    """
+    # A tied weight belongs to several layers, so the parameters are recognized by their `id`.
+    frozen = {
+        id(value): value for path, value in module.named_parameters() if path not in client_paths
+    }
+    for layer in module.modules():
+        for name, value in list(layer.named_parameters(recurse=False, remove_duplicate=False)):
+            if id(value) in frozen:
+                setattr(layer, name, _modules.FrozenParameter(value.data, requires_grad=False))
 
 
 def _reset_parameters(layer: nn.Module) -> None:
@@ -340,8 +375,8 @@ def _use_channels_last(module: nn.Module) -> None:
             return (to_channels_last(args[0]),), kwargs
         return None
 
-    # `algorithms/_runtime/fixed_layers.py` optimizes only modules without hooks. This mark tells it
-    # that the hook changes no values and can be ignored.
+    # `algorithms/_runtime/fixed_layers.py` skips its optimization if a module has hooks, because a
+    # hook could change the results. It ignores a hook with this attribute, which changes no values.
     vars(convert)["_keeps_values"] = True
     module.register_forward_pre_hook(convert, with_kwargs=True)
     for parameter in module.parameters():
@@ -416,5 +451,6 @@ class CNNModules(ModuleFactory):
         limited = tuple(min(width, limit) for width in widths)
         # The learner is a dataclass that derives its parameters' `shapes` from its `widths`.
         shapes = replace(learner, widths=limited).shapes
+        # A learner with a `plain_reason` uses no optimizations, so it gets no channels-last format.
         module = ConvNet(shapes, half=learner.half, fast=not learner.plain_reason)
         return module.to(learner.device, learner.dtype)

@@ -4,8 +4,9 @@ A learner is the object that trains many clients' copies of a model, and `Stacke
 that accepts any `nn.Module`. If a learner cannot run several clients at once, it uses the plain
 path, which runs one client at a time on an ordinary module.
 
-`PlainPath` implements that loop. The subclasses here tell it how to build and call the module, and
-where in the module each of a client's tensors belongs.
+The base class `PlainPath` implements that loop. It gets a module from `build`, and copies a
+client's tensors into it. For each batch, it then calls `set_mode`, `forward` for the logits, and
+`total` for the loss. The two subclasses here supply those steps for their kinds of model.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ class ConvNetPath(PlainPath):
     """Runs the built-in CNN as a module of `nn.Conv2d` layers."""
 
     def __init__(self, learner: Any) -> None:
-        # `learner.shapes` has the shape of each of a client's tensors, by name. These names, such
-        # as `conv1.weight`, are also the tensors' paths in the module.
+        # The base class needs a map from the name of each client tensor to its path in the module.
+        # For the CNN, the names are the keys of `learner.shapes`, and each equals its path.
         super().__init__(learner, {name: name for name in learner.shapes})
 
     def build(self) -> nn.Module:
@@ -41,29 +42,41 @@ class ConvNetPath(PlainPath):
         return module.to(learner.device, learner.dtype)
 
 
+def _client_tensor_paths(network: Network) -> dict[str, str]:
+    """Map the name of each client tensor to its path in a module with LoRA adapters.
+
+    For example, a LoRA adapter on the weight of a layer `fc` has these tensors. The residual is a
+    full-size update of the weight, which aggregation may leave in addition to the factors.
+
+        tensor      name                           path
+        factor A    lora.fc.weight.a               fc.lora_A
+        factor B    lora.fc.weight.b               fc.lora_B
+        residual    sent.buffers.lora.fc.weight    fc.lora_residual
+    """
+    paths = tensor_paths(network)  # It has the parameters, buffers and factors, but no residuals.
+    # `network.added` maps each residual's name to its adapter's name, such as `lora.fc.weight`.
+    for residual_name, adapter_name in network.added.items():
+        if b_path := paths.get(f"{adapter_name}.b"):
+            paths[residual_name] = b_path.removesuffix("lora_B") + "lora_residual"
+    return paths
+
+
 class NetworkPath(PlainPath):
     """Runs the module that the backbone's factory builds, with LoRA adapters if the run has any."""
 
     def __init__(self, learner: Any) -> None:
-        # The network describes which tensors each client has for itself. Its `module` is a template
-        # of the model, and holds the frozen tensors that all clients share.
+        # The network describes which tensors each client has for itself. Its `module` is the
+        # learner's own instance of the model, and holds the frozen tensors that all clients share.
         self.network: Network = learner.network
-        # This maps the name of each client tensor to its path in the module. For example, the LoRA
-        # factor `lora.fc.weight.b` has the path `fc.lora_B`.
-        paths = tensor_paths(self.network)
-        # An adapted weight may also have a residual, a full-size update that aggregation has left.
-        # `network.added` maps the residual's name to the prefix of the factors' names, which is
-        # `lora.fc.weight` in the example. The residual belongs beside B, at `fc.lora_residual`.
-        for residual_name, prefix in self.network.added.items():
-            if b_path := paths.get(f"{prefix}.b"):
-                paths[residual_name] = b_path.removesuffix("lora_B") + "lora_residual"
-        super().__init__(learner, paths)
-        # Between clients, `PlainPath` restores a module's Python state, except for the objects in
-        # `shared`. `reachable` returns all objects to which the template refers, even indirectly.
+        super().__init__(learner, _client_tensor_paths(self.network))
+        # Before `PlainPath` reuses a module for another client, it undoes any changes to the
+        # module's Python objects, such as counters and lists. It skips the objects in `shared`.
+        # These are all objects that belong to the learner's own instance, which `reachable` finds.
         self.shared = reachable(self.network.module)
 
     def build(self) -> nn.Module:
         """Return a new module in which only the run's trained parameters require gradients."""
+        # `_new_module` calls the backbone's factory, and gives the result the run's frozen weights.
         module: nn.Module = self.learner._new_module()
         # `entries` maps the names of the model's own trained parameters to their paths. The LoRA
         # factors are added afterwards.
@@ -76,12 +89,15 @@ class NetworkPath(PlainPath):
 
     def set_mode(self, client: ClientModule, training: bool, size: int) -> None:
         """Put `client.module` into training or eval mode for a batch of `size` samples."""
-        # The mode is a pair: `training`, and whether BatchNorm updates its statistics. BatchNorm
-        # updates them only if the whole model is trained and the batch has more than one sample.
+        # `_mode_for` returns the pair (`training`, whether BatchNorm updates its statistics). The
+        # latter is true only if the whole model is trained and the batch has more than one sample.
         mode = self.network._mode_for(training, size)
-        if client.mode != mode:
-            self.network._apply_mode(client.module, _batch_norms(client.module), mode)
-            client.mode = mode
+        if client.mode == mode:  # `client.mode` remembers the pair that was applied last.
+            return
+        # `_apply_mode` calls `train` on the module, and then on each of its BatchNorm layers.
+        batch_norms = _batch_norms(client.module)
+        self.network._apply_mode(client.module, batch_norms, mode)
+        client.mode = mode
 
     def forward(self, module: nn.Module, x: Tensor, training: bool) -> Tensor:
         """Return the logits of a batch of stored inputs."""
@@ -95,7 +111,8 @@ class NetworkPath(PlainPath):
             return network.predict(module, x)
 
     def head(self, module: nn.Module) -> nn.Module | None:
-        """Return the output layer, if there is one."""
+        """Return the output layer, if there is one. `PlainPath` takes its input as the features."""
+        # `network.head` is the path of that layer, or None.
         return module.get_submodule(self.network.head) if self.network.head else None
 
     def total(self, module: nn.Module, logits: Tensor, labels: Tensor) -> Tensor:
@@ -107,17 +124,24 @@ class NetworkPath(PlainPath):
         return mean_loss * len(labels)
 
     def part_size(self, chunk: int | None) -> tuple[int, bool]:
-        """Return the size of a mini-batch's parts, and whether each part gets its own forward pass.
+        """Return the size of a mini-batch's chunks, and whether each gets its own forward pass.
 
-        To save memory, the faster paths cut a mini-batch into parts of at most `chunk` samples, and
-        seed each part's dropout separately. The plain path must know these parts to draw the same
-        masks, even if it runs the whole mini-batch in one pass. A size of 0 means a single part.
+        To save memory, a learner that runs many clients at once cuts each mini-batch into chunks,
+        and seeds each chunk's dropout separately. `PlainPath` must draw the same dropout masks, so
+        it calls this method before each training step. For a mini-batch of 64 samples:
+
+            (0, False)     one pass, with one seed for all 64 samples
+            (16, False)    one pass, in which each 16 samples get the masks of their own chunk
+            (16, True)     four passes of 16 samples, whose gradients are accumulated
+
+        `chunk` is the chunk size that the caller asks for, or None for the learner's default.
         """
         learner = self.learner
         if learner.uncut_batches:  # Samples interact, as with BatchNorm, so no path cuts the batch.
             return 0, False
         size = chunk or learner._samples_per_pass()  # The default depends on the model and device.
-        # `learner.part` is the run's backbone. If it is declared `pure`, it has no state and treats
-        # samples independently, so separate passes give the same result.
-        separate_passes = learner.part.pure
+        backbone = learner.part
+        # A backbone that is declared `pure` has no state and treats its samples independently.
+        # Only then do separate passes certainly give the same result as a single one.
+        separate_passes = backbone.pure
         return size, separate_passes
