@@ -120,14 +120,19 @@ class Walk:
             try:
                 description = self._describe_node(node)
             except UnhashableValueError as error:
-                self.strange.setdefault(node.reader, str(error))
+                self._record_unhashable(node.reader, error)
                 _unhashable[id(node.value)] = node.value
                 # This label matches no other object or process, so the run is never reused.
                 description = Description(f"only here {PROCESS} {id(node.value)}")
-            node.words = description.words.encode("utf-8", "surrogatepass")
+            label = description.words
+            node.words = label.encode("utf-8", "surrogatepass")
             node.ordered = description.ordered
             self._add_children(node, description.parts)
-        return _hash_graph(self.nodes, self.seen)
+        return _hash_graph(self.nodes, self.seen)  # This also fills `seen`.
+
+    def _record_unhashable(self, location: str, error: UnhashableValueError) -> None:
+        """Record why the value at a location, such as "TABLE of my_loss", cannot be hashed."""
+        self.strange.setdefault(location, str(error))
 
     def _add_children(self, node: Node, parts: Sequence[tuple[str, Any]]) -> None:
         """Add the (name, value) pairs in `parts` as children of `node` in the graph being hashed.
@@ -135,16 +140,22 @@ class Walk:
         Scalars are stored directly as bytes. Other values become nodes that are visited later.
         """
         parent = node.value
-        is_code = isinstance(parent, type | types.FunctionType)
-        # Warnings locate a value by the function or class through which it was reached.
-        referrer = parent.__qualname__ if is_code else node.reader
+        # A path in a string is hashed relative to the folder of the function that refers to it.
         folder = node.folder
         if isinstance(parent, types.FunctionType):
             folder = modules.folder_of(parent.__globals__)
+
+        # Each child gets a location, by which a warning can refer to it. If the function `my_loss`
+        # reads the list TABLE, that list has the location "TABLE of my_loss". The children of a
+        # plain value inherit its location, so the items of the list are "TABLE of my_loss" too.
+        is_code = isinstance(parent, type | types.FunctionType)
+        parent_location = parent.__qualname__ if is_code else node.reader
+
         for name, part in parts:
-            # Find the variable that holds the child, because a run may later modify that variable.
+            # 1. Record the variable that holds the child. A run may later modify that variable, and
+            # `_hash_node` must then ignore the change.
             variable: Variable | None
-            if type(part) is _Global:
+            if type(part) is _Global:  # The wrapper says which namespace holds the child.
                 child = part.value
                 variable = (part.owner, name)
             elif is_code:  # The child is an attribute of a class, or belongs to a function.
@@ -153,21 +164,25 @@ class Walk:
             else:  # The child is a part of another value, such as an item of a list.
                 child = part
                 variable = None
+            node.places.append(variable)
 
+            # 2. A scalar, such as a number or a string, is stored in the parent as bytes.
             try:
                 encoded = values.encode_scalar(child, folder)  # It is None unless this is a scalar.
             except UnhashableValueError as error:  # The child is a string with a memory address.
-                reader = f"{name} of {referrer}" if is_code else referrer
-                self.strange.setdefault(reader, str(error))
-                encoded = f"only here {PROCESS}".encode()
-            if encoded is None:
-                # Some children have the name "", which is left out of the location.
-                reader = f"{name} of {referrer}" if is_code and name else referrer
-                node.parts.append(self._node_index(child, folder, reader))
-            else:
+                location = f"{name} of {parent_location}" if is_code else parent_location
+                self._record_unhashable(location, error)
+                encoded = f"only here {PROCESS}".encode()  # No other process gets the same hash.
+            if encoded is not None:
                 # The length prefix keeps adjacent scalars apart.
                 node.parts.append(b"%d:%b" % (len(encoded), encoded))
-            node.places.append(variable)
+                continue
+
+            # 3. Any other child gets a node of its own, and the parent stores that node's index.
+            # Some children, such as the implementations of a `singledispatch` function, have the
+            # name "", which is left out of their location.
+            location = f"{name} of {parent_location}" if is_code and name else parent_location
+            node.parts.append(self._node_index(child, folder, reader=location))
 
     def _node_index(self, value: Any, folder: str, reader: str) -> int:
         """Return the index of the node of `value`, which is added to the graph if it is new."""
@@ -262,30 +277,35 @@ class Walk:
 
     def _resolve_root(self, read: Reference, namespace: Mapping[str, Any]) -> Any:
         """Return the global variable or module at which a chain of attribute accesses starts."""
-        # `level` counts the leading dots of an import, and is −1 for a global variable.
-        if read.level < 0:
+        # For an import statement, `level` counts its leading dots. Otherwise, it is −1.
+        is_global_variable = read.level < 0
+        if is_global_variable:
             return _global_variable(read.name, namespace)
         module = modules.resolve_import(read.name, read.level, namespace)
         if isinstance(module, str):  # the name of an installed or missing module
             return Name(module)
         self._record_import(module, namespace)
-        # The statement `import a.b` binds the top-level package `a`, which `_record_import` has
-        # just stored in `late`.
-        if read.top:
-            return self.late[module.__name__.partition(".")[0]]
+        # The statement `import a.b` gives the function the package `a`, whereas `from a.b import c`
+        # starts at the module `a.b`. `_record_import` has just stored both in `late`, by name.
+        binds_top_level_package = read.top
+        if binds_top_level_package:
+            top_level_name = module.__name__.partition(".")[0]
+            return self.late[top_level_name]
         return module
 
     def _record_import(self, module: types.ModuleType, namespace: Mapping[str, Any]) -> None:
         """Record a user module that a function with the globals `namespace` imports in its body."""
         # If fedscale loaded the function's file from a path, it keeps the modules from the same
-        # folder in this dict, which takes precedence over `sys.modules`.
+        # folder in this dict instead of in `sys.modules`.
         siblings = namespace.get(modules.SIBLINGS) or {}
         # Importing `a.b.c` involves the modules `a`, `a.b` and `a.b.c`. It also accesses the
         # attribute `b` of `a`, and the attribute `c` of `a.b`.
         segments = module.__name__.split(".")
         for count in range(1, len(segments) + 1):
             name = ".".join(segments[:count])
-            self.late[name] = siblings.get(name) or sys.modules.get(name) or module
+            registered = siblings.get(name) or sys.modules.get(name)
+            # The imported module stands in for a name that is registered in neither place.
+            self.late[name] = registered or module
             if count < len(segments):
                 self._record_access(self.late[name], segments[count])
         # The module counts as used even if the function reads none of its attributes.
@@ -297,27 +317,33 @@ class Walk:
             return Description(f"installed {stable_name(kind.__module__, kind.__qualname__)}")
         self.homes.add(kind.__module__)
         parts: list[tuple[str, Any]] = [("a base", base) for base in kind.__bases__]
-        # `__made__` marks a class that fedscale has generated to wrap a user's function or model.
-        # Such a class is fully determined by the wrapped object, its attribute `source`.
-        if "__made__" in vars(kind):
+        # If the user passes a function or module as the model, fedscale generates a class around
+        # it, with the marker `__made__`. Only the wrapped object in `source` is the user's code.
+        is_generated_wrapper = "__made__" in vars(kind)
+        if is_generated_wrapper:
             return Description("made", [*parts, ("", vars(kind)["source"])])
-        # A metaclass of fedscale can set `_hashed_as` to another metaclass, which is then hashed in
-        # its place. Run IDs thus do not depend on that metaclass.
+        # The metaclass of `fs.Algorithm` must not affect run IDs. Its attribute `_hashed_as` names
+        # pydantic's metaclass, which is hashed in its place. Any other metaclass stands for itself.
         metaclass = vars(type(kind)).get("_hashed_as", type(kind))
         parts += [("its metaclass", metaclass), *_pydantic_fields(kind)]
-        unhashed = _UNHASHED
-        if "__pydantic_fields__" in vars(kind):
-            unhashed = _UNHASHED | _PYDANTIC_GENERATED
-        members = {
-            name: value
-            for name, value in vars(kind).items()
-            if name not in unhashed
-            and not name.startswith("__pydantic_")
-            # fedscale adds these descriptors where a user's field clashes with a built-in name.
-            and not isinstance(value, CustomField)
-        }
+        members = _hashed_members(kind)
         parts += sorted(members.items())
         return Description(f"class {kind.__name__} {sorted(members)}", parts)
+
+
+def _hashed_members(kind: type) -> dict[str, Any]:
+    """Return a class's own methods and attributes, except for generated ones and documentation."""
+    unhashed = _UNHASHED
+    if "__pydantic_fields__" in vars(kind):
+        unhashed = _UNHASHED | _PYDANTIC_GENERATED
+    return {
+        name: value
+        for name, value in vars(kind).items()
+        if name not in unhashed
+        and not name.startswith("__pydantic_")
+        # fedscale adds these descriptors where a user's field clashes with a built-in name.
+        and not isinstance(value, CustomField)
+    }
 
 
 def _global_variable(name: str, namespace: Mapping[str, Any]) -> Any:
@@ -373,32 +399,47 @@ def _pydantic_fields(kind: Any) -> Iterator[tuple[str, Any]]:
 def _hash_graph(nodes: list[Node], seen: dict[Variable, bytes]) -> str:
     """Return the hash of a graph of functions, classes and values whose root is `nodes[0]`.
 
-    Nodes that reach no cycle are hashed bottom-up. The others, such as mutually recursive
-    functions, have no such order, and are hashed by iterative refinement as in the
-    Weisfeiler–Lehman algorithm. They all start with the same empty hash. Each iteration rehashes
-    them from their labels and their children's previous hashes, until the number of distinct hashes
-    stops changing.
+    A node's hash is computed from the hashes of its children, so the nodes are hashed bottom-up as
+    far as possible. That leaves the nodes from which a cycle can be reached, such as two functions
+    that call each other.
     """
     acyclic = _hash_acyclic_nodes(nodes, seen)
     if 0 in acyclic:  # The root reaches all nodes, so the graph has no cycle.
         return acyclic[0].hex()
     cyclic = [index for index in range(len(nodes)) if index not in acyclic]
-    # `before` and `after` hold the hashes of all nodes, by index, before and after an iteration.
+    before, after = _refine_hashes(nodes, cyclic, acyclic, seen)
+
+    # The root's hash alone is not enough. After two iterations, for example, it depends on the
+    # root's children, but not yet on a function that is five calls away. The result therefore
+    # includes the last two hashes of every node in `cyclic`. Together, these pairs also record how
+    # the nodes are connected, because each `after` hash is computed from the children's `before`
+    # hashes. The pairs are sorted, so that the numbering of the nodes does not matter.
+    hash_pairs = sorted({before[index] + after[index] for index in cyclic})
+    root_hash = after[0]
+    return hashlib.sha256(b"".join([root_hash, *hash_pairs])).hexdigest()
+
+
+def _refine_hashes(
+    nodes: list[Node], cyclic: list[int], acyclic: dict[int, bytes], seen: dict[Variable, bytes]
+) -> tuple[dict[int, bytes], dict[int, bytes]]:
+    """Hash the nodes `cyclic` iteratively, as in the Weisfeiler–Lehman algorithm.
+
+    These nodes all start with the same empty hash, whereas the others keep their final hashes from
+    `acyclic`. Each iteration rehashes them from their labels and their children's previous hashes.
+    The hashes themselves never stop changing. However, once an iteration tells no more nodes apart
+    than the one before, no later one can, and so the loop ends.
+
+    Return the hashes of all nodes by index, before and after the last iteration.
+    """
     before = acyclic | dict.fromkeys(cyclic, b"")
     distinct_before = 0
     while True:
         after = acyclic | {index: _hash_node(nodes[index], before, seen) for index in cyclic}
         distinct_after = len({after[index] for index in cyclic})
         if distinct_after == distinct_before:
-            break
+            return before, after
         before = after
         distinct_before = distinct_after
-
-    # Each iteration carries information along one edge, so the root's hash may not yet depend on
-    # distant nodes. The result therefore also covers the last two hashes of every node in `cyclic`.
-    # They are sorted, so that the numbering of the nodes does not matter.
-    transitions = sorted({before[index] + after[index] for index in cyclic})
-    return hashlib.sha256(b"".join([after[0], *transitions])).hexdigest()
 
 
 def _hash_acyclic_nodes(nodes: list[Node], seen: dict[Variable, bytes]) -> dict[int, bytes]:
@@ -425,14 +466,19 @@ def _hash_acyclic_nodes(nodes: list[Node], seen: dict[Variable, bytes]) -> dict[
 
 def _hash_node(node: Node, hashes: Mapping[int, bytes], seen: dict[Variable, bytes]) -> bytes:
     """Hash a node's label and children, and record the hash of each variable in `seen`."""
-    parts = []
+    child_hashes = []
     for part, variable in zip(node.parts, node.places, strict=True):
+        # A scalar's encoding serves as its hash. Any other child is given by its node's index.
         child_hash = part if isinstance(part, bytes) else hashes[part]
         if variable:
+            # `fingerprint` compares `seen` before and after a run, to find the modified variables.
             seen[variable] = child_hash
-            # A variable that a run modified is hashed as it was before that run.
-            child_hash = hashes_before_runs.get(variable, {}).get(child_hash, child_hash)
-        parts.append(child_hash)
+            # If a run has raised a global counter from 0 to 5, for example, `original_hashes` maps
+            # the hash of 5 to that of 0. The counter is then hashed as if it were still 0.
+            original_hashes = hashes_before_runs.get(variable, {})
+            child_hash = original_hashes.get(child_hash, child_hash)
+        child_hashes.append(child_hash)
     if not node.ordered:
-        parts.sort()
-    return hashlib.sha256(b"\0".join([node.words, *parts])).digest()
+        child_hashes.sort()
+    label = node.words
+    return hashlib.sha256(b"\0".join([label, *child_hashes])).digest()

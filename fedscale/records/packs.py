@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -47,7 +46,10 @@ from fedscale.records.tables import (
 SIZE = 128
 """A pack with at least this many runs is not appended to."""
 ORDER = tuple(reversed(SCHEMAS))
-"""The order in which tables are packed. Writing `runs`, the last one, commits the pack."""
+"""The names of the tables, in the order in which they are packed.
+
+`SCHEMAS` lists `runs` first, so it comes last here. Writing that table commits the pack.
+"""
 
 Rows = dict[str, list[pa.Table]]
 """One run's results: table name → the Arrow tables with its rows, one for each file."""
@@ -56,7 +58,7 @@ Rows = dict[str, list[pa.Table]]
 def pack(
     root: Place, sweep: str, run_ids: Collection[str] | None = None, alone: bool = False
 ) -> int:
-    """Compact finished runs into packs (multi-run Parquet files); return the number of runs.
+    """Compact finished runs into packs, and return the number of runs.
 
     A run with a damaged file is left unpacked, and `load` reports that file.
 
@@ -81,7 +83,9 @@ def pack(
         for run_id in unpacked:
             _pack_alone(system, folder, listing, run_id)
         return len(unpacked)
-    return Packer(listing).add(listing, unpacked) if unpacked else 0
+    if not unpacked:
+        return 0
+    return Packer(listing).add(listing, unpacked)
 
 
 def _is_live(file: RunFile) -> bool:
@@ -97,17 +101,29 @@ def _pack_alone(system: fs.FileSystem, folder: str, listing: Listing, run_id: st
 
     If the earlier attempt completed and the new one did not, the new results are discarded instead.
     """
-    name = f"run-{run_id}.parquet"
-    ended = _read_finished(listing, [run_id])  # It is empty if the run is in progress or damaged.
-    earlier_status = ""
-    if ended and name in listing.packs["runs"]:
-        with suppress(DamagedFileError):  # A damaged pack is replaced.
-            earlier_status = _status(read_file(system, "runs", listing.packs["runs"][name]))
-    # A run has a single file of the `runs` table, so the starred list has one element.
-    if earlier_status == "completed" and _status(*ended[run_id]["runs"]) != "completed":
-        _remove(system, [f"{folder}/{LIVE}/{run_id}"])
-    else:
-        write_pack(system, folder, name, set(), ended)  # The new pack keeps no earlier rows.
+    pack_name = f"run-{run_id}.parquet"
+    results_by_run = _read_finished(listing, [run_id])
+    if not results_by_run:  # The run is still in progress, or one of its files is damaged.
+        return
+    earlier_has_completed = _holds_completed_run(system, listing, pack_name)
+    new_tables = results_by_run[run_id]["runs"]
+    # A run has a single file of the `runs` table, so `new_tables` has one element.
+    if earlier_has_completed and _status(*new_tables) != "completed":
+        _remove(system, [f"{folder}/{LIVE}/{run_id}"])  # This discards the new attempt.
+        return
+    kept_ids: set[str] = set()  # The new pack keeps none of the earlier attempt's rows.
+    write_pack(system, folder, pack_name, kept_ids, results_by_run)
+
+
+def _holds_completed_run(system: fs.FileSystem, listing: Listing, pack_name: str) -> bool:
+    """Return whether a single run's pack exists, is readable, and has the status "completed"."""
+    if pack_name not in listing.packs["runs"]:
+        return False
+    try:
+        run_row = read_file(system, "runs", listing.packs["runs"][pack_name])
+    except DamagedFileError:
+        return False
+    return _status(run_row) == "completed"
 
 
 class Packer:
@@ -135,44 +151,68 @@ class Packer:
         """Pack the finished runs among `run_ids`, given their files; return their number."""
         # A killed process may have packed these runs without deleting their per-run files.
         _remove(self.system, (f"{self.folder}/{LIVE}/{run_id}" for run_id in run_ids & self.packed))
-        ended = _read_finished(listing, sorted(run_ids - self.packed))
+        results_by_run = _read_finished(listing, sorted(run_ids - self.packed))
+        if not results_by_run:
+            return 0
+        # `self.last` is empty if the sweep has no numbered pack yet.
         needs_new_pack = not self.last or len(self.last) >= SIZE
-        if ended and needs_new_pack:
+        if needs_new_pack:
             self.number += 1
             self.last = set()
-        write_pack(self.system, self.folder, f"pack-{self.number:05d}.parquet", self.last, ended)
-        self.last.update(ended)
-        self.packed.update(ended)
-        return len(ended)
+        pack_name = f"pack-{self.number:05d}.parquet"
+        # The pack keeps the runs in `self.last`, and gains those in `results_by_run`.
+        write_pack(self.system, self.folder, pack_name, self.last, results_by_run)
+        self.last.update(results_by_run.keys())
+        self.packed.update(results_by_run.keys())
+        return len(results_by_run)
 
 
 def write_pack(
     system: fs.FileSystem, folder: str, name: str, there: set[str], ended: dict[str, Rows]
 ) -> int:
-    """Move the results of finished runs into multi-run Parquet files; return the number of runs.
+    """Move the results of finished runs into a new or existing pack; return the number of runs.
 
-    Each result table has one such file called `name`. `ended` maps the IDs of the runs to add to
-    their results. `there` holds the IDs of the runs to keep from the existing files; any other rows
-    were left by an interrupted write and are dropped.
+    Args:
+        system, folder: The sweep's filesystem and folder.
+        name: The pack's file name, which is the same in each table's folder.
+        there: The IDs of the runs that are already in the pack and are to stay. Its other rows are
+            dropped, such as those that an interrupted write has left.
+        ended: The results of the finished runs to add, by run ID.
     """
     if not ended:
         return 0
     for table in ORDER:
-        path = f"{folder}/{table}/{name}"
-        rows = [part for run in ended.values() for part in run[table]]
-        with files.as_store_error(path):
-            exists = system.get_file_info(path).type == fs.FileType.File
-        if exists and there:  # A Parquet file cannot grow, so its rows are written again.
-            rows.insert(0, select_runs(read_file(system, table, RunFile(path)), there))
-        if sum(map(len, rows)):
-            combined = concatenate_tables(rows)
-            # `write_columns` records any new columns in the sweep's schema, for external programs.
-            write_columns(system, folder, table, combined.schema)
-            write(system, path, combined)
-        elif exists:  # The file has no rows that are to be kept.
-            system.delete_file(path)
+        new_rows = [part for results in ended.values() for part in results[table]]
+        _write_pack_file(system, folder, table, name, kept_ids=there, new_rows=new_rows)
     _remove(system, (f"{folder}/{LIVE}/{run_id}" for run_id in ended))
     return len(ended)
+
+
+def _write_pack_file(
+    system: fs.FileSystem,
+    folder: str,
+    table: str,
+    pack_name: str,
+    kept_ids: set[str],
+    new_rows: list[pa.Table],
+) -> None:
+    """Write one table of a pack: keep the rows of the runs `kept_ids`, and append `new_rows`."""
+    path = f"{folder}/{table}/{pack_name}"
+    with files.as_store_error(path):
+        exists = system.get_file_info(path).type == fs.FileType.File
+    parts = []
+    if exists and kept_ids:  # A Parquet file cannot grow, so its rows are written again.
+        parts.append(select_runs(read_file(system, table, RunFile(path)), kept_ids))
+    parts += new_rows
+
+    row_count = sum(len(part) for part in parts)
+    if row_count > 0:
+        combined = concatenate_tables(parts)
+        # `write_columns` records any new columns in the sweep's schema, for external programs.
+        write_columns(system, folder, table, combined.schema)
+        write(system, path, combined)
+    elif exists:
+        system.delete_file(path)
 
 
 def _read_finished(listing: Listing, run_ids: Collection[str]) -> dict[str, Rows]:
@@ -222,8 +262,7 @@ def last_number(packs: Collection[str]) -> int:
 def clean_up(root: Place, sweep: str) -> set[str]:
     """Delete incomplete writes from a sweep's folder and return the IDs of all stored runs.
 
-    A killed process can leave temporary files, or results that it had only partly moved into the
-    multi-run Parquet files.
+    A killed process can leave temporary files, or results that it had only partly packed.
     """
     system, folder = folder_of(root, sweep)
     files.remove_partial(system, folder)
@@ -231,7 +270,8 @@ def clean_up(root: Place, sweep: str) -> set[str]:
     packed = members(listing)
     # An interrupted `write_pack` may have written a run's rows to the other tables, but not yet to
     # `runs`. These orphaned rows are dropped; the run still has its per-run files.
-    for table in ORDER[:-1]:
+    tables_except_runs = ORDER[:-1]
+    for table in tables_except_runs:
         for name, run_ids in members(listing, table).items():
             if orphans := run_ids - packed.get(name, set()):
                 file = listing.packs[table][name]
@@ -246,7 +286,7 @@ def remove_or_unpack(
     """Prepare stored runs to be restarted or resumed.
 
     The results of the run IDs in `delete` are deleted. Those of the run IDs in `reopen` are moved
-    from the multi-run Parquet files back to per-run files, so that further rounds can be added.
+    from their packs back to per-run files, so that further rounds can be added.
     """
     deleted = set(delete)
     reopened = set(reopen)
@@ -260,11 +300,12 @@ def remove_or_unpack(
         rows = read_pack(listing, name)
         for run_id in sorted(run_ids & reopened):
             unpack_run(system, f"{folder}/{LIVE}/{run_id}", run_id, rows)
-        # The `runs` table is rewritten first. After a crash, the runs thus count as unpacked, and
-        # `clean_up` drops their rows from the other tables.
+        # In the reversed order, the `runs` table is rewritten first. After a crash, the runs thus
+        # count as unpacked, and `clean_up` drops their rows from the other tables.
         for table in reversed(ORDER):
             if table in rows:
                 _drop_runs(system, listing.packs[table][name].path, rows[table], dropped)
+    # A deleted run that was not packed has a folder of per-run files, which is removed.
     unpacked_files = (file for run_files in listing.run_files.values() for file in run_files)
     run_folders = (
         file.path.rpartition("/")[0] for file in unpacked_files if file.run_id in deleted
@@ -273,7 +314,7 @@ def remove_or_unpack(
 
 
 def members(listing: Listing, table: str = "runs") -> dict[str, set[str]]:
-    """Return the run IDs in each multi-run Parquet file of a result table, by file name."""
+    """Return the run IDs in each pack of a result table, by the pack's file name."""
     packs = listing.packs[table]
     rows = read(listing.system, table, list(packs.values()), ["run_id"])
     return {
@@ -283,7 +324,7 @@ def members(listing: Listing, table: str = "runs") -> dict[str, set[str]]:
 
 
 def read_pack(listing: Listing, name: str) -> dict[str, pa.Table]:
-    """Read the multi-run Parquet file called `name` from every result table's folder.
+    """Read the pack called `name` from every result table's folder.
 
     Return {table name: Arrow table}. An example of `name` is `pack-00001.parquet`.
     """
@@ -297,23 +338,35 @@ def read_pack(listing: Listing, name: str) -> dict[str, pa.Table]:
 def unpack_run(
     system: fs.FileSystem, folder: str, run_id: str, rows: dict[str, pa.Table], name: str = ""
 ) -> None:
-    """Extract one run's results from multi-run tables and write them as Parquet files in `folder`.
+    """Extract one run's results from a pack, and write them as per-run files.
 
-    `rows` maps table names to Arrow tables. If `name` is given, it replaces the run ID in the
-    output.
+    Args:
+        system: The sweep's filesystem.
+        folder: The folder for this run's files, such as `SWEEP/_live/RUN_ID`.
+        run_id: The ID that the run has in the pack.
+        rows: The pack's Arrow tables by table name, as `read_pack` returns them.
+        name: A new ID under which the run is written. By default, it keeps `run_id`.
     """
+    new_id = name
     for table, packed_rows in rows.items():
         run_rows = select_runs(packed_rows, [run_id])
         if not len(run_rows):
             continue
-        if name:
-            run_rows = with_run_id(
-                run_rows, pa.array([name] * len(run_rows)).cast(run_rows["run_id"].type)
-            )
-        # If a table's rows are identified by their round, its file name states the first and last
-        # round, as in rounds-00001-00005.parquet. Other file names have no numbers.
-        rounds = (1, pc.max(run_rows["round"]).as_py()) if "round" in ROW_KEYS[table] else ()
-        write(system, f"{folder}/{file_name(table, *rounds)}", run_rows)
+        if new_id:
+            id_column = pa.array([new_id] * len(run_rows)).cast(run_rows["run_id"].type)
+            run_rows = with_run_id(run_rows, id_column)
+        write(system, f"{folder}/{_run_file_name(table, run_rows)}", run_rows)
+
+
+def _run_file_name(table: str, run_rows: pa.Table) -> str:
+    """Return the name of the per-run file that holds all of a run's rows of a table.
+
+    If the table has rounds, the name states their range, as in `rounds-00001-00005.parquet`.
+    """
+    if "round" not in ROW_KEYS[table]:  # `ROW_KEYS` lists the columns that identify a row.
+        return file_name(table)
+    last_round = pc.max(run_rows["round"]).as_py()
+    return file_name(table, first=1, last=last_round)
 
 
 def _drop_runs(system: fs.FileSystem, path: str, rows: pa.Table, run_ids: Collection[str]) -> None:

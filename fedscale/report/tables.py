@@ -78,6 +78,7 @@ class _Options(NamedTuple):
 
 _DEFAULT_OPTIONS = _Options()
 _options = ContextVar("summary", default=_DEFAULT_OPTIONS)
+"""The options of the enclosing `summary_options` block. Functions below read them with `get`."""
 
 
 @contextmanager
@@ -114,13 +115,14 @@ def columns(tasks: Sequence[Measure]) -> list[str]:
 
     `tasks` lists the runs' primary metrics, such as accuracy.
     """
+    primary_metrics = tasks  # Each task has one, and a `Measure` describes it.
     return [
         "runs",  # the number of completed runs
-        *_with_std(score.name for score in tasks),
+        *_with_std(score.name for score in primary_metrics),
         "difference",
         "difference_ci",
         # An "own" score evaluates each client on its own data distribution.
-        *_with_std(f"{score.name}_own" for score in tasks),
+        *_with_std(f"{score.name}_own" for score in primary_metrics),
         *_with_std(["consensus_error", "prompt_spread"]),
         *COSTS,
         # Each other status, such as "failed", has a column that counts its runs.
@@ -138,11 +140,13 @@ def extra_metrics(rounds: pd.DataFrame) -> list[str]:
 
     Metric components, tasks and custom components can record such columns.
     """
+    # A column is an additional metric if it is neither standard, a setting, nor a primary metric.
     # `SCHEMAS` lists the standard columns of the stored tables, and `RunConfig` has the settings.
     known = {*SCHEMAS["rounds"].names, *SCHEMAS["runs"].names, *RunConfig.model_fields}
-    # The components of `RunConfig` (`BASES`) appear only in dotted columns such as `privacy.name`.
-    # A plain column named like a component is therefore a metric.
-    known -= BASES.keys()
+    # Some fields of `RunConfig`, such as `privacy`, hold a whole component. Their settings have
+    # dotted columns such as `privacy.name`, so a column named just `privacy` must be a metric.
+    component_fields = BASES.keys()
+    known -= component_fields
     # Each primary metric has several columns, such as `accuracy_mean` and `accuracy_min`.
     primary = {
         name for score in scores.primary_metrics(rounds) for name in scores.columns_of(score)
@@ -184,24 +188,50 @@ def varying_keys(records: pd.DataFrame) -> list[str]:
     # `TOP_LEVEL_KEYS` are the settings without a dot, such as `rounds`.
     keys = [name for name in runs.columns if "." in name or name in TOP_LEVEL_KEYS]
     group_columns = [name for name in ("label", "method", "case") if name in runs.columns]
+    varying = _keys_with_several_values(runs, keys, group_columns)
+    varying += _keys_that_some_runs_lack(runs, keys, group_columns, found=varying)
+    return ["case", *varying] if _named_cases(records) else varying
+
+
+def _keys_with_several_values(
+    runs: pd.DataFrame, keys: list[str], group_columns: list[str]
+) -> list[str]:
+    """Return the `keys` that have several values within a group of runs, such as one method's.
+
+    For example, `local.lr` counts if FedAvg has runs with 0.1 and 0.01. It does not count if FedAvg
+    always has 0.1 and SCAFFOLD always has 0.01.
+    """
     value_counts = runs.groupby(group_columns, dropna=False)[keys].nunique()
     # A column such as `merge.code` holds the hash of a custom component's code.
     code_keys = [name for name in keys if name.endswith(".code")]
     varying = [name for name in keys if (value_counts[name] > 1).any() and name not in code_keys]
-    varying += [name for name in code_keys if _code_varies(runs, name)]
+    return varying + [name for name in code_keys if _code_varies(runs, name)]
 
-    def count_distinct(names: Sequence[str]) -> int:
-        """Return how many runs can be told apart by their group, seed and the settings `names`."""
-        return len(runs[[*group_columns, "seed", *names]].drop_duplicates())
 
-    # `nunique` ignores missing values, so it overlooks a setting that has one value in some runs
-    # and is missing in the others. Add such settings until all runs can be told apart.
+def _keys_that_some_runs_lack(
+    runs: pd.DataFrame, keys: list[str], group_columns: list[str], found: list[str]
+) -> list[str]:
+    """Return further `keys` that are needed to tell all runs apart, besides those already `found`.
+
+    For example, a method may have runs with `privacy.epsilon=1` and runs without privacy. That
+    setting has only one value, so `_keys_with_several_values` overlooks it.
+    """
+    identifying = [*group_columns, "seed", *found]
+    added: list[str] = []
     for name in keys:
-        if count_distinct(varying) == len(runs):
+        distinct_runs = _count_combinations(runs, [*identifying, *added])
+        if distinct_runs == len(runs):
             break
-        if count_distinct([*varying, name]) > count_distinct(varying):
-            varying.append(name)
-    return ["case", *varying] if _named_cases(records) else varying
+        if _count_combinations(runs, [*identifying, *added, name]) > distinct_runs:
+            added.append(name)
+    return added
+
+
+def _count_combinations(runs: pd.DataFrame, names: list[str]) -> int:
+    """Return how many distinct combinations of values the columns `names` have."""
+    if not names:
+        return 1
+    return len(runs[names].drop_duplicates())
 
 
 def _named_cases(records: pd.DataFrame) -> bool:
@@ -218,13 +248,30 @@ def _code_varies(runs: pd.DataFrame, code_key: str) -> bool:
 
 
 def _differing_conditions(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
-    """Find differences in experimental setup that a summary table must show besides `keys`.
+    """Return the data, round count and precision settings that a table must show besides `keys`.
 
-    Return the names of the data, round count and precision settings that differ between methods, as
-    can happen when two sweeps write to the same folder. Redundant data settings are omitted.
+    `varying_keys` compares only runs of the same method, whereas this function compares different
+    methods. For example, it finds `data.name` if one sweep has written FedAvg on MNIST to a folder,
+    and another sweep has added SCAFFOLD on CIFAR-10.
     """
     swept = runs[runs["label"] == ""]  # without references
+    # Cases differ by design, so a setting counts only if it varies within a case.
     case_keys = ["case"] if "case" in keys else []
+    differing = _differing_data_keys(swept, case_keys, shown=keys)
+    for name in ("rounds", "precision"):
+        if name in runs.columns and _varies_within(swept, case_keys, name):
+            differing.append(name)
+    return [name for name in differing if name not in keys]
+
+
+def _differing_data_keys(
+    runs: pd.DataFrame, case_keys: list[str], shown: Sequence[str]
+) -> list[str]:
+    """Return enough data settings to tell apart the runs that have different data.
+
+    Data settings often change together, such as a dataset's name and its hash. Only the first of
+    them is returned, and settings that the table already has in `shown` come first.
+    """
     data_keys = [
         name
         for name in runs.columns
@@ -233,27 +280,21 @@ def _differing_conditions(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
 
     def priority(name: str) -> tuple[bool, bool, bool]:
         """Return a sort key that prefers the settings with these properties, in this order."""
-        is_shown = name in keys
-        is_in_all_runs = not swept[name].isna().any()
+        is_shown = name in shown
+        is_in_all_runs = not runs[name].isna().any()
         is_dataset_name = name == "data.name"
         return not is_shown, not is_in_all_runs, not is_dataset_name  # False sorts before True.
 
-    def count_distinct(names: Sequence[str]) -> int:
-        """Return the number of distinct combinations of the case and the settings `names`."""
-        compared = [*case_keys, *names]
-        return len(swept[compared].drop_duplicates()) if compared else 1
-
-    # Data settings often change together, such as a dataset's name and its hash. A setting is
-    # therefore added only if it distinguishes runs that the earlier ones do not.
     differing: list[str] = []
     for name in sorted(data_keys, key=priority):
-        if count_distinct([*differing, name]) > count_distinct(differing):
+        if _varies_within(runs, [*case_keys, *differing], name):
             differing.append(name)
-    # These two settings are added whenever they vary within a case, even if they are redundant.
-    for name in ("rounds", "precision"):
-        if name in runs.columns and count_distinct([name]) > count_distinct([]):
-            differing.append(name)
-    return [name for name in differing if name not in keys]
+    return differing
+
+
+def _varies_within(runs: pd.DataFrame, fixed: list[str], name: str) -> bool:
+    """Return whether some runs agree in all columns `fixed`, but differ in the column `name`."""
+    return _count_combinations(runs, [*fixed, name]) > _count_combinations(runs, fixed)
 
 
 def select_rows(records: pd.DataFrame, where: Mapping[str, Any]) -> pd.DataFrame:
@@ -283,12 +324,13 @@ def group_by_settings(
     for values in combinations.itertuples(index=False, name=None):
         where = dict(zip(keys, values, strict=True))
         known = {key: value for key, value in where.items() if pd.notna(value)}
-        # For example, if the combinations are ("ring",), ("grid",) and (NaN,), then the last one
-        # has no known value and matches all three. It gets no group of its own, because
-        # `select_rows` includes its runs in the other two groups.
-        matches = (combinations[list(known)] == pd.Series(known)).all(axis=1)
-        matches_only_itself = matches.sum() == 1
-        if matches_only_itself:
+        # A combination with a missing value gets no group if a fuller one already includes its
+        # runs. For example, the combinations may be ("ring",), ("grid",) and (NaN,). The last has
+        # no known value, so it agrees with all three, and is skipped. Its runs are not lost,
+        # because `select_rows` includes them in the groups of "ring" and "grid".
+        agrees = (combinations[list(known)] == pd.Series(known)).all(axis=1)
+        agrees_only_with_itself = agrees.sum() == 1
+        if agrees_only_with_itself:
             yield values, select_rows(records, where)
 
 
@@ -398,9 +440,10 @@ def sweep_table(
     Raises:
         ValueError: A key is unknown, or a completed run was never evaluated.
     """
+    # `by_run` has one row per run, and `keys` names the settings that vary.
     by_run, keys = compared_runs(rounds, key, runs)
-    config_keys = setting_keys(keys)
-    objective = _objective.current(rounds)
+    config_keys = setting_keys(keys)  # These are the same keys without "method".
+    objective = _objective.current(rounds)  # It is None if the runs are ranked by their score.
     all_runs = rounds if runs is None else runs
     primary_metrics = scores.primary_metrics(all_runs)
     if until is not None:
@@ -418,8 +461,9 @@ def sweep_table(
     added_metrics = [*extra, _objective.VALUE] if objective else extra
     table = _statistics(by_run, keys, [*standard_metrics, *added_metrics], num_comparisons)
     if objective:
-        # `compared_runs` multiplies the objective by `sign`, which is −1 if it is minimized. The
-        # table shows the difference of the original values, so that factor is undone.
+        # So far, a positive difference means a better run. If the objective is a loss of 0.3 and
+        # the baseline has 0.5, the difference is +0.2. The table must show 0.3 − 0.5 = −0.2, so the
+        # difference is multiplied by `sign`, which is −1 for a minimized objective and otherwise 1.
         table["difference"] *= objective.sign
     table = _sort_rows(table, keys, order)
     optional = [name for name in ("verdict", *TO_TARGET) if name in table]
@@ -431,7 +475,8 @@ def sweep_table(
     table.attrs |= {
         "scores": [score.name for score in primary_metrics],
         "noted": extra,  # the columns of the additional metrics
-        "compared": describe_baseline(by_run, config_keys),  # such as "the best method"
+        # This names the baseline of the differences, such as "the best method".
+        "compared": describe_baseline(by_run, config_keys),
         "comparisons": num_comparisons,
         "ranked_by": objective,
         "unpaired": unpaired(by_run, config_keys),  # methods that share no seed with the baseline
@@ -479,8 +524,9 @@ def compared_runs(
         # Copy the objective's final values into the column `_objective.VALUE`.
         values = finals.set_index("run_id").reindex(columns=[objective.column]).astype(float)
         by_run = by_run.join(values.set_axis([_objective.VALUE], axis=1), on="run_id")
-        # The objective replaces the score, with `sign` = −1 if it is minimized. It has no
-        # per-client values, so it also replaces the score of the worst client.
+        # The objective replaces the score. Comparisons assume that a higher score is better, so a
+        # minimized objective is negated by its `sign` of −1. An objective has no per-client values,
+        # so it also replaces the score of the worst client.
         by_run["score"] = by_run[WORST_CLIENT] = objective.sign * by_run[_objective.VALUE]
     if options.target is not None:
         by_run = by_run.join(_costs_to_target(rounds, options.target), on="run_id")
@@ -539,9 +585,9 @@ def _final_metrics(
     finals = finals.set_index("run_id")
     metric_columns = [*summary_names, "consensus_error", "prompt_spread", *extra, *COSTS]
     values = finals.reindex(columns=metric_columns).rename(columns={**summary_names, **extra})
-    # Whatever the task, `score` holds the mean over the clients. The column `WORST_CLIENT` holds
-    # the minimum, from which the sequential test infers how finely the score is resolved.
-    values["score"] = scores.round_scores(finals)
+    values["score"] = scores.round_scores(finals)  # This is the mean over the clients.
+    # The sequential test of `--until` needs the number N of test samples, which is not stored. A
+    # single client's accuracy is a multiple of 1/N, so the test infers N from the worst client's.
     values[WORST_CLIENT] = scores.round_scores(finals, "min")
 
     run_columns = dict.fromkeys(["run_id", "label", "method", "status", "seed", *keys])
@@ -564,6 +610,7 @@ def _clear_fixed_settings_of_references(by_run: pd.DataFrame, keys: Sequence[str
     for name, reference_runs in by_run[by_run["reference"]].groupby("name"):
         for column in keys:
             if reference_runs[column].nunique(dropna=False) == 1:
+                # `where` keeps the values of the other runs, and gives this reference's runs NaN.
                 is_other_run = by_run["name"] != name
                 by_run[column] = by_run[column].where(is_other_run)
 

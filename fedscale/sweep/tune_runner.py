@@ -7,6 +7,8 @@ seeds of one point, that is, of one combination of hyperparameter values.
 
 The methods that return `Stages` are generators. They prepare a `Stage`, yield it to `run_stages`,
 which executes it with Ray Tune, and continue when its trials have ended.
+
+`--tune` uses the subclass `tuning_stage.ValidationRunner`, which runs several searches at once.
 """
 
 from __future__ import annotations
@@ -59,6 +61,7 @@ def _run_all(stages: Stages, stop: StopHandler) -> None:
         if first := next(stages, None):  # Without a stage, Ray Tune is never imported.
             from fedscale.sweep._experiment import run_stages
 
+            # This runs `first`, and then takes each further stage from the generator and runs it.
             run_stages(first, stages, stop)
 
 
@@ -114,44 +117,59 @@ class TuneRunner:
     def _train(self) -> Stages:
         """Load the data, connect to Ray and yield the stages, unless nothing is left to train."""
         plan = self.plan
-        # `plan.grid` holds the grid's unfinished runs as (configuration, label) pairs.
         if self.adaptive_seeds:
-            # Seeds are added until the confidence intervals have the half-width `within`. The
-            # report reads that value from the sweep's folder.
-            save_precision(plan.folder, self.adaptive_seeds.within)
-            if not plan.grid:  # The initial seeds are complete, so continue with any further ones.
-                plan.grid = self.adaptive_seeds.next()
-        if not plan.request.train:
+            self._start_adaptive_seeds(self.adaptive_seeds)
+        # `plan.grid` holds the grid's unfinished runs as (configuration, label) pairs.
+        if not plan.request.train:  # The user has passed `--no-train`.
             self._leave_unfinished()
         elif plan.grid or self.remaining_samples:
-            # Importing Ray Tune is slow, so a thread does it while the data is loaded.
-            importing = Thread(target=import_tune)
-            importing.start()
-            # `plan.every` has the unfinished grid runs and some examples from the search space. A
-            # problem is the loaded dataset and pretrained weights that a run needs.
-            problems = load_problems(plan.every, self.stop)
-            budget = self._estimate_memory(problems)
-            self._print_machine_notes()
-            importing.join()
-            import_tune()  # If the import failed in the thread, this call raises the error again.
+            problems, budget = self._load_and_estimate_memory()
             with self._session():
                 self._admit(budget)
                 self.stop.check()  # This raises KeyboardInterrupt after a Ctrl-C.
                 self._delete_replaced_results()
                 self.shared = self._broadcast(problems)
                 yield from self._run_trials()
-        if plan.space and plan.study.told:
+        has_search_results = plan.space and plan.study.told
+        if has_search_results:
             # The report prints these lines. The study's `findings` name the best values, and the
             # `split_notes` warn if they were selected on the test set.
             plan.findings = [*plan.study.findings(plan.failed_points()), *plan.split_notes]
+
+    def _start_adaptive_seeds(self, adaptive_seeds: AdaptiveSeeds) -> None:
+        """Save the target of `--until`, and plan more seeds if all planned runs are complete."""
+        plan = self.plan
+        # Seeds are added until the confidence intervals have the half-width `within`. The report
+        # reads that value from the sweep's folder.
+        save_precision(plan.folder, adaptive_seeds.within)
+        if not plan.grid:  # No unfinished run is left.
+            plan.grid = adaptive_seeds.next()
+
+    def _load_and_estimate_memory(
+        self,
+    ) -> tuple[dict[tuple[Any, ...], Problem], MemoryBudget | None]:
+        """Do the work that needs no Ray session; return the problems and the memory estimate.
+
+        A problem is the loaded dataset and pretrained weights that a run needs.
+        """
+        # Importing Ray Tune is slow, so a thread does it while the data is loaded.
+        importing = Thread(target=import_tune)
+        importing.start()
+        # `plan.every` has the unfinished grid runs and some examples from the search space.
+        problems = load_problems(self.plan.every, self.stop)
+        budget = self._estimate_memory(problems)
+        self._print_machine_notes()
+        importing.join()
+        import_tune()  # If the import failed in the thread, this call raises the error again.
+        return problems, budget
 
     def _delete_replaced_results(self) -> None:
         """Delete the planned runs' results that cannot resume; with `--fresh`, delete them all."""
         plan = self.plan
         plan.clear(self.console)
         if plan.request.fresh:
-            # Slurm may restart this job with the same `--fresh`. Recording the deletion keeps such
-            # a later attempt from deleting the new results too.
+            # Slurm may restart this job with the same `--fresh`. `discarded` saves the time of this
+            # deletion, which keeps the restarted job from deleting the new results too.
             plan.attempt.discarded()
 
     def _print_machine_notes(self) -> None:
@@ -174,12 +192,14 @@ class TuneRunner:
             plan.reasons[ABORTED] = f"{self.remaining_samples} trials are {reason}"
 
     def _session(self) -> AbstractContextManager[None]:
+        """Return the context in which Ray is connected. `ValidationRunner` overrides this."""
         return _tune_session(self.plan.address)
 
     def _search_work(self) -> tuple[int, int]:
         """Return how many runs and training rounds remain in the hyperparameter search."""
         plan = self.plan
-        # `plan.samples` is the requested number of trials, limited by the search space's size.
+        # `plan.samples` is the number of trials that can really run. It is lower than the requested
+        # number, from which `remaining_samples` counts down, if the search space has fewer points.
         points = max(0, plan.samples - len(plan.study.told)) if plan.space else 0
         runs = points * len(plan.request.seeds)
         # `plan.base` is the first method's configuration without any swept values, and
@@ -211,9 +231,10 @@ class TuneRunner:
         """
         plan = self.plan
         _check_shared(plan, capacity.max_node_count(plan.address))
-        # `plan.widest` is the run with the most workers. `admit` does the waiting, and returns the
-        # GPUs per worker with which that run fits, or 0 if it uses none.
-        self.gpus_per_worker = capacity.admit(plan.widest, plan.address, self.console.print)
+        largest_run = plan.widest  # This is the run with the most workers.
+        # `admit` waits until that run fits, and prints its progress to the console. It returns the
+        # GPUs per worker with which the run fits, or 0 if the run uses none.
+        self.gpus_per_worker = capacity.admit(largest_run, plan.address, self.console.print)
         self._print_gpu_rounding()
         if self.gpus_per_worker:
             self._share_gpus(budget)
@@ -250,27 +271,38 @@ class TuneRunner:
         On this machine, limit how many runs execute at once. On a cluster, reserve the estimated
         memory for each worker through Ray.
         """
-        plan = self.plan
-        # Each branch below sets an attribute that may lower the result of `parallel_runs`.
         unlimited = self.parallel_runs()
-        if plan.address != "local":
-            self.memory_per_worker = capacity.admit_memory(
-                plan.widest,
-                plan.address,
-                share=self.gpus_per_worker,
-                needed=budget.worker_bytes,
-                require=budget.largest.require,  # raises an error if a node has too little memory
-                tell=self.console.print,
-            )
+        # Each of these two methods sets an attribute that may lower the result of `parallel_runs`.
+        if self.plan.address == "local":
+            self._set_local_memory_limit(budget, unlimited)
         else:
-            self.free_memory = self.free_memory or machine.free_memory()
-            limit = budget.local_limit(self.free_memory)
-            if limit < unlimited:
-                self.memory_limit = limit
+            self._set_memory_per_worker(budget)
         limited = self.parallel_runs()
         if limited < unlimited:
             self.console.print(budget.describe())
             self.console.print(f"memory limits the sweep to {limited} of {unlimited} parallel runs")
+
+    def _set_local_memory_limit(self, budget: MemoryBudget, unlimited: int) -> None:
+        """Set `memory_limit` if this machine's free memory holds fewer runs than `unlimited`."""
+        # After `--tune`, the test runs reuse the trials' workers, whose memory would not count as
+        # free. `tuning_stage` therefore sets `free_memory` to the value from before the trials.
+        if not self.free_memory:
+            self.free_memory = machine.free_memory()
+        limit = budget.local_limit(self.free_memory)
+        if limit < unlimited:
+            self.memory_limit = limit
+
+    def _set_memory_per_worker(self, budget: MemoryBudget) -> None:
+        """Wait until the cluster has enough memory for a run, and set `memory_per_worker`."""
+        plan = self.plan
+        self.memory_per_worker = capacity.admit_memory(
+            plan.widest,
+            plan.address,
+            share=self.gpus_per_worker,
+            needed=budget.worker_bytes,
+            require=budget.largest.require,  # It raises an error if a node has too little memory.
+            tell=self.console.print,  # It prints a message before any wait for new nodes.
+        )
 
     def parallel_runs(self) -> int:
         """Return how many runs the connected cluster can execute at the same time."""
@@ -315,14 +347,32 @@ class TuneRunner:
 
     def _run_trials(self) -> Stages:
         """Execute all grid runs and search trials, while showing progress and logging metrics."""
+        plan = self.plan
+        self._create_progress_display()
+        # Runs that were already complete produce no results, so they are sent to the trackers now.
+        reused_ids = plan.done & plan.run_ids
+        self.tracking.changed(reused_ids)
+        with self.progress:
+            self.stop.check()
+            if plan.grid:
+                yield self._grid_stage()
+            if self.remaining_samples and not self.stop.requested:
+                yield self._search_stage()
+        # The display has collected the reasons why runs failed, which the final report prints.
+        plan.reasons |= self.progress.reasons
+
+    def _create_progress_display(self) -> None:
+        """Count the remaining work, save the totals for `fedscale watch`, and set `progress`."""
         from fedscale.sweep.progress import Display
 
         plan = self.plan
         search_runs, search_rounds = self._search_work()
-        resumed = plan.ledger.begun  # This maps each resumed run's ID to its last saved round.
+        # The ledger manages the saved results. `begun` maps each resumed run's ID to its number of
+        # saved rounds, which need not be trained again.
+        resumed = plan.ledger.begun
         grid_rounds = sum(config.total_steps for config, _ in plan.grid)
         rounds = search_rounds + grid_rounds - sum(resumed.values())
-        # `fedscale watch` reads these totals. `plan.count` includes the runs that are reused.
+        # `plan.count` is the number of all runs in the sweep, including those that are reused.
         totals = {"runs": plan.count, "rounds": rounds, "begun": resumed, "since": provenance.now()}
         files.write_bytes(plan.folder, "_plan.json", json.dumps(totals).encode())
 
@@ -334,19 +384,11 @@ class TuneRunner:
             mode=plan.mode,
             complete=self._on_completed,
         )
-        # The display calls these two functions with each result. The first tells a Slurm job that
-        # the sweep is making progress, and the second has the trackers send the run's new rows.
+        # The display receives every result of a trial, and passes it to the next two functions.
+        # This one records, for a Slurm job, that the sweep is making progress.
         self.progress.observe = plan.attempt.observe
+        # This one has the experiment trackers send the run's new rows.
         self.progress.track = lambda result: self.tracking.changed([result["run_id"]])
-        # Runs that were already complete produce no results, so they are sent to the trackers now.
-        self.tracking.changed(plan.done & plan.run_ids)
-        with self.progress:
-            self.stop.check()
-            if plan.grid:
-                yield self._grid_stage()
-            if self.remaining_samples and not self.stop.requested:
-                yield self._search_stage()
-        plan.reasons |= self.progress.reasons
 
     def _grid_stage(self) -> Stage:
         """Return the stage that trains every configuration in the sweep's grid, and its baselines.
@@ -368,11 +410,12 @@ class TuneRunner:
         from fedscale.sweep.search import StudySearcher
 
         plan = self.plan
-        # The width limits how many trials may be running or waiting for resources. It depends on
-        # the runs that fit now, on those that fit once the cluster has grown (`possible`), and on
-        # the number of initial random points (`startup`).
-        possible = self._fitting_runs(capacity.possible_nodes(plan.address))
-        width = _backlog.SearchWidth(self.parallel_runs, possible, plan.study.startup)
+        # A trial that is suggested early cannot learn from later results. `width` is therefore a
+        # callable limit on the trials that are running or waiting. It allows as many as fit now,
+        # and enough waiting ones to make the autoscaler add nodes if the cluster can grow.
+        runs_on_grown_cluster = self._fitting_runs(capacity.possible_nodes(plan.address))
+        random_trials = plan.study.startup  # The first trials are random, so they need no results.
+        width = _backlog.SearchWidth(self.parallel_runs, runs_on_grown_cluster, random_trials)
         searcher = StudySearcher(plan.study, plan.mode, self._prepare_point, width)
         return self._stage(
             searcher,
@@ -424,16 +467,17 @@ class TuneRunner:
     def _prepare_runs(self, runs: list[RunConfig], assumed: RunConfig) -> list[RunConfig]:
         """Add a search trial's runs to the sweep and return them, ready to start or resume.
 
-        The progress bar's total was estimated from the number of rounds in the configuration
-        `assumed`, so it is updated with the rounds that these runs actually need.
+        This also corrects the progress bar, whose total assumed that each run has as many rounds as
+        the configuration `assumed`. For example, if that has 100 rounds and the trial's only run
+        resumes after round 30, the total falls by 30.
         """
         plan = self.plan
         new = plan._unprepared(runs)  # These are neither complete nor already prepared.
         plan.prepare_runs(runs)
-        # A resumed run does not repeat its saved rounds, which `ledger.begun` counts.
-        remaining = sum(run.total_steps - plan.ledger.begun.get(run.run_id, 0) for run in new)
-        # `expect` adds a number of rounds, which may be negative, to the progress bar's total.
-        self.progress.expect(remaining - assumed.total_steps * len(runs))
+        saved_rounds = plan.ledger.begun  # It has an entry for each resumed run, by run ID.
+        actual_rounds = sum(run.total_steps - saved_rounds.get(run.run_id, 0) for run in new)
+        assumed_rounds = assumed.total_steps * len(runs)
+        self.progress.expect(actual_rounds - assumed_rounds)  # `expect` adds this to the total.
         return runs
 
     def _next_seeds(self) -> list[RunConfig]:
@@ -475,6 +519,7 @@ def _tune_session(address: str) -> Iterator[None]:
     with (
         local.environment_variable("RAY_enable_worker_prestart", "0"),
         local.environment_variable("RAY_prestart_worker_first_driver", "0"),
+        # Ray installs its own handler for SIGTERM. This wrapper puts the sweep's handler back.
         _keeping_sigterm(sessions.session(address)),
     ):
         yield
@@ -498,7 +543,7 @@ def load_problems(runs: list[RunConfig], stop: StopHandler) -> dict[tuple[Any, .
 
     # The keys of the following dicts hold all the settings on which a check depends, so only one
     # run is checked for each combination of them.
-    partitions = {(run.data, run.seed, type(run.head), run.early_stopping): run for run in runs}
+    partitions = {_partition_check_key(run): run for run in runs}
     for config in counted(partitions.values(), "checking", "partitions"):
         check_partition(config, problems[problem_key(config)].dataset)
 
@@ -510,6 +555,16 @@ def load_problems(runs: list[RunConfig], stop: StopHandler) -> dict[tuple[Any, .
         check_model(config, problems[problem_key(config)])
     stop.check()
     return problems
+
+
+def _partition_check_key(run: RunConfig) -> tuple[object, ...]:
+    """Return the settings that decide whether a run accepts the partition of its data."""
+    return (
+        run.data,
+        run.seed,
+        type(run.head),  # A kind of classifier head may reject the clients' label counts.
+        run.early_stopping,  # Early stopping needs clients with validation samples.
+    )
 
 
 def _model_check_key(run: RunConfig) -> tuple[object, ...]:
@@ -534,7 +589,7 @@ def _warm_start_check_key(run: RunConfig) -> tuple[object, ...]:
         run.prompts,
         run.lora,
         run.head,
-        not run.privacy,
+        not run.privacy,  # Privacy forbids weights that were trained on the same data.
     )
 
 
