@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -34,29 +35,19 @@ def call_hook(
 ) -> Payload:
     """Call the hook named `method` of the component `part` under the checks.
 
+    The engine normally runs a hook through the chain `call` → `invoke` → hook. This function adds
+    the checks to that chain, which becomes `call` → `_invoke_with_checks` → `invoke` → hook.
+
     Args:
-        call: the engine's unchecked function, which this one wraps. It calls `invoke` either once
-            for all `clients` or once per client.
+        call: the engine's function that seeds the generators and validates the hook's result. It
+            calls `invoke` either once for all `clients` or once per client.
         part: the component.
         method: the name of the hook.
         clients: a subset of the worker's clients.
-        invoke: a function that runs the hook itself, as `invoke(group, *arguments)`.
-        rest: the other arguments of `call`, which are passed on unchanged.
+        invoke: a function that passes a group of clients and any further arguments to the hook.
+        rest: the remaining arguments of `call`, which are passed on unchanged.
     """
-
-    def checked_invoke(group: Any, *arguments: Payload) -> Any:
-        """Run the hook on one group, and fail if it advanced a global random number generator."""
-        watched = _parts_to_watch(part, method, group)
-        states_before = _generator_states(group.model.device) if watched else None
-        result = _invoke_with_proxy(part, method, group, invoke, arguments)
-        if watched and _generator_states(group.model.device) != states_before:
-            # `as_setting` is the setting that selects a component, such as "merge.name=ot".
-            raise DenseLayoutError(
-                f"{watched[0].as_setting} needs all clients in one call because it draws random "
-                "numbers from a global generator instead of clients.rng(client)"
-            )
-        return result
-
+    checked_invoke = partial(_invoke_with_checks, part, method, invoke)
     try:
         return call(part, method, clients, checked_invoke, *rest)
     except DenseLayoutError:
@@ -65,13 +56,32 @@ def call_hook(
         if is_out_of_memory(error, host=True):  # More clients would need even more memory.
             raise
         # Any other error may mean that the hook needs all clients, so it leads to a repetition too.
-        # `undeclared_parts` lists the custom components of this call that lack `cohort_aware`.
+        # `undeclared_parts` lists the custom components of this call that lack `cohort_aware`. The
+        # engine uses this module only if there is at least one. A component's `as_setting` is the
+        # text that selects it, such as "merge.name=MyRule".
         suspect = undeclared_parts(part, method, clients)[0].as_setting
         if isinstance(error, ComponentError):  # Its message already names the component.
             failure = str(error)
         else:
             failure = f"{suspect}: {describe_exception(error)}"
         raise DenseLayoutError(f"round {clients.step.round}, {failure}") from error
+
+
+def _invoke_with_checks(
+    part: Part, method: str, invoke: Any, clients: Any, *hook_arguments: Payload
+) -> Any:
+    """Run the hook on `clients`, and fail if it has advanced a global random number generator."""
+    watched = _parts_to_watch(part, method, clients)
+    if not watched:
+        return _invoke_with_proxy(part, method, clients, invoke, hook_arguments)
+    states_before = _generator_states(clients.model.device)
+    result = _invoke_with_proxy(part, method, clients, invoke, hook_arguments)
+    if _generator_states(clients.model.device) != states_before:
+        raise DenseLayoutError(
+            f"{watched[0].as_setting} needs all clients in one call because it draws random "
+            "numbers from a global generator instead of clients.rng(client)"
+        )
+    return result
 
 
 def _parts_to_watch(part: Part, method: str, clients: Clients) -> list[Part]:
@@ -87,31 +97,37 @@ def _parts_to_watch(part: Part, method: str, clients: Clients) -> list[Part]:
     if method == "eval_parameters":  # Exported models call this hook outside a run.
         return []
 
-    # The list can contain `part` and, if the hook is `train`, the run's optimizer.
+    # The undeclared components can be `part` itself and, if the hook is `train`, the optimizer.
     watched = []
     for component in undeclared_parts(part, method, clients):
-        inherits_builtin_hook = component is part and not has_custom_hook(part, method)
-        if not inherits_builtin_hook:
-            watched.append(component)
+        if component is part and not has_custom_hook(part, method):
+            continue  # The custom class has inherited this hook, so only built-in code runs.
+        watched.append(component)
     return watched
 
 
 def _invoke_with_proxy(
-    part: Part, method: str, clients: Any, invoke: Any, arguments: tuple[Payload, ...]
+    part: Part, method: str, clients: Any, invoke: Any, hook_arguments: tuple[Payload, ...]
 ) -> Any:
     """Run the hook; a custom one may get a proxy for `clients` that detects unsafe uses."""
-    is_trusted = not has_custom_hook(part, method) or type(part).cohort_aware
-    if is_trusted:
-        return invoke(clients, *arguments)
+    # A built-in hook needs no proxy. Neither does the hook of a class that sets `cohort_aware`,
+    # which reaches this module only because it trains with an undeclared optimizer.
+    if not has_custom_hook(part, method) or type(part).cohort_aware:
+        return invoke(clients, *hook_arguments)
+
     if method in ("merge", "receive"):
-        # This proxy catches an aggregation hook that expects a tensor row for every client ID.
-        return invoke(GuardedNear(clients), *arguments)
+        # An aggregation hook may assume that row i of a tensor belongs to the client with the ID i,
+        # which is wrong for a subset. `GuardedNear` raises DenseLayoutError if the hook reads an
+        # attribute of `clients` for which that assumption matters.
+        return invoke(GuardedNear(clients), *hook_arguments)
+
     # An asynchronous server never trains all clients together, so no hook can rely on that there.
     if method == "train" and part.batched and not isinstance(clients.run.regime, AsyncServer):
-        # The check and its proxy catch a training hook that mixes the rows of different clients.
+        # The check and its proxy raise DenseLayoutError if the hook mixes the rows of different
+        # clients, for example by averaging over them.
         with IndependenceCheck(part.as_setting) as check:
-            return invoke(CheckedClients(clients, check))
-    return invoke(clients, *arguments)
+            return invoke(CheckedClients(clients, check))  # `train` has no further arguments.
+    return invoke(clients, *hook_arguments)
 
 
 def _generator_states(device: torch.device) -> tuple[Any, ...]:

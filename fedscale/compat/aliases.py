@@ -4,9 +4,10 @@
 module a `__getattr__`, `resolve_old_name`, which finds a missing name at its current place. For
 example, `from fedscale.api import run` imports an alias whose `run` comes from `engine.api`.
 
-The tables here list what changed before the release with the git revision ad9028a. Later changes
-are listed in `compat.renames`, and are also applied to the targets of these tables. The tables here
-therefore need no editing when a definition moves again. All paths omit the prefix "fedscale.".
+Two sets of tables record the changes. `MODULES` and `NAMES` in this file cover the earliest ones,
+up to the release with the git revision ad9028a, and `compat.renames` covers all later ones. A name
+is followed through both, so the tables here need no editing when a definition moves again. All
+paths omit the prefix "fedscale.".
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ from fedscale.compat.decorators import PACKAGE, warn_once
 from fedscale.compat.locations import Location, current_location, parse_location, successors
 from fedscale.compat.renames import RENAMED_MODULES
 
+# An entry such as "blocks": "engine.blocks payload" says that the module `blocks` was split into
+# `engine.blocks` and `payload`. `RENAMED_MODULES` adds the modules that were only renamed.
 MODULES = {
     **RENAMED_MODULES,
     "api": "engine.api",
@@ -104,6 +107,8 @@ MODULES = {
 A name from the removed module is searched for in these modules, in the given order.
 """
 
+# This table has the definitions that a search by module would miss. For example, the entry
+# "config.told.of": "config.help_texts:of_run" says that `of` is now called `of_run`.
 NAMES = {
     "blocks.prompt_counts": "compat._signatures:prompt_counts",
     "checkpoint.read": "compat.calls:read_state",
@@ -170,6 +175,8 @@ NAMES = {
 }
 """Maps an old dotted name to its replacement, which is written as "module:name"."""
 
+# This table is a short form of further entries of `NAMES`. For example, the entry for `merge.ot`
+# says that its former `SCHEDULES` is now in the module `compat.functional.transport`.
 RESTORED = {
     "data.partition": ("partitions", "dirichlet extreme labels_per_client iid"),
     "graphs.topology": ("topologies", "TOPOLOGIES build check connect permuted small_world"),
@@ -225,7 +232,8 @@ class AliasFinder(MetaPathFinder):
             if type(spec.loader) is SourceFileLoader:
                 spec.loader = _SourceLoader(fullname, spec.origin)
             return spec
-        if not _is_old_module(name):
+        # The module has no source file, so it gets an alias if an older release had it.
+        if not _is_in_rename_tables(name):
             return None
         # The alias must be a package if the old module had submodules.
         is_package = any(other.startswith(f"{name}.") for other in MODULES)
@@ -276,7 +284,7 @@ def resolve_old_name(module: str, name: str) -> Any:
     not_found = f"module '{PACKAGE}.{module}' has no attribute {name!r}"
     if name.startswith("__"):  # Python looks up optional attributes, such as `__path__`.
         raise AttributeError(not_found)
-    if _is_old_module(old_path):  # The name is that of a submodule.
+    if _is_in_rename_tables(old_path):  # `name` is a submodule and not a definition.
         return _import(old_path)
 
     location = next(_candidates(module, name), None)
@@ -288,10 +296,9 @@ def resolve_old_name(module: str, name: str) -> Any:
         # `attrgetter` also follows a dotted name, such as "Class.method".
         return attrgetter(current_name)(_import(current_module))
 
-    # The name was not found. Unless its module was merely renamed, the error says where to look.
-    # It is an ImportError, because `from ... import` discards the message of an AttributeError.
-    was_reorganized = module in MODULES and module not in RENAMED_MODULES
-    if was_reorganized and _is_alias(module):
+    # The name was not found. If its module was reorganized, the error says where to look. It is an
+    # ImportError, because `from ... import` discards the message of an AttributeError.
+    if _was_reorganized(module):
         new_modules = " and ".join(f"{PACKAGE}.{new}" for new in _replacements(module))
         raise ImportError(
             f"{PACKAGE}.{old_path} no longer exists because its module was reorganized; look "
@@ -300,24 +307,30 @@ def resolve_old_name(module: str, name: str) -> Any:
     raise AttributeError(not_found)
 
 
+def _was_reorganized(module: str) -> bool:
+    """Return whether a module was removed in favour of others, rather than merely renamed."""
+    return module in MODULES and module not in RENAMED_MODULES and _is_alias(module)
+
+
 def _candidates(module: str, name: str) -> Iterator[Location]:
     """Yield the (module, name) pairs where a definition from an older release may be now.
 
-    An explicit entry in the `NAMES` table comes first, followed by matches in `module` and in the
-    modules that replaced it.
+    The caller uses only the first pair, so later modules are imported only if they are needed.
     """
-    # `parse_location` splits "module:name" into a pair, and `current_location` follows any later
-    # moves of that definition to its present (module, name).
+    # An explicit entry in `NAMES` comes first. `parse_location` splits its "module:name" into a
+    # pair, and `current_location` follows any later moves to the present (module, name).
     if target := NAMES.get(f"{module}.{name}"):
         yield current_location(*parse_location(target))
+    # Then the module itself is searched, followed by the modules that replaced it.
     for searched_module in (module, *_replacements(module)):
         yield from _matches_in(searched_module, name)
 
 
 def _matches_in(module: str, name: str) -> Iterator[Location]:
     """Yield the current (module, name) of each definition that `module.name` may have meant."""
-    # `successors()` maps the old (module, name) of each moved or renamed definition to its new one.
     # First, the module may have defined the name before the definition was moved or renamed.
+    # `successors()` is the table of these changes in `compat.renames`, as a dict from each old
+    # (module, name) to the new one.
     if (module, name) in successors():
         yield current_location(module, name)
 
@@ -326,8 +339,16 @@ def _matches_in(module: str, name: str) -> Iterator[Location]:
     if name in namespace:
         yield module, name
 
-    # Third, the module may have imported the name from another module, where it was later renamed.
-    # In that case, the module now imports the same definition under its new name.
+    # Third, the module may have imported the name from elsewhere.
+    yield from _renamed_imports(namespace, name)
+
+
+def _renamed_imports(namespace: dict[str, Any], name: str) -> Iterator[Location]:
+    """Yield the definitions that were once called `name`, and that a module now imports.
+
+    Suppose that a module had `from hooks import ask`, and that `ask` was renamed to `call_hook`.
+    The module's `namespace` now holds `call_hook`, so its name `ask` means ("hooks", "call_hook").
+    """
     for old_module, old_name in successors():
         if old_name == name:
             location = current_location(old_module, old_name)
@@ -368,8 +389,8 @@ def _moved_from(module: str) -> list[str]:
     return [old_name for old_module, old_name in successors() if old_module == module]
 
 
-def _is_old_module(module: str) -> bool:
-    """Return whether a module was removed, or has definitions that were renamed or moved."""
+def _is_in_rename_tables(module: str) -> bool:
+    """Return whether the tables list a module of an older release, which may still exist."""
     return module in MODULES or bool(_moved_from(module))
 
 

@@ -33,6 +33,26 @@ class RoundTrip(NamedTuple):
     arrived: np.ndarray
 
 
+class _Messages(NamedTuple):
+    """The messages that clients send to each other in one step, with one element per message.
+
+    Only active clients send, so a sender is given by its position in the array of their IDs. If the
+    clients [3, 7] are active, then a message from 7 to 3 has sender position 1 and receiver ID 3.
+    """
+
+    sender_positions: np.ndarray
+    receiver_ids: np.ndarray
+    sizes: np.ndarray
+    """The size of each message in bytes."""
+
+
+def _has_single_average(step: Step) -> bool:
+    """Return whether all clients receive the same average of the models, as from a server."""
+    # `step.mixing` holds the aggregation weights. A single average needs only one `row` of them.
+    # Otherwise, `row` is None, and a sparse `matrix` has one row of weights per receiver.
+    return step.mixing.row is not None
+
+
 class SynchronousClock(Clock):
     """Simulates the duration of synchronous rounds.
 
@@ -54,82 +74,92 @@ class SynchronousClock(Clock):
     def _advance(self, step: Step, ids: np.ndarray, measured: Workload) -> float:
         """Move `self.now` to the end of a step whose active clients have the sorted IDs `ids`.
 
-        Return the time up to which `self.timeline`, the log of the clients' activities, is
-        complete. It is earlier than `now` if fast clients can already begin their next step.
+        `self.timeline` logs the clients' activities for figures, and the base class needs to know
+        up to which time that log is complete. This method returns that time.
         """
         if not len(ids):
             return self.now
-        # The step's aggregation weights are a single `row` if a server broadcasts one average.
-        # Otherwise `row` is None, and they are a sparse `matrix` with one row per receiver.
-        if step.mixing.row is not None and self.run.regime.server:
-            return self._advance_with_server(step, ids, measured)
-        return self._advance_each_client(step, ids, measured)
+        if _has_single_average(step) and self.run.regime.server:
+            self._advance_with_server(step, ids, measured)
+            return self.now
 
-    def _advance_with_server(self, step: Step, ids: np.ndarray, measured: Workload) -> float:
+        ready = self._advance_each_client(step, ids, measured)
+        is_last_round = step.round == self.run.regime.total(self.run)
+        if is_last_round:
+            return self.now
+        # The fastest active client may begin its next step before `now`, which is not logged yet.
+        return float(ready[ids].min())
+
+    def _advance_with_server(self, step: Step, ids: np.ndarray, work: Workload) -> None:
         """Time a round that ends when the last upload reaches the server."""
         start = self._wait_for(ids, np.full(len(ids), self.now))
-        received = self._download(ids, start, measured.model_bytes)
-        computed = received + self._compute_seconds(step, ids, measured)
-        arrived = self._upload(step, ids, computed, measured)
+        received = self._download(ids, start, work.model_bytes)
+        computed = received + self._compute_seconds(step, ids, work)
+        arrived = self._upload(step, ids, computed, work)
         self._record_trip(ids, RoundTrip(start, received, computed, arrived))
         self.now = float(arrived.max())
         self.ready = []
-        # `delays` lists extra work at the end of a step, as rows of (ID, bytes sent, bytes
-        # received, operations). Here it is the server's own traffic, for example to a cloud server.
-        if measured.delays is not None:
-            sent_and_received_bytes = measured.delays[:, 1:3]
+        # Each row of `work.delays` describes extra work that delays the end of a step, as (ID,
+        # bytes sent, bytes received, operations). Here, the rows hold the server's own traffic, for
+        # example to a cloud server.
+        if work.delays is not None:
+            sent_and_received_bytes = work.delays[:, 1:3]
             self.now += float(sent_and_received_bytes.sum()) / self.fleet.server_rate
-        return self.now
 
-    def _advance_each_client(self, step: Step, ids: np.ndarray, measured: Workload) -> float:
-        """Time a step of a protocol without a permanent server, such as gossip."""
+    def _advance_each_client(self, step: Step, ids: np.ndarray, work: Workload) -> np.ndarray:
+        """Time a step of a protocol such as gossip; return when each client of the run ends it."""
         # `ready` has, for every client of the run, the end of its latest activity. Training,
         # communication and extra work each move these times forward.
         num_clients = step.cohort.size  # This includes the inactive clients.
         ready = np.array(self.ready) if self.ready else np.full(num_clients, self.now)
         start = self._wait_for(ids, ready[ids])
-        ready[ids] = start + self._compute_seconds(step, ids, measured)
+        ready[ids] = start + self._compute_seconds(step, ids, work)
         self._record(ids, COMPUTING, start, ready[ids])
 
-        # A client normally sends its model after training. In the order "combine", it sends the
-        # model from before training, so sending and training overlap.
+        # A client normally sends its model after training. If the step's order is "combine", the
+        # client sends the model from before training, so sending and training overlap.
         sending_starts = start if step.order == "combine" else ready[ids]
-        if step.mixing.row is None:
-            self._exchange(step, ids, sending_starts, measured, ready)
-        else:  # In this particular step, a server averages the models.
-            self._relay(step, ids, sending_starts, measured, ready)
-        if measured.delays is not None:
-            self._add_delays(step, measured.delays, ready)
+        # A protocol without a permanent server may still average all models in some of its steps.
+        # Such a step is timed as if a server relayed the models.
+        if _has_single_average(step):
+            self._relay(step, ids, sending_starts, work, ready)
+        else:
+            self._exchange(step, ids, sending_starts, work, ready)
+        if work.delays is not None:
+            self._add_extra_work(step, work.delays, ready)
 
-        # In a clustered protocol, a step with both training and communication ends for each client
-        # when it ends for its cluster's slowest member. `message_counts.ids` lists the senders.
-        if "cluster" in self.client_stats and step.train and len(step.message_counts.ids):
-            cluster = self.client_stats["cluster"]  # The index of each client's cluster
-            slowest = np.zeros(cluster.max() + 1)
-            np.maximum.at(slowest, cluster, ready)
-            ready = slowest[cluster]
+        ready = self._wait_for_cluster(step, ready)
         self.now = float(ready.max())
         self.ready = ready.tolist()
+        return ready
 
-        is_last_round = step.round == self.run.regime.total(self.run)
-        if is_last_round:
-            return self.now
-        # The timeline is complete only until the fastest active client begins its next step.
-        return float(ready[ids].min())
-
-    def _add_delays(self, step: Step, delays: np.ndarray, ready: np.ndarray) -> None:
-        """Advance `ready` in place by the extra transfers and computations listed in `delays`."""
-        for client, sent, received, flops in delays.tolist():
+    def _add_extra_work(self, step: Step, extra_work: np.ndarray, ready: np.ndarray) -> None:
+        """Advance `ready` in place by the transfers and computations that `extra_work` lists."""
+        for client, sent_bytes, received_bytes, flops in extra_work.tolist():
             ids = np.array([int(client)])
             device = self.fleet.device(int(client))
             for activity, seconds in (
-                (SENDING, sent / device.upload),
-                (RECEIVING, received / device.download),
+                (SENDING, sent_bytes / device.upload),
+                (RECEIVING, received_bytes / device.download),
                 (COMPUTING, flops / self.fleet.speed(int(client), step.round)),
             ):
                 if seconds:
                     self._record(ids, activity, ready[ids], ready[ids] + seconds)
                     ready[ids] += seconds
+
+    def _wait_for_cluster(self, step: Step, ready: np.ndarray) -> np.ndarray:
+        """Return the times `ready` after each client has waited for its cluster's slowest member.
+
+        Clients wait only in a clustered protocol, in a step with both training and communication.
+        """
+        # `message_counts.ids` lists the clients that send a message.
+        must_wait = "cluster" in self.client_stats and step.train and len(step.message_counts.ids)
+        if not must_wait:
+            return ready
+        cluster_of_client = self.client_stats["cluster"]
+        cluster_ends = np.zeros(cluster_of_client.max() + 1)
+        np.maximum.at(cluster_ends, cluster_of_client, ready)  # the latest time in each cluster
+        return np.asarray(cluster_ends[cluster_of_client])
 
     def _online(self, ids: np.ndarray, times: np.ndarray) -> np.ndarray:
         """Return when each client is next online, at or after its entry in `times`.
@@ -189,6 +219,10 @@ class SynchronousClock(Clock):
         sent = self._server_transfer(starts, work.message_bytes * sends, devices.upload)
         return np.where(sends, sent + devices.latency, starts)
 
+    def _link_free_times(self, num_clients: int) -> np.ndarray:
+        """Return `link_free` as a new array. Before any download, all links are free at time 0."""
+        return np.array(self.link_free) if self.link_free else np.zeros(num_clients)
+
     def _relay(
         self, step: Step, ids: np.ndarray, starts: np.ndarray, work: Workload, ready: np.ndarray
     ) -> None:
@@ -197,12 +231,13 @@ class SynchronousClock(Clock):
         `ready`, the time at which each client can start its next round, is updated in place.
         """
         arrived = self._upload(step, ids, starts, work)
-        last_arrival = arrived[step.message_counts.at(ids) > 0].max(initial=0)
+        sends = step.message_counts.at(ids) > 0
+        last_arrival = arrived[sends].max(initial=0)
         everyone = np.arange(len(ready))
-        # A download starts once the server has all uploads and the client's link is free. Before
-        # the first download, `link_free` is empty, and all links are free from time 0.
-        download_starts = np.maximum(np.full(len(ready), last_arrival), self.link_free or 0)
+        # A download starts once the server has all uploads and the client's link is free.
+        download_starts = np.maximum(last_arrival, self._link_free_times(len(ready)))
         received = self._download(everyone, download_starts, work.model_bytes.max())
+        # The times `received` include the latency, which does not occupy the link.
         self.link_free = (received - self.fleet.devices(everyone).latency).tolist()
         self._record(ids, SENDING, starts, arrived)
         self._record(everyone, RECEIVING, download_starts, received)
@@ -216,79 +251,34 @@ class SynchronousClock(Clock):
         `ready`, the time at which each client can start its next round, is updated in place.
         """
         devices = self.fleet.devices(ids)
-        # `receivers`, `senders` and `sizes` have one element per message. A receiver is a client
-        # ID, and a sender is a position in `ids`. `upload_bytes` has one total per client in `ids`.
-        receivers, senders, sizes, upload_bytes = self._messages(step, ids, work)
-        sent = starts + upload_bytes / devices.upload
-        self._record(ids, SENDING, starts, sent)
-        ready[ids] = np.maximum(ready[ids], sent)
+        messages = _list_messages(step, ids, work)
+        upload_ends = starts + _upload_bytes(step, ids, work) / devices.upload
+        self._record(ids, SENDING, starts, upload_ends)
+        ready[ids] = np.maximum(ready[ids], upload_ends)
 
-        # Sort the messages by receiver, and then by their start, which is the order of download.
-        order = np.lexsort((starts[senders], receivers))
-        receivers = receivers[order]
-        senders = senders[order]
-        sizes = sizes[order]
-        distinct_receivers, receiver_index, messages_per_receiver = np.unique(
-            receivers, return_inverse=True, return_counts=True
-        )
-        receiver_devices = self.fleet.devices(distinct_receivers)
+        # A receiver downloads its messages in the order in which their senders start sending. From
+        # here on, the messages are sorted by receiver, and then by that start.
+        order = np.lexsort((starts[messages.sender_positions], messages.receiver_ids))
+        sender_positions = messages.sender_positions[order]
+        receiver_ids = messages.receiver_ids[order]
+        sizes = messages.sizes[order]
 
-        # `remaining` holds the bytes of a message and of all later ones to the same receiver. For
-        # example, if one receiver gets messages of 5 and 2 bytes, and another of 4 and 1 bytes:
-        #     sizes              5  2   4   1
-        #     cumulative_bytes   5  7  11  12
-        #     at_last_message    7  7  12  12
-        #     remaining          7  2   5   1
-        cumulative_bytes = sizes.cumsum()
-        last_messages = messages_per_receiver.cumsum() - 1  # The index of each receiver's last one
-        at_last_message = cumulative_bytes[last_messages][receiver_index]
-        remaining = at_last_message - cumulative_bytes + sizes
+        # Each receiver's device is looked up once, and its values are repeated for its messages.
+        distinct_ids, inverse = np.unique(receiver_ids, return_inverse=True)
+        receiver_devices = self.fleet.devices(distinct_ids)
+        download_rates = receiver_devices.download[inverse]
+        latencies = devices.latency[sender_positions] + receiver_devices.latency[inverse]
 
-        # The download of these remaining bytes cannot begin before the message is being sent and
-        # the receiver's link is free. Each message thus gives a lower bound, `downloaded`, on the
-        # end of its receiver's downloads. The downloads end at the largest of these bounds.
-        free = np.array(self.link_free) if self.link_free else np.zeros(len(ready))
-        downloaded = np.maximum(starts[senders], free[receivers])
-        downloaded += remaining / receiver_devices.download[receiver_index]
-        np.maximum.at(free, receivers, downloaded)
-        self.link_free = free.tolist()
+        link_free = self._link_free_times(len(ready))
+        earliest_starts = np.maximum(starts[sender_positions], link_free[receiver_ids])
+        end_bounds = _download_end_bounds(receiver_ids, sizes, earliest_starts, download_rates)
+        # A receiver's downloads end at the largest bound among its messages.
+        np.maximum.at(link_free, receiver_ids, end_bounds)
+        self.link_free = link_free.tolist()
 
         # A receiver also waits for its senders' uploads, and for the latency of both devices.
-        latency = devices.latency[senders] + receiver_devices.latency[receiver_index]
-        np.maximum.at(ready, receivers, np.maximum(sent[senders], downloaded) + latency)
-
-    @staticmethod
-    def _messages(
-        step: Step, ids: np.ndarray, work: Workload
-    ) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
-        """Return each message's receiver, sender and bytes, and each client's uploaded bytes.
-
-        A receiver is a client ID, and a sender is a position in `ids`.
-        """
-        # A mixing weight at (row, column) outside the diagonal means that the client `column` sends
-        # a message to the client `row`.
-        weights = step.mixing.matrix.tocoo()
-        is_message = weights.row != weights.col
-        receivers = weights.row[is_message]
-        senders = np.searchsorted(ids, weights.col)[is_message]
-        sizes = work.message_bytes[senders]
-        uploads = step.message_counts.at(ids) * work.message_bytes
-        if work.links is not None:
-            # `links` has rows of (sender, receiver, bytes) for the clients whose messages differ by
-            # receiver. These rows replace all of the above messages of those clients.
-            link_senders = np.searchsorted(ids, work.links[:, 0])
-            link_receivers = work.links[:, 1].astype(np.int64)
-            link_bytes = work.links[:, 2]
-            # With `weights`, `bincount` sums the bytes of each sender's links.
-            bytes_by_sender = np.bincount(link_senders, weights=link_bytes)
-            uploads[link_senders] = bytes_by_sender[link_senders]
-            # Keep the messages of all other senders, and append the links between distinct clients.
-            is_kept = ~np.isin(senders, link_senders)
-            is_to_other = link_receivers != ids[link_senders]
-            receivers = np.r_[receivers[is_kept], link_receivers[is_to_other]]
-            senders = np.r_[senders[is_kept], link_senders[is_to_other]]
-            sizes = np.r_[sizes[is_kept], link_bytes[is_to_other]]
-        return receivers, senders, sizes, uploads
+        transfer_ends = np.maximum(upload_ends[sender_positions], end_bounds)
+        np.maximum.at(ready, receiver_ids, transfer_ends + latencies)
 
     def _record(self, ids: np.ndarray, activity: int, starts: np.ndarray, ends: np.ndarray) -> None:
         """Log one interval of `activity` per client in the timeline."""
@@ -297,7 +287,81 @@ class SynchronousClock(Clock):
                 self.timeline.add(client, activity, start, end)
 
     def _record_trip(self, ids: np.ndarray, trip: RoundTrip, until: float = np.inf) -> None:
-        """Log each client's download, training and upload in the timeline, cut off at `until`."""
+        """Log each client's download, training and upload in the timeline.
+
+        A subclass that ends a round before all uploads have arrived passes that end as `until`,
+        which cuts off the activities of the late clients.
+        """
         times = np.minimum(trip, until)  # (4 timestamps, clients)
         for index, activity in enumerate((RECEIVING, COMPUTING, SENDING)):
             self._record(ids, activity, times[index], times[index + 1])
+
+
+def _list_messages(step: Step, ids: np.ndarray, work: Workload) -> _Messages:
+    """Return the messages that the active clients `ids` send to their neighbours in a step."""
+    # A mixing weight at (row, column) outside the diagonal means that the client `column` sends a
+    # message to the client `row`. The IDs are sorted, so `searchsorted` finds their positions.
+    weights = step.mixing.matrix.tocoo()
+    is_message = weights.row != weights.col
+    sender_positions = np.searchsorted(ids, weights.col)[is_message]
+    # A client normally sends the same model to all its neighbours.
+    sizes = work.message_bytes[sender_positions]
+    messages = _Messages(sender_positions, weights.row[is_message], sizes)
+    if work.links is None:
+        return messages
+    return _with_individual_messages(messages, ids, work.links)
+
+
+def _with_individual_messages(messages: _Messages, ids: np.ndarray, links: np.ndarray) -> _Messages:
+    """Replace the messages of the clients that send something different to each receiver.
+
+    `links` lists all messages of these clients, as rows of (sender ID, receiver ID, bytes).
+    """
+    sender_positions = np.searchsorted(ids, links[:, 0])
+    receiver_ids = links[:, 1].astype(np.int64)
+    sizes = links[:, 2]
+    is_kept = ~np.isin(messages.sender_positions, sender_positions)  # those of all other senders
+    is_added = receiver_ids != ids[sender_positions]  # A message to oneself needs no download.
+    return _Messages(
+        sender_positions=np.r_[messages.sender_positions[is_kept], sender_positions[is_added]],
+        receiver_ids=np.r_[messages.receiver_ids[is_kept], receiver_ids[is_added]],
+        sizes=np.r_[messages.sizes[is_kept], sizes[is_added]],
+    )
+
+
+def _upload_bytes(step: Step, ids: np.ndarray, work: Workload) -> np.ndarray:
+    """Return the total size of the messages that each of the active clients `ids` sends."""
+    totals: np.ndarray = step.message_counts.at(ids) * work.message_bytes
+    if work.links is not None:
+        # A sender that appears in `links` uploads the sum of the bytes in its rows instead.
+        sender_positions = np.searchsorted(ids, work.links[:, 0])
+        sum_by_position = np.bincount(sender_positions, weights=work.links[:, 2])
+        totals[sender_positions] = sum_by_position[sender_positions]
+    return totals
+
+
+def _download_end_bounds(
+    receiver_ids: np.ndarray, sizes: np.ndarray, earliest_starts: np.ndarray, rates: np.ndarray
+) -> np.ndarray:
+    """Return, for each message, a lower bound on the time at which its receiver has all messages.
+
+    A receiver downloads one message at a time. It therefore cannot finish before a message's
+    earliest start plus the time for downloading that message and all later ones. The largest of a
+    receiver's bounds is the actual end, because the link stays busy from that message onwards.
+
+    For example, a receiver downloads 1 byte per second, and gets 5 bytes from time 0 and 2 bytes
+    from time 6. The bounds are 0 + (5 + 2) = 7 and 6 + 2 = 8, and the downloads end at time 8.
+
+    All arguments have one element per message, sorted by receiver and then in download order.
+    """
+    # `remaining_bytes` counts a message and all later ones to the same receiver. For example:
+    #     receiver_ids       0  0   3   3
+    #     sizes              5  2   4   1
+    #     cumulative_bytes   5  7  11  12
+    #     at_last_message    7  7  12  12
+    #     remaining_bytes    7  2   5   1
+    cumulative_bytes = sizes.cumsum()
+    last_of_receiver = np.searchsorted(receiver_ids, receiver_ids, side="right") - 1
+    at_last_message = cumulative_bytes[last_of_receiver]
+    remaining_bytes = at_last_message - cumulative_bytes + sizes
+    return np.asarray(earliest_starts + remaining_bytes / rates)

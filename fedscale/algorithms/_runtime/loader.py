@@ -26,10 +26,7 @@ from fedscale.tasks.base import as_targets
 BLOCK_BYTES = 2**19
 """A loader preprocesses several small batches at once, as a block of up to about this size."""
 FIRST_BLOCK_BYTES = 2**13
-"""The size of the first block, which is small because a loop may stop after its first batch.
-
-A client derives the argument `at_once` of its `Samples` from this size.
-"""
+"""The size of the first block, which is small because a loop may stop after its first batch."""
 
 
 class Samples(Dataset[tuple[Any, Tensor]]):
@@ -53,8 +50,10 @@ class Samples(Dataset[tuple[Any, Tensor]]):
             size: the number of samples.
             load: returns the batch `(x, y)` in the given rows, which lie from 0 to `size` − 1.
             arrange: returns the row of each position. Without it, rows and positions are equal.
-            drawn: is called with the number of samples that each indexing operation reads.
+            drawn: is called with the number of samples that `dataset[index]` reads, so that the
+                runtime can measure the algorithm's effort.
             at_once: the number of samples that a `Loader` may load in its first block of batches.
+                A client passes as many as fit into `FIRST_BLOCK_BYTES`, or 0 for a single batch.
         """
         self.size = size
         self.load = load
@@ -132,43 +131,55 @@ def _positions(indices: Any, size: int) -> np.ndarray:
 
 
 def sample_order(run: Any, split: Any, rows: np.ndarray, owner: int | None) -> np.ndarray:
-    """Return the order in which an algorithm sees some samples, as indices into `rows`.
+    """Return the order in which an algorithm sees some samples, for the `arrange` of `Samples`.
 
     Samples that are stored class by class get a fixed random order, so that the first ones are
-    representative. Any other order, such as that of time, is kept.
+    representative. Any other order, such as that of time, is kept. The result is a permutation of
+    0 … len(rows) − 1.
 
     Args:
         run: the run's configuration.
-        split: the training or test part of a dataset.
-        rows: the indices of the samples in `split`.
+        split: the training or test part of the whole dataset.
+        rows: the indices in `split` of the samples to order.
         owner: the ID of the client that holds the samples, or None for the public samples.
     """
     order = np.arange(len(rows))
     # Built-in algorithms need no shuffling, because they draw their own random subsets.
     if len(rows) < 2 or is_builtin_class(type(run.algorithm)):
         return order
-    # A sample's group is the pair of its class and its domain, the source dataset it comes from.
-    groups = np.stack([split.labels[rows], split.domains[rows]], 1)
-    # A stretch consists of consecutive samples of one group. For example, A A B B has two groups
-    # and two stretches, and is sorted. A B A B has two groups but four stretches, and is not.
-    num_stretches = 1 + (groups[1:] != groups[:-1]).any(1).sum()
-    num_groups = len(np.unique(groups, axis=0))
-    if num_stretches != num_groups:
-        return order
-    if num_groups == len(rows):  # All samples differ in their group, so the first ones are diverse.
-        return order
-    # A client's samples of a single group keep their order. The public samples are shuffled even
-    # then, because they may be sorted by class although they have no labels to show it.
     is_public = owner is None
-    if num_groups > 1 or is_public:
-        name = "<public order>" if is_public else "<sample order>"
-        rng = seeds.component_stream(run.seed, name, round=0, client=owner or 0)
+    # A sample's group is the pair of its class and its domain, the source dataset it comes from.
+    groups = np.stack([split.labels[rows], split.domains[rows]], 1)  # (samples, 2)
+    if _needs_shuffling(groups, is_public):
+        stream_name = "<public order>" if is_public else "<sample order>"
+        rng = seeds.component_stream(run.seed, stream_name, round=0, client=owner or 0)
         rng.shuffle(order)
     return order
 
 
+def _needs_shuffling(groups: np.ndarray, is_public: bool) -> bool:
+    """Return whether samples seem to be stored group by group, given the group of each one."""
+    num_groups = len(np.unique(groups, axis=0))
+    # With two groups, A A B B changes its group once and is sorted. A B A B changes it more often.
+    num_changes = (groups[1:] != groups[:-1]).any(1).sum()
+    is_sorted = num_changes == num_groups - 1
+    if not is_sorted:
+        return False
+    if num_groups == len(groups):  # In A B C D, the first samples are already diverse.
+        return False
+    if num_groups == 1:
+        # In A A A A, a client's samples keep their order. Public samples may have no labels, so
+        # they can look like this although they are sorted by class.
+        return is_public
+    return True
+
+
 class Loader(DataLoader[tuple[Any, Tensor]]):
-    """A `DataLoader` that loads whole mini-batches instead of collating single samples."""
+    """A `DataLoader` that loads whole mini-batches instead of collating single samples.
+
+    It inherits from `DataLoader` so that an algorithm can treat it as one, but has its own
+    `__iter__`. The attributes that iteration does not need are created only if they are read.
+    """
 
     dataset: Samples
     batch_size: int
@@ -185,7 +196,8 @@ class Loader(DataLoader[tuple[Any, Tensor]]):
     ) -> None:
         """Create a loader that shuffles each epoch with `rng`, or keeps the order if it is None.
 
-        `drawn` is called with the size of each batch that the loader yields.
+        `drawn` is called with the size of each batch that the loader yields. The loader calls
+        `dataset.load` directly, so the dataset's own `drawn` does not count these samples again.
         """
         if not isinstance(batch_size, int | np.integer) or batch_size < 1:
             raise ValueError(f"batch_size={batch_size!r}: use a positive integer")
@@ -197,17 +209,19 @@ class Loader(DataLoader[tuple[Any, Tensor]]):
     def __getattr__(self, name: str) -> Any:
         """Add the other attributes of a `DataLoader`, such as `sampler`, when one is first read.
 
-        They are taken from an ordinary `DataLoader` with the same settings.
+        Python calls this method only for a missing attribute. All missing attributes are then
+        copied from an ordinary `DataLoader` with the same settings.
         """
-        # `dataset` is missing while the loader is being copied or unpickled.
-        if "dataset" in vars(self) and "_is_complete" not in vars(self):
-            vars(self)["_is_complete"] = True
+        attributes = vars(self)
+        is_initialized = "dataset" in attributes  # This is false during copying or unpickling.
+        if is_initialized and "_is_complete" not in attributes:
+            attributes["_is_complete"] = True  # The attributes are copied only once.
             shuffle = self.rng is not None and len(self.dataset) > 0
             standard_loader = DataLoader(
                 self.dataset, self.batch_size, shuffle, drop_last=self.drop_last
             )
-            vars(self).update(vars(standard_loader) | vars(self))  # Existing attributes stay.
-        return object.__getattribute__(self, name)
+            attributes.update(vars(standard_loader) | attributes)  # Existing attributes stay.
+        return object.__getattribute__(self, name)  # This raises AttributeError if it is missing.
 
     def __len__(self) -> int:
         size = len(self.dataset)
@@ -245,8 +259,10 @@ class Loader(DataLoader[tuple[Any, Tensor]]):
                 inputs = tensors[0] if structure is None else tree_unflatten(tensors, structure)
                 yield inputs, targets
             start += len(y)
-            # The next block is up to eight times as large, but must fit into `BLOCK_BYTES`. One
-            # batch takes loaded_bytes / block_batches bytes.
+
+            # The next block is up to eight times as large, but its inputs must fit into
+            # `BLOCK_BYTES`. For example, if 4 batches have taken 128 KiB, then 16 batches fit into
+            # 512 KiB, so the next block has min(8 · 4, 16) = 16 batches.
             loaded_bytes = max(1, sum(tensor.nbytes for tensor in leaves))
             fitting_batches = BLOCK_BYTES * block_batches // loaded_bytes
             block_batches = max(1, min(8 * block_batches, fitting_batches))
@@ -257,25 +273,28 @@ def samples_of(
 ) -> Samples | None:
     """Return the public samples as a dataset that is preprocessed on first use.
 
-    `source` is a split and the indices of the samples in it. If it is None, so is the result.
+    Args:
+        source: a dataset split and the indices of the public samples in it. It is None if the run
+            has no public data, and the result is then None too.
+        context: the worker's `RunContext`, which has the run's settings and preprocesses inputs.
+        models: the object that creates the run's models, and knows their device and input format.
     """
     if source is None:
         return None
-    split, rows = source
+    split, split_indices = source
 
     @cache
     def tensors() -> tuple[Any, Tensor]:
-        """Return the preprocessed inputs and the targets of all the samples."""
-        # `context` is the worker's `RunContext`, which has the run's settings and dataset.
-        # `split.at(rows)` is a split that contains only these samples.
-        labels = context.run.task.targets(split.at(rows), context.problem.dataset)
-        return context.inputs(split, rows), torch.as_tensor(labels)
+        """Return the preprocessed inputs and the targets of all the public samples."""
+        # `split.at` returns a split that contains only the given samples.
+        labels = context.run.task.targets(split.at(split_indices), context.problem.dataset)
+        return context.inputs(split, split_indices), torch.as_tensor(labels)
 
-    def load(chosen: np.ndarray) -> tuple[Any, Tensor]:
-        """Return the batch in the `chosen` rows of `tensors()`, as the model takes it."""
-        x, y = (load_rows(values, chosen) for values in tensors())
+    def load(rows: np.ndarray) -> tuple[Any, Tensor]:
+        """Return the batch in the given rows of `tensors()`, as the model takes it."""
+        x, y = (load_rows(values, rows) for values in tensors())
         # `factory.inputs` converts the stored inputs to those of the model's `forward` method.
         return models.factory.inputs(x), as_targets(y.to(models.device))
 
-    arrange = partial(sample_order, context.run, split, rows, owner=None)
-    return Samples(len(rows), load, arrange)
+    arrange = partial(sample_order, context.run, split, split_indices, owner=None)
+    return Samples(len(split_indices), load, arrange)
