@@ -57,7 +57,13 @@ class _Objective(NamedTuple):
 
 @dataclass
 class Plan:
-    """The list of training runs in a sweep, with a record of which have started or completed."""
+    """The list of training runs in a sweep, with a record of which have started or completed.
+
+    Suppose that a grid has the runs A, B and C, and that an earlier invocation has completed A.
+    `make` puts all three into `grid`. `skip_completed` then adds A to `done` and removes it from
+    `grid`, and `clear` adds B and C to `started`. Throughout, `full_grid` and `run_ids` keep all
+    three runs, and `planned` stays 3.
+    """
 
     sweep: SweepSpec
     request: Request
@@ -103,7 +109,8 @@ class Plan:
             ConfigError: A configuration is invalid or does not fit on this machine.
         """
         request = _with_absolute_results(request)
-        sweep = sweep._at_scale(request.scale)  # `--scale`, such as "paper", selects the axes.
+        # With `--scale paper`, a sweep may have other values for its swept settings.
+        sweep = sweep._at_scale(request.scale)
         sweep.check(request)
         # Tuned and untuned runs never share a folder, so a request that switches tuning on or off
         # renames the sweep.
@@ -112,24 +119,20 @@ class Plan:
             sweep.name += "-tuned" if request.tune else "-untuned"
 
         with fingerprint.cache_fingerprints():  # Custom code is hashed only once for all run IDs.
-            # Each of the `points` is a method with the values of its swept settings.
-            points = sweep.reference_points()
+            # A variant is a method together with the values of its swept settings.
+            variants = sweep.reference_points()
             if request.search == "grid":
-                points += sweep.points(request.scale)
-            # `resolve_runs` builds a configuration for each point and seed. Its four results
+                variants += sweep.points(request.scale)
+            # `resolve_runs` builds a configuration for each variant and seed. Its four results
             # become the plan's fields of the same names.
-            base, grid, notes, space = resolve_runs(sweep, request, points)
+            base, grid, notes, space = resolve_runs(sweep, request, variants)
             address = sessions.resolve(request.address)
             plan = Plan(sweep, request, base=base, space=space, address=address, grid=grid)
             plan._check_metric()
             plan.notes = (*notes, *plan._metric_notes())
             if _must_fit_this_machine(request):
                 plan._preflight()
-            # `plan.every` has the configurations to validate, and `parts` their components. Custom
-            # components must be serializable to reach the workers, and `far` says that the workers
-            # may be on other machines.
-            for parts in dict.fromkeys(config.parts for config in plan.every):
-                serialization.check_serializable(parts, far=address != "local")
+            plan._check_serializable()
         plan.set_grid(grid)
         return plan
 
@@ -146,13 +149,22 @@ class Plan:
 
     @property
     def every(self) -> list[RunConfig]:
-        """The run configurations to validate and to use for resource estimates.
+        """Configurations that represent the work still to do, for validation and for estimates.
 
-        These are the unfinished grid runs and sample configurations from the search space.
+        These are the runs in `grid`, which omits the completed ones after `skip_completed`. The
+        trials of a search are not known in advance, so examples from its space stand in for them.
+        If no work is left, the list holds only `base`, so that it is never empty.
         """
-        searched = self.space.examples() if self.space else []
-        runs = [*searched, *(config for config, _ in self.grid)]
+        search_examples = self.space.examples() if self.space else []
+        runs = [*search_examples, *(config for config, _ in self.grid)]
         return runs or [self.base]
+
+    def _check_serializable(self) -> None:
+        """Raise ConfigError if a custom component cannot be serialized for the workers."""
+        may_use_other_machines = self.address != "local"
+        # A run's `parts` are its components. Runs with equal components are checked only once.
+        for parts in dict.fromkeys(config.parts for config in self.every):
+            serialization.check_serializable(parts, far=may_use_other_machines)
 
     def _preflight(self) -> None:
         """Raise ConfigError if a run needs more CPUs or GPUs than this machine has."""
@@ -170,17 +182,17 @@ class Plan:
         for run in layouts.values():
             sessions.preflight(run, self.address)
 
-    # Tables rank the runs by the result column `objective`, and tuning and searches by `metric`.
-    # The first row that applies determines both:
+    # Tables rank the runs by the result column `objective`, while tuning and searches optimize the
+    # column `metric`. An empty `objective` leaves the tables at their default, the task's score.
+    # For a task whose score is the accuracy, the first row that applies determines both:
     #
-    #   condition                       objective          metric
-    #   the user gives --objective      that column        that column
-    #   the sweep defines a metric      ""                 the sweep's metric
-    #   a method is personalized        the local score    the local score
-    #   otherwise                       ""                 the task's score
+    #   condition                           objective              metric
+    #   the user gives --objective COLUMN   COLUMN                 COLUMN
+    #   the sweep defines metric=COLUMN     ""                     COLUMN
+    #   a method is personalized            "accuracy_own_mean"    "accuracy_own_mean"
+    #   otherwise                           ""                     "accuracy_mean"
     #
-    # The task's score is its primary metric, such as accuracy, and the objective "" stands for it.
-    # The local score is the same metric on each client's own test data.
+    # "accuracy_own_mean" is the local score, which is measured on each client's own test data.
 
     @cached_property
     def _requested_objective(self) -> _Objective:
@@ -191,29 +203,27 @@ class Plan:
         score_name = self.base.task.main_measure.name
         return _Objective(*parse(self.request.objective, score_name))
 
-    @property
-    def _metric_setting(self) -> str:
-        """The metric with the argument that chose it, for messages, as in `objective='loss'`."""
-        argument = "objective" if self.request.objective else "metric"
-        return f"{argument}={self.metric!r}"
-
     @cached_property
     def objective(self) -> str:
-        """The result column by which tables rank the runs, or "" for the task's score.
-
-        A personalized method makes it the local score. With `data.local_test`, the task's score is
-        already local.
-        """
+        """The result column by which tables rank the runs, or "" for the task's score."""
         if self.request.objective:
             return self._requested_objective.column
         if self.sweep.metric:
             return ""
-        score_names = {run.task.main_measure.name for run in self.every}
-        has_local_test = any(run.data.client_splits.local_test for run in self.every)
-        prefers_local_score = len(score_names) == 1 and any(run.personalized for run in self.every)
-        if prefers_local_score and not has_local_test:
-            return f"{score_names.pop()}_own_mean"  # the column of the local score
+        if self._ranks_by_local_score():
+            score_name = self.every[0].task.main_measure.name  # All runs have the same score.
+            return f"{score_name}_own_mean"
         return ""
+
+    def _ranks_by_local_score(self) -> bool:
+        """Return whether a personalized method makes the local score the default objective."""
+        runs = self.every
+        score_names = {run.task.main_measure.name for run in runs}
+        if len(score_names) > 1:  # The runs have different tasks, and thus no common column.
+            return False
+        if any(run.data.client_splits.local_test for run in runs):
+            return False  # With `data.local_test`, the task's score is already local.
+        return any(run.personalized for run in runs)
 
     @cached_property
     def metric(self) -> str:
@@ -229,15 +239,15 @@ class Plan:
 
     @cached_property
     def _direction(self) -> str | None:
-        """Whether higher ("max") or lower ("min") values of the sweep's metric are better.
+        """The mode that the metric itself implies, such as "max" for the accuracy.
 
-        The value is None if the direction is unknown or differs between runs.
+        The value is None if that mode is unknown or differs between runs.
         """
         uses_task_score = not (self.objective or self.sweep.metric)
         if uses_task_score:
             return "max"  # Every task's score is higher for better models.
-        # A run without rounds (`total_steps` is 0) only clusters its clients. It records SSD-FL's
-        # convergence bound in a column named "score", for which lower is better.
+        # The method SSD-FL can run without training rounds (`total_steps` is 0), in order to only
+        # cluster its clients. Its column "score" then holds a convergence bound, to be minimized.
         if self.metric == "score" and not any(run.total_steps for run in self.every):
             return "min"
         # The direction can depend on a run's components, because a custom metric declares its own.
@@ -248,9 +258,10 @@ class Plan:
     @property
     def mode(self) -> str:
         """Whether the sweep looks for the highest ("max") or lowest ("min") value of its metric."""
-        if self._requested_objective.mode:
+        if self._requested_objective.mode:  # The user has given it, as in `--objective loss:min`.
             return self._requested_objective.mode
-        # `sweep.mode` refers to `sweep.metric`, so it is ignored if `--objective` replaces that.
+        # The mode in the sweep's definition belongs to the metric in that definition, so it is
+        # ignored if `--objective` has replaced that metric.
         is_sweep_metric_replaced = self.sweep.metric and self.objective
         if self.sweep.mode and not is_sweep_metric_replaced:
             return self.sweep.mode
@@ -258,12 +269,18 @@ class Plan:
 
     @property
     def ranking(self) -> str:
-        """The objective with its direction, such as "loss:min", or "" for the task's score."""
+        """`objective` and `mode` in the form that reports take, such as "loss:min", or else ""."""
         return f"{self.objective}:{self.mode}" if self.objective else ""
+
+    @property
+    def _metric_setting(self) -> str:
+        """The metric with the argument that chose it, for messages, as in `objective='loss'`."""
+        argument = "objective" if self.request.objective else "metric"
+        return f"{argument}={self.metric!r}"
 
     def _check_metric(self) -> None:
         """Raise ConfigError unless every run records the metric by which the sweep ranks runs."""
-        have_different_scores = not self.metric
+        have_different_scores = not self.metric  # `metric` is empty only if the tasks differ.
         if have_different_scores and (self.space or self.request.tune):
             task_settings = " and ".join(dict.fromkeys(run.task.as_setting for run in self.every))
             raise ConfigError(
@@ -324,12 +341,12 @@ class Plan:
 
     @cached_property
     def samples(self) -> int:
-        """Number of hyperparameter combinations to try, limited by the search space's size."""
+        """Number of search trials (samples, in Ray Tune's terms), at most the size of the space."""
         return self.space.size(self.request.num_samples) if self.space else 0
 
     @property
     def searched(self) -> int:
-        """Number of runs in the search: hyperparameter combinations times seeds."""
+        """Number of runs in the search, which has one run per trial and seed."""
         return self.samples * len(self.request.seeds)
 
     @property
@@ -349,7 +366,7 @@ class Plan:
                 f"results={files.display_path(self.request.results)}: {error}; choose a writable "
                 "folder or URI for the results"
             ) from None
-        # Only a tuned sweep writes the file `tuning.NAME`.
+        # `tuning.NAME` is "_tuning.json", the file in which a tuned sweep saves its best values.
         if not self.request.tune and files.read_bytes(self.folder, tuning.NAME):
             raise ConfigError(
                 f"sweep={self.sweep.name!r}: this folder holds a tuned comparison (results of a "
@@ -403,6 +420,8 @@ class Plan:
         if main_thread is not None:
             signal.pthread_kill(main_thread, signal.SIGINT)
 
+    # The decorator first copies the runs that older releases stored under other IDs to their
+    # current IDs, so that they are reused too.
     @backward_compatible("records.skip_completed")
     def skip_completed(self, console: Console) -> None:
         """Remove runs that already have complete results from the list of runs to execute.
@@ -437,8 +456,8 @@ class Plan:
     def _prefer_planned_versions(self, runs: list[RunConfig], recorded: pd.DataFrame) -> None:
         """Make tables show the planned `runs` if the folder has several versions of them.
 
-        Versions of a run differ only in the code of a custom component or in how they are
-        evaluated. `fedscale.load` returns one of them, and `prefer_code` saves which one that is.
+        The folder gains another version of a run when the user edits a custom component or changes
+        how often, or on how many samples, the run is evaluated. `fedscale.load` shows only one.
         """
         evaluation_settings = recorded.filter(["eval_every", "data.eval_size"])
         has_mixed_evaluation = (evaluation_settings.nunique() > 1).any()
@@ -446,6 +465,7 @@ class Plan:
         versioned = [run for run in runs if has_mixed_evaluation or run.own_parts]
         # `counted` yields the same runs, and shows the progress.
         configs = (run.json_text() for run in counted(versioned, "recording versions"))
+        # This saves the runs' code hashes and evaluation settings as the version to show.
         loading.prefer_code(self.folder, configs)
 
     def _report_reused_runs(self, recorded: pd.DataFrame, console: Console) -> None:
@@ -466,16 +486,19 @@ class Plan:
         place = files.display_path(self.request.results)
         only_reports = not self.request.train  # `--no-train` only reports saved results.
         missing = [config for config, _ in self.grid if config.run_id not in self.done]
-        # `copy` copies completed runs and returns their IDs. A run that this sweep has started
-        # normally resumes instead. Without training it cannot, so a completed copy replaces it.
+        # `ledger.copy` copies the completed runs and returns their IDs. It normally skips a run
+        # that this sweep has started, because that run will resume. Without training, the run
+        # cannot resume, so `replace` lets the completed copy take its place.
         if copied := self.ledger.copy(missing, self.labels, replace=only_reports):
             console.print(f"{len(copied)} runs were copied from other sweeps in {place}")
         self.done |= copied
 
         still_missing = [config for config in missing if config.run_id not in copied]
-        if only_reports:  # Of the incomplete runs, a report needs only those that diverged.
+        if only_reports:
+            # A report also shows the runs that have diverged, so their results are copied too.
             self.ledger._copy_incomplete(still_missing, self.labels, ended=["diverged"])
             return
+        # Without `ended`, this call copies the runs that have a checkpoint, and counts them.
         if count := self.ledger._copy_incomplete(still_missing, self.labels):
             console.print(f"{count} runs resume from the checkpoints of other sweeps in {place}")
 
@@ -487,14 +510,20 @@ class Plan:
         """
         runs = [config for config, _ in self.grid]
         if self.request.fresh and self.space is not None:
-            # The search starts anew, so the runs of the saved search are deleted too. `replaced`
-            # has its points, each of which is one trial's hyperparameter values.
-            runs += [run for point in self.study.replaced for run in self.runs(point)]
-            self.study.forget()
-        # `ready` deletes the results. It also lets a new run continue a completed one that has the
-        # same settings but fewer rounds, and returns the number of such runs. `restarts` counts, by
-        # reason, the runs that have such a shorter run but cannot continue it.
-        if num_extended := self.ledger.ready(runs, self.done):
+            # The search starts anew, so the runs of the saved search are deleted too.
+            # `study.replaced` has the hyperparameter values of each of its trials.
+            runs += [run for values in self.study.replaced for run in self.runs(values)]
+            self.study.forget()  # This deletes the saved log of those trials.
+        # `ledger.ready` makes the runs ready to start, which includes deleting their unusable
+        # results. It also lets a run of, say, 100 rounds continue a completed run of 50 rounds with
+        # the same settings, and returns the number of runs that do so.
+        num_extended = self.ledger.ready(runs, self.done)
+        self._report_extended_runs(num_extended, console)
+        self.started |= {run.run_id for run in runs}
+
+    def _report_extended_runs(self, num_extended: int, console: Console) -> None:
+        """Print how many runs continue a shorter run, and why others with a shorter run cannot."""
+        if num_extended:
             console.print(f"{num_extended} runs resume from the checkpoints of shorter runs")
         for reason, count in self.ledger.restarts.items():
             console.print(
@@ -503,7 +532,9 @@ class Plan:
                 highlight=False,
                 markup=False,
             )
-        self.started |= {run.run_id for run in runs}
+
+    # The remaining methods serve a search. In them, a point is a dict with the hyperparameter
+    # values of one trial, such as {"local.lr": 0.03}.
 
     def prepare(self, point: Mapping[str, Any]) -> list[RunConfig]:
         """Return one run per seed for the hyperparameters in `point`, ready to start or resume.
@@ -549,7 +580,7 @@ class Plan:
             space=space.distributions(),
             mode=self.mode,
             seed=self.request.seeds[0],
-            about=self._search_identity(space),
+            about=self._search_identity(space),  # selects the saved search that may resume
             fresh=self.request.fresh,
             applies=space.applies,  # says whether a trial uses a given hyperparameter
             prune=self.request.prune,
@@ -570,7 +601,7 @@ class Plan:
             "seeds": list(self.request.seeds),
             **self.base.content(),
         }
-        # Each method has a base configuration, and the first one is `self.base`.
+        # Each method has a base configuration. That of the first, `self.base`, is included above.
         for method, base in list(space.bases.items())[1:]:
             identity |= {f"{method}: {key}": value for key, value in base.content().items()}
         # A search can also choose among custom components or datasets, which the space knows only
@@ -608,11 +639,15 @@ class Plan:
         """Add the IDs of runs from already finished trials to the plan when a search resumes.
 
         Pruned runs that a crash left with the status "running" are marked as pruned.
+
+        Args:
+            study: The resumed search.
+            runs_of: A function that returns one configuration per seed for a point.
+            runs: The table of saved runs, from `recorded`.
         """
-        # `runs` is the table of saved runs, and `runs_of` returns a point's configurations.
         saved_ids = set(runs["run_id"])
         running_ids = set(runs.loc[runs["status"] == "running", "run_id"])
-        for number in study.told:
+        for number in study.told:  # the numbers of the finished trials
             trial_run_ids = [run.run_id for run in runs_of(study.points[number])]
             if number in study.pruned:
                 trial_run_ids = trial_run_ids[:1]  # A pruned trial ran only its first seed.

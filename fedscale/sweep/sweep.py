@@ -5,6 +5,9 @@ options of one invocation in a `Request`. `Plan.make` builds the runs from the s
 request. For this, it calls `check` to validate the options, `points` to list each method with each
 combination of settings, and `config` to turn such a point into a run configuration. `running.run`
 then trains the plan's runs, and `table` and `figure` read their results.
+
+The runs take their default dataset, model and budget from a scale, which the request names. It is
+"offline", "paper", "pretrained", or the name of a benchmark.
 """
 
 from __future__ import annotations
@@ -53,6 +56,15 @@ _MAX_NAME_LENGTH = 60
 """A longer default name is cut and ends with a hash, so that it stays a valid folder name."""
 
 
+def _is_grid(request: Request) -> bool:
+    """Return whether an invocation runs the full grid, with or without tuning at each point.
+
+    Otherwise, `request.search` is "optuna", and a single search chooses the configurations.
+    """
+    return request.search == "grid"
+
+
+# The decorator keeps two former attribute names working.
 @renamed_attributes(paper_overrides="paper", space="axes")
 class Sweep:
     """Compare methods over a grid of settings, or search hyperparameters, with several seeds.
@@ -169,10 +181,12 @@ class Sweep:
         if benchmark:
             name_parts.insert(0, find_benchmark(benchmark).name)
         self.name = name or _default_name(self.methods, name_parts, is_tuned=bool(tune))
-        # `_named_for` may append a benchmark's name to the sweep's name. It must not do so if the
-        # user has named a sweep that takes over its benchmark from `start_from`.
+        # If a benchmark is chosen only when the sweep runs, `_named_for` appends the benchmark's
+        # name to this one. A name that the user gives together with `start_from` stays as it is.
         self._keeps_name = bool(name and start_from)
 
+        # `tune` runs a separate search on validation data for each method and grid point, whereas
+        # `search` replaces the whole grid by a single search. Both are numbers of trials.
         self.tune = tune
         self.tune_seeds = tune_seeds
         self.tune_overrides = tune_overrides or {}
@@ -215,26 +229,8 @@ class Sweep:
 
         `flags` holds the options of this invocation, which take priority over the sweep's own.
         """
-        # A scale names the defaults of the runs: "offline", "paper", "pretrained" or a benchmark.
-        # `choose` returns the given benchmark, else the one that the scale names, else None.
-        scale = flags["scale"]
-        benchmark = _benchmarks.choose(scale, flags.get("benchmark") or self.benchmark)
-        winners = None
-        if folder := flags.get("start_from") or self.start_from:
-            # Winners are the best configurations of a tuned sweep. This sweep adopts their scale,
-            # and `winners.scale` raises an error if the user has requested a different one.
-            winners = Winners.load(folder)
-            scale = winners.scale(requested=benchmark.name if benchmark else scale)
-            benchmark = _benchmarks.choose(scale, benchmark)
-
-        # If the user has chosen neither an objective nor a metric, the objective is that of the
-        # tuned sweep or, failing that, of the benchmark.
-        objective = flags.get("objective") or self.objective
-        if winners and not (objective or self.metric):
-            objective = winners.objective
-        if benchmark and not (objective or self.metric):
-            objective = benchmark.objective
-
+        scale, benchmark, winners = self._choose_starting_point(flags)
+        objective = self._choose_objective(flags, benchmark, winners)
         baselines = flags.get("baselines") or self.baselines
         if baselines not in ("", "stored"):
             raise ConfigError(
@@ -242,12 +238,48 @@ class Sweep:
                 "them among the methods or in references="
             )
         return {
-            "scale": benchmark.name if benchmark else scale,
+            "scale": scale,
             "benchmark": benchmark,
             "baselines": baselines,
             "objective": objective,
             "winners": winners,
         }
+
+    def _choose_starting_point(
+        self, flags: Mapping[str, Any]
+    ) -> tuple[str, Benchmark | None, Winners | None]:
+        """Return the scale of the runs, their benchmark, and the winners that they start from.
+
+        Winners are the best configurations of the tuned sweep in the folder `start_from`.
+        """
+        # `choose` returns the given benchmark. Without one, it returns the benchmark that the scale
+        # names, or None for an ordinary scale such as "paper".
+        benchmark = _benchmarks.choose(flags["scale"], flags.get("benchmark") or self.benchmark)
+        requested_scale = benchmark.name if benchmark else flags["scale"]
+        tuned_folder = flags.get("start_from") or self.start_from
+        if not tuned_folder:
+            return requested_scale, benchmark, None
+
+        # This sweep adopts the scale on which the winners were tuned, which may be a benchmark too.
+        # `winners.scale` raises an error if the user has requested a different one.
+        winners = Winners.load(tuned_folder)
+        tuned_scale = winners.scale(requested=requested_scale)
+        if tuned_benchmark := _benchmarks.choose(tuned_scale, benchmark):
+            return tuned_benchmark.name, tuned_benchmark, winners
+        return tuned_scale, None, winners
+
+    def _choose_objective(
+        self, flags: Mapping[str, Any], benchmark: Benchmark | None, winners: Winners | None
+    ) -> str:
+        """Return the user's objective, or else that of the tuned sweep or of the benchmark."""
+        objective: str = flags.get("objective") or self.objective
+        if objective or self.metric:  # A metric is also a choice that no default may replace.
+            return objective
+        if winners:
+            objective = winners.objective
+        if benchmark and not objective:
+            objective = benchmark.objective
+        return objective
 
     def _named_for(self, request: Request) -> Sweep:
         """Return this sweep, or a copy named NAME-BENCHMARK if an option chose the benchmark.
@@ -298,9 +330,9 @@ class Sweep:
                 "seeds=(): the sweep has no random seeds; give at least one seed, such as seeds=[0]"
             )
         self._check_tuning(request)
-        # A request states the kind of sweep in `search`, which is "grid" or "optuna". Its `ranges`
-        # are the axes that the command line has added for tuning.
-        allows_ranges = request.search != "grid" or bool(request.tune)
+        # Only a search or tuning can use a range, such as 0.001..1. `request.ranges` has the ranges
+        # that the command line has added for tuning.
+        allows_ranges = not _is_grid(request) or bool(request.tune)
         for key, axis in {**self.axes, **request.ranges}.items():
             axis.check(key, search=allows_ranges)
         self._check_size(request)
@@ -311,25 +343,23 @@ class Sweep:
         self._check_search_options(request)
 
     def _check_search_options(self, request: Request) -> None:
-        """Raise ConfigError if an option or the axes do not suit a grid or a search.
-
-        `request.typed` is true on the command line, where messages name flags, not arguments.
-        """
+        """Raise ConfigError if an option or the axes do not suit a grid or a search."""
+        is_command_line = request.typed  # Messages then name flags instead of Python arguments.
         if request.prune not in ("", *PRUNING_RULES):
             raise ConfigError(
                 f"prune={request.prune}: unknown rule for stopping trials early; choose from "
                 f"{', '.join(PRUNING_RULES)}"
             )
-        if request.prune and request.search == "grid" and not request.tune:
-            option = "--prune" if request.typed else "prune=True"
+        if request.prune and _is_grid(request) and not request.tune:
+            option = "--prune" if is_command_line else "prune=True"
             raise ConfigError(
                 f"{option}: pruning applies only to searches, but this sweep is a grid; remove the "
                 "option, or add --tune 16 or --search optuna (in Python: tune=16 or search=20)"
             )
-        if request.search == "grid":
+        if _is_grid(request):
             return
         if request.until is not None:
-            option = "--until" if request.typed else "until"
+            option = "--until" if is_command_line else "until"
             raise ConfigError(
                 f"{option}: seeds can be added automatically only to grids, not to hyperparameter "
                 "searches; remove this option, or use --search grid (in Python: search=0)"
@@ -352,7 +382,7 @@ class Sweep:
                 f"tune_seeds={self.tune_seeds!r}: must be an integer of at least 1; "
                 "give the number of seeds to average in each tuning trial, such as 2"
             )
-        if request.tune and request.search != "grid":
+        if request.tune and not _is_grid(request):
             raise ConfigError(
                 f"tune={request.tune}: tuning already runs a hyperparameter search for each "
                 "method, so it cannot be combined with --search (in Python: search=); remove one "
@@ -369,7 +399,7 @@ class Sweep:
         num_seeds = len(request.seeds)
         if num_seeds > MAX_SEEDS:
             raise ConfigError(f"seeds: too many seeds; use at most {MAX_SEEDS:,} seeds")
-        if request.search == "grid":
+        if _is_grid(request):
             num_configs = self._count_grid_points(request.scale)
             max_runs = MAX_RUNS
         else:
@@ -434,25 +464,26 @@ class Sweep:
         if request.winners is None:
             return changes
 
-        # The tuned sweep may have a winner for each of its own grid points, and the values in
-        # `changes` select one of them. `inherited` returns the overrides that turn the method's
-        # default configuration into that winner.
-        open_keys = self._open_grid_keys(request, point)
+        # `inherited` finds the method's winner, and returns the overrides that turn the method's
+        # default configuration into it. If the tuned sweep has a winner for each value of, say,
+        # `data.alpha`, then the value of that setting in `changes` selects one of them.
+        undecided_keys = self._undecided_keys(request, point)
         method = self._algorithms.get(point.method, point.method)
         build_default = partial(preset, method, request.scale, benchmark=request.benchmark)
         inherited = request.winners.inherited(
-            method, label=point.label, changes=changes, swept=open_keys, build=build_default
+            method, label=point.label, changes=changes, swept=undecided_keys, build=build_default
         )
         return inherited | changes
 
-    def _open_grid_keys(self, request: Request, point: Point) -> list[str]:
-        """Return the grid keys for which a winner with any value suits `point`.
+    def _undecided_keys(self, request: Request, point: Point) -> list[str]:
+        """Return the keys that the grid varies, if `point` has no values for them; otherwise [].
 
-        An ordinary point has a value for every grid key, so none is open. However, a plan also asks
-        for a method's base configuration, by a point that has no values and no baseline label.
+        Besides the grid's own points, a plan builds one configuration from a method alone. If the
+        grid varies `data.alpha`, that configuration has no value with which to select a winner.
+        Returning the key lets it take the first winner, instead of failing as ambiguous.
         """
-        is_base_point = not (point.overrides or point.label)
-        if request.search != "grid" or not is_base_point:
+        is_method_alone = not point.overrides and not point.label
+        if not (is_method_alone and _is_grid(request)):
             return []
         keys = list(self.axes)
         for case_overrides in self.cases_at(request.scale).values():
@@ -537,10 +568,11 @@ class Sweep:
             shared_path=shared_path,
             prune=prune or "",
             track=tuple(track),
-            until=half_width(self.until),  # the target half-width of the confidence intervals
+            # This is the target half-width of the confidence intervals, and 0 for "decided".
+            until=half_width(self.until),
             labels=self.labels,
             colors=self.colors,
-            typed=False,
+            typed=False,  # The options were not typed on the command line.
             tune=self.tune,
             download=download,
             train=train,
@@ -580,8 +612,8 @@ class Sweep:
 
         rounds = self.rounds
         runs = self.runs
-        # `comparison_table` takes its options from these two contexts. `ranking` is the sweep's own
-        # objective, such as "loss:min".
+        # The two context managers set the options that `comparison_table` reads inside the block.
+        # `ranking` is the sweep's own objective, such as "loss:min", which applies by default.
         with summary_options(last, target), _objective.use(objective, default=self._plan.ranking):
             table = comparison_table(self._plan.folder, rounds, runs)
         # The columns of baseline labels and of run counts by status are dropped if they are empty.
@@ -624,7 +656,7 @@ class Sweep:
             # `axis_of` chooses the default x-axis, and returns "" if nothing varies.
             key = axis_of(runs, swept or varying)
         key = key or "round"
-        # The plotting functions take the labels, the colours and the objective from these contexts.
+        # Inside this block, the plotting functions use the sweep's labels, colours and objective.
         with (
             legends.use_legend(self._plan.folder, runs),
             _objective.use(default=self._plan.ranking),

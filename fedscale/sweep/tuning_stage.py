@@ -6,8 +6,9 @@ of each search for testing. Throughout the file, `plan` holds the searches and `
 test runs.
 
 A trial tries one combination of hyperparameters, with one run per seed. A `Stage` is a group of
-trials that Ray Tune runs together. The generators in this file yield a stage to have it run, and
-continue when its trials have ended.
+trials that Ray Tune runs together. `_validate` is a generator: it yields its stage, stays paused
+while Ray Tune runs the trials, and continues when they have ended. This lets the test runs be
+planned while Ray Tune is still running, so that they can reuse the worker processes of the trials.
 """
 
 from __future__ import annotations
@@ -34,10 +35,12 @@ if TYPE_CHECKING:
 
 
 class ValidationRunner(TuneRunner):
-    """Runs the validation trials of `--tune`, and keeps their workers for the test runs."""
+    """Runs the validation trials of `--tune`, and keeps their workers for the test runs.
 
-    # `TuneRunner._stages` loads the data and runs the trials. This class overrides three of its
-    # steps: `_session`, `_search_work` and `_search_stage`.
+    The inherited generator `_stages` does the work. It loads the data, connects to Ray with
+    `_session`, sizes the progress display with `_search_work`, and yields the stage that
+    `_search_stage` returns. This class overrides those three methods.
+    """
 
     plan: TuningPlan
 
@@ -46,13 +49,15 @@ class ValidationRunner(TuneRunner):
     ) -> None:
         super().__init__(plan, console, stop)
         self.stack = stack
+        """Holds the connection to Ray. The owner of the stack closes it after the test runs."""
         self.remaining_samples = sum(search.remaining for search in plan.searches)
         """The number of unfinished trials, which Ray Tune calls samples."""
 
     def _session(self) -> AbstractContextManager[None]:
         """Connect to Ray for as long as `stack` is open, which includes the test runs."""
         self.stack.enter_context(super()._session())
-        return nullcontext()  # The end of the caller's `with` block must not disconnect.
+        # The base class exits the returned context after the trials, which must not disconnect.
+        return nullcontext()
 
     def _search_work(self) -> tuple[int, int]:
         """Return how many runs and training rounds remain in all searches."""
@@ -72,27 +77,31 @@ class ValidationRunner(TuneRunner):
         plan = self.plan
         # The searcher suggests the trials, and calls `_prepare_trial` before each of them starts.
         searcher = TuningSearcher(plan.searches, plan.mode, self._prepare_trial)
-        # `Recovery` is the scheduler that only handles crashes; `Pruning` also stops poor trials.
+        # `Recovery` is the scheduler that only handles crashes. `Pruning` also stops poor trials,
+        # and calls `_on_trial_pruned` for each of them.
         scheduler = Pruning(searcher, self._on_trial_pruned) if plan.request.prune else Recovery()
-        # On this machine, idle workers are kept for reuse. On a cluster, they would block other
-        # jobs or cost money.
+        # On this machine, idle workers are kept for as many runs as fit at once, so that they can
+        # be reused. On a cluster, they would block other jobs or cost money.
         if plan.address == "local":
             scheduler.kept_workers = self.parallel_runs()
-        # With `num_samples=-1`, Ray Tune starts trials until the searcher has no more.
+        # `_stage` combines the searcher with the resources that a trial needs, and passes the other
+        # arguments to Ray Tune. With `num_samples=-1`, trials start until the searcher has no more.
         stage = self._stage(
             searcher, scheduler=scheduler, num_samples=-1, metric="score", mode=plan.mode
         )
-        # `is_followed` lets the test runs join the same Tune experiment, and reuse its workers.
+        # Ray Tune ends its workers when an experiment ends. With `is_followed`, the experiment
+        # instead goes on with the next stage, which has the test runs.
         return replace(stage, is_followed=True)
 
     def _prepare_trial(self, search: Search, number: int) -> list[RunConfig]:
         """Return the runs of a search's trial `number`, or [] if its values are invalid."""
+        # A search's `study` wraps Optuna, and lists each trial's suggested values in `points`.
         hyperparameters = search.study.points[number]
         untuned = search.space.base
         if error := search.space.error(hyperparameters):
             self.console.print(f"{search.title}: trial {number + 1} counts as failed: {error}")
-            # `expect` adds to the totals of the progress display, so negative numbers remove the
-            # trial's rounds and runs from them.
+            # `self.progress` is the progress display. Its method `expect` adds to the total numbers
+            # of rounds and runs, so negative numbers remove this trial from them.
             num_runs = len(search.seeds)
             self.progress.expect(-num_runs * untuned.total_steps, runs=-num_runs)
         runs = search.runs(hyperparameters)  # The list is empty after an error.
@@ -105,9 +114,13 @@ class ValidationRunner(TuneRunner):
         search, number = trial
         hyperparameters = search.study.points[number]
         runs = search.runs(hyperparameters)
+        # Only the run of the first seed has started. `_record_pruned` saves it with the status
+        # "pruned", and removes the runs of the other seeds from the plan.
         self._record_pruned(runs, search.study.pruning_reason(number), result)
 
 
+# The decorator first prints a warning if the sweep may reuse stored validation runs whose results a
+# later release has corrected.
 @backward_compatible("suspect_runs.warn_before_tuning")
 def tune(
     plan: TuningPlan,
@@ -127,23 +140,27 @@ def tune(
         console: Receives progress and failures.
         stop: Handles interruptions.
         stack: Keeps the Ray session open for the test runs.
-        test: Yields the stages of the test runs with the given runner. They then run here, on the
-            workers of the trials.
+        test: A generator function that trains the test runs. It receives a runner for `final`, and
+            yields that runner's stages. If it is None, the test runs are only planned.
     """
     has_winners = False
 
     def stages() -> Stages:
+        """Yield the stage of the validation trials, and then the stages of the test runs."""
         nonlocal has_winners
-        runner = yield from _validate(plan, final, console, stop, stack)
+        validation_runner = yield from _validate(plan, final, console, stop, stack)
+        # Ray Tune is now done with the validation trials, so their scores are known.
         has_winners = _plan_tests(plan, final, console, stop)
         if has_winners and test:
-            tester = TuneRunner(final, console, stop)
+            test_runner = TuneRunner(final, console, stop)
             # The free memory was measured before the trials. A new measurement would be too low,
             # because the workers that the test runs will reuse already occupy memory.
-            tester.free_memory = runner.free_memory
-            yield from test(tester)
+            test_runner.free_memory = validation_runner.free_memory
+            yield from test(test_runner)
 
-    _run_all(stages(), stop)  # This runs the trials of each stage that the generator yields.
+    # `_run_all` takes a stage from the generator, runs its trials with Ray Tune, and only then
+    # takes the next. After an error, it closes the generator, whose `finally` blocks then run.
+    _run_all(stages(), stop)
     return has_winners
 
 
@@ -151,21 +168,26 @@ def _validate(
     plan: TuningPlan, final: Plan, console: Console, stop: StopHandler, stack: ExitStack
 ) -> Generator[Stage, None, ValidationRunner]:
     """Yield the stage of the remaining trials, if there are any, and return their runner."""
-    # Print the searches, and the datasets and weights that must be downloaded for them. A plan's
-    # `every` lists configurations that are representative of all its runs.
+    # Print the searches, and the datasets and weights that must be downloaded for them. The trials
+    # are not known yet, so `plan.every` lists the searches' untuned runs in their place.
     for line in (*plan.describe(), *downloads.pending(plan.every)):
         console.print(line, highlight=False)
     import_tune()
-    with plan.only_writer():  # This locks the results folder.
+    # `only_writer` locks the results folder. The lock stays held while this generator is paused.
+    with plan.only_writer():
         # The ledger manages the saved results; `pack` combines their many small files.
         plan.ledger.pack(console)
         _resume_searches(plan, console)
         runner = ValidationRunner(plan, console, stop, stack)
-        # Loading the test runs' data now reveals an unusable test set before hours of trials.
-        if runner.remaining_samples and plan.request.train:
+        total_trials = plan.samples
+        remaining_trials = runner.remaining_samples
+        will_train = remaining_trials and plan.request.train  # `--no-train` only reports results.
+        if will_train:
+            # `load_problems` loads and checks the data of the test runs. Doing so now reveals an
+            # unusable test set before hours of trials.
             load_problems(final.every, stop)
-        if reused_trials := plan.samples - runner.remaining_samples:
-            console.print(f"{reused_trials} of {plan.samples} trials are complete and are reused")
+        if reused_trials := total_trials - remaining_trials:
+            console.print(f"{reused_trials} of {total_trials} trials are complete and are reused")
         try:
             yield from runner._stages()
         finally:
@@ -179,7 +201,8 @@ def _resume_searches(plan: TuningPlan, console: Console) -> None:
         plan.done = plan.ledger._completed()  # the IDs of the completed runs
         # Another sweep in the results folder may have finished more trials of the same search.
         copy_searches(plan, console)
-    # The saved runs of the finished trials become part of the plan again.
+    # `recorded` reads the table of saved runs. `restore_search_runs` finds the runs of a search's
+    # finished trials in it, and adds their IDs to `plan.run_ids`, the runs that the sweep covers.
     saved_runs = plan.recorded()
     for search in plan.searches:
         plan.restore_search_runs(search.study, search.runs, saved_runs)
@@ -187,9 +210,10 @@ def _resume_searches(plan: TuningPlan, console: Console) -> None:
 
 def _is_finished(plan: TuningPlan, console: Console, stop: StopHandler) -> bool:
     """Print the failures of the searches, and return whether all of their trials have ended."""
+    # `plan.reasons` maps the IDs of failed runs to their errors. It has an error that ended the
+    # whole sweep under the key `ABORTED`.
     for name, reason in plan.reasons.items():
         console.print(f"{name}: {reason}")
-    # `plan.reasons` has the key `ABORTED` after an error that ended the whole sweep.
     if stop.requested or ABORTED in plan.reasons:
         return False
     return not any(search.remaining for search in plan.searches)
@@ -203,10 +227,11 @@ def _plan_tests(plan: TuningPlan, final: Plan, console: Console, stop: StopHandl
     # `findings` holds lines for the sweep's final summary. These warnings name the settings whose
     # values made no difference to the trials.
     final.findings += _no_effect.warnings(plan.folder, plan.run_ids)
-    if final.grid:  # `adopt_winners` has put the test runs there.
+    has_test_runs = bool(final.grid)  # A plan's `grid` lists the runs that it has yet to train.
+    if has_test_runs:
         seeds = ", ".join(map(str, final.request.seeds))
         console.print(f"testing the best values with seeds {seeds}")
-    return bool(final.grid)
+    return has_test_runs
 
 
 def adopt_winners(plan: TuningPlan, final: Plan) -> None:
@@ -228,14 +253,15 @@ def adopt_winners(plan: TuningPlan, final: Plan) -> None:
         selections.append(selection)
         for seed in final.request.seeds:
             run = winner.replace({"seed": seed})
-            # The label is the display name of a baseline, and "" for any other method.
+            # `search.point` is the grid point that was tuned. Its label is the display name of a
+            # baseline, and "" for any other method.
             test_runs[run.run_id] = (run, search.point.label)
-        for key in selection.at_edge:
+        for key in selection.at_edge:  # These settings' best values lie at an end of their range.
             search_range = search.space.axes[key].text(search=True)
             final.findings.append(
                 f"warning: {search.title}: {key}={selection.chosen[key]:.4g} is at the edge of its "
                 f"range ({search_range}); a wider range may score better"
             )
     if selections:
-        tuning.write(final.folder, selections)
+        tuning.write(final.folder, selections)  # Reports read the chosen values from this file.
     final.set_grid(list(test_runs.values()))
