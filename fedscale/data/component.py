@@ -1,9 +1,12 @@
 """The `Data` component: selects a dataset, loads it and partitions it among clients.
 
-There are three kinds of data. Built-in image datasets are listed in `catalogue.CATALOGUE` and have
-no content hash. FedProx's synthetic dataset is generated, and custom data is read from files or
-from memory; both are identified by the hash `sha256`. The built-in tables and texts are read like
-custom data.
+There are three kinds of data:
+
+- Built-in image datasets are listed in `catalogue.CATALOGUE`. They have no content hash. Once the
+  settings are validated, an empty `sha256` therefore identifies this kind of data.
+- FedProx's synthetic dataset is generated, and `sha256` is the hash of its parameters.
+- Custom data is read from files or from memory, and `sha256` is the hash of its content. The
+  built-in tables and texts are read in the same way.
 
 `Data` has four parts, in this order: the settings, the validators that inspect the dataset, loading
 and partitioning, and the checks of a whole run.
@@ -68,6 +71,18 @@ def _is_index_array(array: np.ndarray) -> bool:
     return array.ndim == 1 and (len(array) == 0 or array.dtype.kind in "iu")
 
 
+def _defines_clients(name: str) -> bool:
+    """Return whether the dataset that `data.name` selects is known to have clients of its own."""
+    # `_named.find` returns the description of a built-in dataset that is read like custom data,
+    # such as `femnist`, and None for any other name.
+    if named_dataset := _named.find(name):
+        is_built_in_with_clients = named_dataset.reading.natural
+    else:
+        is_built_in_with_clients = name == synthetic.NAME and not loading.exists(name)
+    # `loading.divided` has the names of the in-memory datasets that were passed client by client.
+    return is_built_in_with_clients or name in loading.divided
+
+
 class ClientSplits(NamedTuple):
     """The settings of `Data` that keep samples or clients out of training, under the same names."""
 
@@ -116,6 +131,7 @@ class Data(Part):
 
     Natural clients are those that the data itself defines, such as writers or hospitals.
     """
+    # `check_sizes` reads this value. A subclass may take it from its setting `min_size`.
     least: ClassVar[int] = 1
     """Minimum number of training samples per client."""
 
@@ -136,6 +152,7 @@ class Data(Part):
     `{split}_client_{client}.csv`. If empty, common layouts are tried."""
     image_size: Annotated[int, Field(ge=0, le=4096)] = 0
     """Crop and resize images to this side length when loading; 0 keeps their size."""
+    # The user sets neither `amounts` nor `masks`; the method `reading` derives them from the task.
     amounts: bool = False
     """Whether integer labels of custom data are regression targets. Derived from the task."""
     masks: bool = False
@@ -208,8 +225,7 @@ class Data(Part):
     @model_validator(mode="after")
     def _inspect_dataset(self) -> Data:
         """Determine the kind of data, and record its content hash and feature scaling."""
-        # This parses `mask_classes` and `mask_ignore`, only to raise an error if they are invalid.
-        self.read_options._encoding.ranges()
+        self._check_mask_syntax()
 
         # A local folder named `synthetic` takes precedence over the generated dataset.
         if self.name == synthetic.NAME and not self.sha256 and not loading.exists(self.name):
@@ -233,6 +249,10 @@ class Data(Part):
             return self._resolve_scale(self.dataset_metadata)
         return self._resolve_scale(self._inspect_custom_dataset())
 
+    def _check_mask_syntax(self) -> None:
+        """Raise an error if `mask_classes` or `mask_ignore` is malformed or repeats a value."""
+        self.read_options._encoding.ranges()  # This parses both settings; the result is not needed.
+
     def _reject_custom_data_settings(self) -> None:
         """Raise a ValueError if a setting selects a table's column or a folder's layout."""
         for key in ("label", "text", "client"):
@@ -250,7 +270,8 @@ class Data(Part):
             raise ValueError(
                 f"data.image_size={side}: synthetic data has no images; remove the setting"
             )
-        # The natural partition allows `clients=0`, which leaves their number to the dataset.
+        # The subclass for the natural partition redeclares `clients` to allow 0, which leaves the
+        # number of clients to the dataset.
         self.__dict__["clients"] = self.clients or synthetic.DEFAULT_CLIENTS
         metadata = synthetic.describe(self._synthetic_parameters())
         self.__dict__["sha256"] = metadata.sha256
@@ -373,21 +394,14 @@ class Data(Part):
         `data.client` and a `data.layout` with clients. Otherwise the result is empty.
         """
         switches_dataset = new.get("name", self.name) != self.name
-        new_name = str(new["name"]) if switches_dataset else ""  # "" matches no dataset below.
-        # `_named.find` returns the description of a built-in dataset that is read like custom data.
-        if named_dataset := _named.find(new_name):
-            dataset_has_clients = named_dataset.reading.natural
-        else:
-            dataset_has_clients = new_name == synthetic.NAME and not loading.exists(new_name)
-        # `divided` has the names of the in-memory datasets that were passed client by client.
-        is_passed_by_client = new_name in loading.divided
+        dataset_has_clients = switches_dataset and _defines_clients(str(new["name"]))
+        # `NO_CLIENTS` is "none", and `CLIENT` is the placeholder "{client}".
         sets_client_column = str(new.get("client", "")) not in ("", NO_CLIENTS)
-        layout_has_clients = CLIENT in str(new.get("layout", ""))  # `CLIENT` is "{client}".
-        has_natural_clients = (
-            dataset_has_clients or is_passed_by_client or sets_client_column or layout_has_clients
-        )
-        # Only a custom subclass has an `origin`. It is never replaced by another partition.
-        return {"partition": "natural"} if has_natural_clients and not self.origin else {}
+        layout_has_clients = CLIENT in str(new.get("layout", ""))
+        if not (dataset_has_clients or sets_client_column or layout_has_clients):
+            return {}
+        # Only a user's own subclass has an `origin`. It is never replaced by another partition.
+        return {} if self.origin else {"partition": "natural"}
 
     @classmethod
     def settings_for(cls, value: Any) -> Mapping[str, Any]:
@@ -414,29 +428,32 @@ class Data(Part):
         assert isinstance(old, Data)
         # `found` has only settings that the user has set, so these two derived ones are added.
         kept = old._base_settings(("amounts", "masks")) | found
+        # If the hash is left out, validation inspects the data again and computes a new one.
+        kept_without_hash = _without(kept, "sha256")
 
-        # Where the hash is dropped, validation inspects the data again and computes a new one.
-        name = new.get("name", old.name)
-        if name != old.name:
-            if name in catalogue.CATALOGUE:
-                return _without(kept, "sha256")
-            return _without(kept, "sha256", "train_size", "test_size")
+        new_name = new.get("name", old.name)
+        if new_name != old.name:
+            if new_name in catalogue.CATALOGUE:
+                return kept_without_hash
+            return _without(kept_without_hash, "train_size", "test_size")
         if old._synthetic:
             # The hash of synthetic data depends on the other settings. Its number of clients may
             # have been filled in by validation, in which case `found` lacks it.
-            return _without(kept, "sha256") | {"clients": old.clients}
+            return kept_without_hash | {"clients": old.clients}
         changes_parsing = any(key in new for key in _READ_SETTINGS)
-        if changes_parsing or cls._rereads(old):
-            return _without(kept, "sha256")
+        if changes_parsing or cls._changes_meaning_of_subfolders(old):
+            return kept_without_hash
         return {**kept, "sha256": old.sha256}
 
     @classmethod
-    def _rereads(cls, old: Data) -> bool:
-        """Return whether switching from `old` to this class changes what the subfolders mean."""
+    def _changes_meaning_of_subfolders(cls, old: Data) -> bool:
+        """Return whether this class reads a dataset's subfolders differently from `old`.
+
+        In a path such as A/B/image.png, the folder A may be a client or a class. If both readings
+        fit, A is a client for a partition that keeps natural clients, and a class for any other.
+        """
         if cls._keeps_natural_clients == old._keeps_natural_clients:
             return False
-        # In a folder with `two_readings`, the subfolders are read as clients by a partition that
-        # keeps natural clients, and as classes by any other.
         return bool(old.dataset_metadata and old.dataset_metadata.two_readings)
 
     @property
@@ -449,8 +466,9 @@ class Data(Part):
     def _base_settings(self, names: tuple[str, ...]) -> dict[str, Any]:
         """Return the values of the named settings, except those that a subclass redeclares.
 
-        A custom subclass may use a name such as `label` for a setting with another meaning. The
-        properties below then use the default value in place of that setting.
+        For example, a user's subclass may declare a setting `label` for a purpose of its own. Its
+        value must not be taken for the name of the label column, so it is left out of the result.
+        `read_options` then gets the default of `label`, as if the user had not set it.
         """
         return {name: getattr(self, name) for name in set(names) - self._subclass_fields}
 
@@ -518,6 +536,13 @@ class Data(Part):
             return synthetic.describe(spec)
         return loading.cached_metadata(self.sha256, self.read_options)
 
+    def _is_on_another_machine(self, metadata: loading.DatasetMetadata | None) -> bool:
+        """Return whether this is custom data that only the machine which planned the run has.
+
+        Such data has a hash, but its `metadata`, the value of `dataset_metadata`, is None here.
+        """
+        return bool(self.sha256) and not metadata
+
     def load(self) -> catalogue.Dataset:
         """Load the dataset.
 
@@ -560,15 +585,11 @@ class Data(Part):
             "indices per client"
         )
 
-    # Partitioning passes through three levels, each of which calls the next:
-    #     input                             default method          public method
-    #     the training split                `_partition_split`      `of`
-    #     the labels of all domains         `_partition_samples`    `rows`
-    #     the labels of one domain          `_partition_domain`     `deal`
-    # The last level calls `split`. A default method returns a `Partition`, which holds the indices
-    # of all clients in one array. A public method converts that to a list with an array per client,
-    # which is slow for many clients. It is therefore called only if a subclass has overridden it,
-    # and `Partition.of` then converts its list back.
+    # Partitioning proceeds in three levels: it takes the training split, divides its samples by
+    # domain, and calls `split` for each domain. Each level below has two methods. The private one
+    # does the work and returns a `Partition`, which holds the indices of all clients in one array.
+    # The public one exists for subclasses to override, and returns a list with an array per client.
+    # Such a list is slow for many clients, so a public method is called only if it is overridden.
 
     def partition_of(self, split: catalogue.Split, seed: int) -> Partition:
         """Partition a training split among the clients.
@@ -577,14 +598,24 @@ class Data(Part):
             ValueError: the settings cannot be satisfied with these samples.
         """
         is_overridden = type(self).of is not Data.of
-        method = self.of if is_overridden else self._partition_split
+        partition_split = self.of if is_overridden else self._partition_split
         # `split.partition` normally calls the function with the split itself. A tokenized split
-        # passes its original texts instead, so that each text stays on one client.
-        return split.partition(lambda samples: Partition.of(method(samples, seed)))
+        # passes its original texts instead, so that each text stays on one client. The constructor
+        # `Partition.of` converts a list of arrays, and returns a `Partition` unchanged.
+        return split.partition(lambda samples: Partition.of(partition_split(samples, seed)))
+
+    # Level 1 takes the training split.
 
     def of(self, train: catalogue.Split, seed: int) -> Rows:
         """Partition a training split and return a list with each client's sample indices."""
         return list(self._partition_split(train, seed))
+
+    def _partition_split(self, train: catalogue.Split, seed: int) -> Partition:
+        is_overridden = type(self).rows is not Data.rows
+        partition_samples = self.rows if is_overridden else self._partition_samples
+        return Partition.of(partition_samples(train.labels, train.domains, seed))
+
+    # Level 2 takes the labels of all domains.
 
     def rows(self, labels: np.ndarray, domains: np.ndarray, seed: int) -> Rows:
         """Partition the training set and return each client's sample indices.
@@ -597,25 +628,13 @@ class Data(Part):
         """
         return list(self._partition_samples(labels, domains, seed))
 
-    def deal(self, labels: np.ndarray, clients: int, seed: int, domain: int) -> Rows:
-        """Partition source dataset `domain` among its `clients`; return an index array for each.
-
-        By default, this calls the subclass's `split` method and validates the result.
-        """
-        return list(self._partition_domain(labels, clients, seed, domain))
-
-    def _partition_split(self, train: catalogue.Split, seed: int) -> Partition:
-        is_overridden = type(self).rows is not Data.rows
-        method = self.rows if is_overridden else self._partition_samples
-        return Partition.of(method(train.labels, train.domains, seed))
-
     def _partition_samples(self, labels: np.ndarray, domains: np.ndarray, seed: int) -> Partition:
         """Give each domain an equal share of the clients, and partition it among them."""
         is_overridden = type(self).deal is not Data.deal
-        method = self.deal if is_overridden else self._partition_domain
+        partition_domain = self.deal if is_overridden else self._partition_domain
         if domains.min() == domains.max():  # There is only one domain.
             labels = labels.copy() if self.origin else labels  # Custom code may modify its input.
-            return Partition.of(method(labels, self.clients, seed, int(domains[0])))
+            return Partition.of(partition_domain(labels, self.clients, seed, int(domains[0])))
         by_domain = partitioning.group_rows(domains)  # the sample indices of each domain
         if self.clients < len(by_domain):
             raise ValueError(
@@ -628,11 +647,20 @@ class Data(Part):
         sizes = []
         for samples, clients in zip(by_domain, clients_by_domain, strict=True):
             domain = int(domains[samples[0]])
-            parts = Partition.of(method(labels[samples], len(clients), seed, domain))
+            parts = Partition.of(partition_domain(labels[samples], len(clients), seed, domain))
             # `parts.indices` are positions within the domain, which `samples` maps to the split.
             indices.append(samples[parts.indices])
             sizes.append(parts.sizes)
         return Partition.from_sizes(np.concatenate(indices), np.concatenate(sizes))
+
+    # Level 3 takes the labels of one domain.
+
+    def deal(self, labels: np.ndarray, clients: int, seed: int, domain: int) -> Rows:
+        """Partition source dataset `domain` among its `clients`; return an index array for each.
+
+        By default, this calls the subclass's `split` method and validates the result.
+        """
+        return list(self._partition_domain(labels, clients, seed, domain))
 
     def _partition_domain(
         self, labels: np.ndarray, clients: int, seed: int, domain: int
@@ -703,12 +731,13 @@ class Data(Part):
                 f"{run.task.as_setting}: answers are generated only for the global test set; use "
                 "task.name=causal_lm with data.local_test"
             )
-        # `check_images` checks the client settings from the labels alone. A run may have class
-        # labels without predicting them, as a language model does, and then needs a stricter check.
+        # A run may have class labels without predicting them, as a language model does. Settings
+        # that change the classes, such as `label_noise`, must then be rejected. `check_images`,
+        # which checks every kind of data, sees only the labels and would accept these settings.
         predicts_tokens = getattr(run.backbone, "predicts_tokens", False)
         if predicts_tokens or run.task._target_type != "multiclass":
             self._check_client_settings(classifies=False)
-        self.check_images()  # Despite its name, this applies to every kind of data.
+        self.check_images()
 
     def _check_number_of_inputs(self, run: RunSettings, metadata: loading.DatasetMetadata) -> None:
         """Raise a ValueError if the samples have several inputs, but the model takes only one."""
@@ -724,7 +753,7 @@ class Data(Part):
 
     def _check_text_input(self, run: RunSettings, metadata: loading.DatasetMetadata | None) -> None:
         """Raise a ValueError if only one of the data and the model is for text."""
-        if self.sha256 and not metadata:  # The data is not on this machine.
+        if self._is_on_another_machine(metadata):
             return
         has_texts = metadata is not None and metadata.texts
         if has_texts == run.backbone.texts:
@@ -759,7 +788,7 @@ class Data(Part):
 
     def _check_standardization(self, metadata: loading.DatasetMetadata | None) -> None:
         """Raise a ValueError unless the samples are numeric features."""
-        if self.sha256 and not metadata:  # The data is not on this machine.
+        if self._is_on_another_machine(metadata):
             return
         if metadata and metadata.dtype == "float32":
             return
@@ -814,7 +843,7 @@ class Data(Part):
                 f"data.public={splits.public}: these are the clients' own samples; give a number "
                 "of samples to hold out, such as data.public=1000, or another dataset"
             )
-        if self.sha256 and not metadata:  # The data is not on this machine.
+        if self._is_on_another_machine(metadata):
             return
         label_type = self.labels_are
         classes = 0  # For `Shift.check`, 0 means that the run predicts no classes.
@@ -830,13 +859,14 @@ class Data(Part):
 
     def check_images(self) -> None:
         """Raise a ValueError if a requested split size is invalid or too small for the clients."""
-        # This method has all checks that need no run, for every kind of data.
+        # Despite its name, this method has all checks that need no run, for every kind of data.
         self._check_mask_settings()
         self._check_client_settings()
         metadata = self.dataset_metadata
-        if self.sha256 and not metadata:  # The data is on the machine that planned the run.
+        if self._is_on_another_machine(metadata):
             return
-        # `unclear` is the error for a folder whose subfolders may be either clients or classes.
+        # If a dataset's subfolders may be either clients or classes, `metadata.unclear` holds an
+        # error message that says so. Choosing the natural partition settles that they are clients.
         if metadata and metadata.unclear and not self._keeps_natural_clients:
             raise ValueError(f"data.name={self.name}: {metadata.unclear}")
         domains = source_domains(self)

@@ -2,9 +2,10 @@
 
 An example is "fedavg · mnist (dirichlet 0.1) · 20 clients · 50 rounds · 3 seeds · local.lr=0.1".
 
-`describe` builds the title from a result table of `fedscale.load`, in which columns such as
-`local.lr` hold the settings. On a benchmark, `_benchmark` lists the settings that the user changed.
-For other runs, `non_default_settings` finds them by a comparison with the methods' defaults.
+`describe`, at the end of the file, builds the title from a result table of `fedscale.load`, in
+which columns such as `local.lr` hold the settings. The functions before it find the settings that
+the user has changed. A run on a benchmark has recorded them, and `_benchmark_text` lists them. For
+other runs, `non_default_settings` finds them by a comparison with the methods' defaults.
 """
 
 from __future__ import annotations
@@ -33,17 +34,24 @@ TUNED_KEYS = "tuned.keys"
 """The column with the keys of the tuned settings, separated by spaces. Titles omit these."""
 
 
+def _has_benchmark_runs(runs: pd.DataFrame) -> bool:
+    """Return whether any of the runs was trained on a benchmark."""
+    # For a run on a benchmark, the column `overridden` lists the keys of the settings that the user
+    # has changed, as in "local.lr rounds". For all other runs, it is null.
+    return "overridden" in runs and bool(runs["overridden"].notna().any())
+
+
 def non_default_settings(runs: pd.DataFrame) -> dict[str, Any]:
     """Return the non-default settings that all runs have in common, for use in a figure's title.
 
     Defaults come from each method's preset. If the user selected another component, such as another
     optimizer, the default values of that component are not reported as changes.
     """
-    # A run's `scale` names the set of defaults that it started from. Early releases lack it.
+    # A run's `scale` names the set of defaults that it started from: "offline", "paper",
+    # "pretrained" or a benchmark. The results of early releases lack this column.
     if "scale" not in runs.columns:
         return {}
-    # Only runs on a benchmark have a value in `overridden`, and `_benchmark` lists their changes.
-    if "overridden" in runs and runs["overridden"].notna().any():
+    if _has_benchmark_runs(runs):  # `_benchmark_text` lists the changes of such runs.
         return {}
     settings = _common_settings(runs)
     # A slot is a kind of component, such as "optimizer", and `BASES` has each slot's base class. A
@@ -65,27 +73,36 @@ def non_default_settings(runs: pd.DataFrame) -> dict[str, Any]:
 def _without_defaults(
     settings: dict[str, Any], preset_values: dict[str, Any], selected: dict[str, Any]
 ) -> dict[str, Any]:
-    """Remove the settings that have the default value of the preset or of a replaced component.
+    """Remove the settings that have a default value, either of the preset or of their component.
 
     `selected` names the components that the runs use, as in {"optimizer.name": "adam"}. If the
     preset has SGD, then `optimizer.name` is a change, but the defaults that come with Adam are not.
     """
-    replaced_slots = [
-        selector.partition(".")[0]
-        for selector, component in selected.items()
-        if preset_values.get(selector) != component
-    ]
     changed = {}
     for key, value in settings.items():
-        slot, _, name = key.partition(".")
-        is_of_replaced_component = slot in replaced_slots and key not in selected
-        is_component_default = is_of_replaced_component and value in _defaults(slot, name)
-        # When older results are loaded, the settings of later releases are filled in with the
-        # values in `LATER`. Such a value is no change, even if the preset lacks the setting.
-        is_preset_default = preset_values.get(key, LATER.get(key)) == value
-        if not (is_preset_default or is_component_default):
+        # Loading older results fills in the settings that later releases have added, with the
+        # values in `LATER`. Such a value counts as the default if the preset lacks the setting.
+        preset_default = preset_values.get(key, LATER.get(key))
+        is_component_default = _comes_with_component(key, value, preset_values, selected)
+        is_default = preset_default == value or is_component_default
+        if not is_default:
             changed[key] = value
     return changed
+
+
+def _comes_with_component(
+    key: str, value: Any, preset_values: dict[str, Any], selected: dict[str, Any]
+) -> bool:
+    """Return whether a setting has a default value of a component that the user has chosen."""
+    if key in selected:  # A key such as `optimizer.name` is the user's choice itself.
+        return False
+    slot, _, name = key.partition(".")
+    differs_from_preset = any(
+        preset_values.get(selector) != component
+        for selector, component in selected.items()
+        if selector.startswith(f"{slot}.")
+    )
+    return differs_from_preset and value in _defaults(slot, name)
 
 
 def _common_settings(runs: pd.DataFrame) -> dict[str, Any]:
@@ -93,13 +110,27 @@ def _common_settings(runs: pd.DataFrame) -> dict[str, Any]:
     # Titles omit the hashes of code and files, and the sample size of intermediate evaluations.
     ignored = (".code", ".sha256", "data.eval_size")
     keys = [name for name in runs.columns if "." in name and not name.endswith(ignored)]
-    # A setting that only some of a method's runs have was swept, even if it has a single value.
-    # For such a method, the setting's column in `is_present` has both True and False.
-    is_present = runs[keys].notna()
-    distinct_flags = is_present.groupby(runs["method"]).nunique()  # (methods, settings)
-    is_swept = distinct_flags.max() > 1
-    values_of = {name: runs[name].dropna().unique() for name in keys if not is_swept[name]}
-    return {name: values[0] for name, values in values_of.items() if len(values) == 1}
+    is_partly_present = _partly_present(runs, keys)
+    common = {}
+    for key in keys:
+        if is_partly_present[key]:
+            continue
+        values = runs[key].dropna().unique()
+        if len(values) == 1:
+            common[key] = values[0]
+    return common
+
+
+def _partly_present(runs: pd.DataFrame, keys: list[str]) -> pd.Series:
+    """Return, for each key, whether some runs of a method have that setting and others lack it.
+
+    Such a setting was swept, even if it has a single value. For example, if a sweep runs FedAvg
+    with and without an attack, then only half of these runs have the attack's settings.
+    """
+    is_present = runs[keys].notna()  # (runs, keys)
+    # The count is 2 where a method's runs have both True and False, and 1 where they all agree.
+    distinct_flags = is_present.groupby(runs["method"]).nunique()  # (methods, keys)
+    return distinct_flags.max() > 1
 
 
 @cache
@@ -119,21 +150,19 @@ def _defaults(slot: str, name: str) -> list[Any]:
     return defaults
 
 
-def _benchmark(records: pd.DataFrame, tuned: list[str]) -> str:
+def _benchmark_text(records: pd.DataFrame, tuned: list[str]) -> str:
     """Return a text such as "benchmark NAME changed by local.lr=0.1", or "" without a benchmark.
 
     The settings whose keys are in `tuned` are not listed as changes.
     """
-    # On a benchmark, a run's `overridden` lists the changed keys, as in "local.lr rounds", and its
-    # `scale` is the benchmark's name. For other runs, `overridden` is null.
-    if "overridden" not in records:
+    if not _has_benchmark_runs(records):
         return ""
-    runs = records[records["overridden"].notna()]
-    if runs.empty:
-        return ""
+    runs = records[records["overridden"].notna()]  # the runs on a benchmark
+    # For example, the values "local.lr rounds" and "rounds" give the keys `local.lr` and `rounds`.
     distinct_keys = dict.fromkeys(" ".join(runs["overridden"].unique()).split())
     texts = [_change_text(runs, key) for key in distinct_keys if key not in tuned]
     changes = [text for text in texts if text]
+    # These runs took their defaults from the benchmark, so their `scale` is its name.
     title = f"benchmark {', '.join(runs['scale'].unique())}"
     if changes:
         title += f" changed by {', '.join(_shorten(changes, 'more settings'))}"
@@ -144,7 +173,7 @@ def _change_text(runs: pd.DataFrame, key: str) -> str:
     """Describe a changed setting of a benchmark, as in "local.lr=0.1,0.2"; "" if no run has it."""
     overrides_key = runs["overridden"].str.split().map(lambda keys: key in keys)
     texts = _distinct_texts(runs.loc[overrides_key], key)
-    if len(texts) > _MAX_VALUES:
+    if len(texts) > _MAX_VALUES:  # There are too many values to list.
         return key
     # A key such as `privacy.name` has no value if the user has switched that component off.
     if texts or key.endswith(".name"):
@@ -167,10 +196,19 @@ def _shorten(settings: list[str], count_label: str) -> list[str]:
     return [*kept, f"{len(settings) - len(kept)} {count_label}"]
 
 
+def _has_value(part: str) -> bool:
+    """Return whether a part of a title begins with a value, and so is worth showing.
+
+    A setting that the runs lack has the text "". Its part is then either empty or starts with a
+    space, as " clients" does in place of "20 clients".
+    """
+    return bool(part) and not part.startswith(" ")
+
+
 def describe(records: pd.DataFrame) -> str:
     """Return a figure title naming the runs' method, data, clients, rounds and changed settings."""
     # The title describes the sweep's own runs, and its baselines only if there is nothing else.
-    # Only the baselines have a label.
+    # A baseline has its display name in the column `label`, and all other runs have "".
     swept = records[records["label"] == ""]
     if len(swept) == 0:
         swept = records
@@ -196,7 +234,7 @@ def describe(records: pd.DataFrame) -> str:
         if key not in mentioned
     ]
     parts = [
-        _benchmark(swept, tuned),
+        _benchmark_text(swept, tuned),
         values("method") if num_methods <= _MAX_VALUES else f"{num_methods} methods",
         f"{values('data.name')} ({partition})" if partition else values("data.name"),
         _subsets.title(records),  # the sample counts, if the runs use only a part of the dataset
@@ -206,6 +244,4 @@ def describe(records: pd.DataFrame) -> str:
         "tuned" if tuned else "",
         *_shorten(others, "more settings changed"),
     ]
-    # If the runs lack a setting, its value is "", so that "20 clients" becomes " clients". Parts
-    # that start with a space are therefore left out, like the empty ones.
-    return " · ".join(part for part in parts if part and not part.startswith(" "))
+    return " · ".join(part for part in parts if _has_value(part))
