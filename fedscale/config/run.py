@@ -89,6 +89,8 @@ MAX_STEPS = 99_999
 """Maximum steps per run, limited by the five digits in result file names."""
 
 
+# These two decorators serve programs for older releases, in which some members had other names. For
+# example, `config.cycles` still works, and returns `config.regime.cycles`.
 @legacy_members
 @renamed_attributes(analytic="head.from_statistics", cycles="regime.cycles")
 class RunConfig(PortableModel):
@@ -172,7 +174,8 @@ class RunConfig(PortableModel):
     """Use faster, equivalent code for the models that are known to allow it. `false` trains every
     model as a plain `nn.Module` with autograd and `torch.optim`, to check a result."""
 
-    # This decorator lets the arguments of older releases work, through an adapter in `compat`.
+    # The decorator converts arguments that have the first release's format to the current one. Its
+    # string names the function in `fedscale.compat` that does so.
     @backward_compatible("calls.run_config")
     def __init__(self, **values: Any) -> None:
         """Validate the settings; each component may be an object or a mapping of its settings.
@@ -195,10 +198,11 @@ class RunConfig(PortableModel):
         # `with_defaults` adds the default component of each missing slot that is not optional, and
         # `fill_slot` turns a mapping of settings into a component.
         parts = {slot: fill_slot(slot, value) for slot, value in with_defaults(values).items()}
-        # The task and the data must agree on the type of the labels. The prompts take their default
-        # initialization from the model, and a graph may need the names of the dataset's clients.
+        # The task and the data must agree on whether the labels are classes, numbers or masks.
         parts["task"], parts["data"] = reconcile_task_and_data(parts["task"], parts["data"])  # type: ignore[arg-type]
+        # Unless the user has chosen how prompts are initialized, they get the model's default.
         parts["prompts"] = parts["prompts"].suited(parts["backbone"])  # type: ignore[attr-defined]
+        # A graph that refers to clients by name looks those names up in the dataset.
         parts["graph"] = parts["graph"]._for_data(parts["data"])  # type: ignore[attr-defined]
         # A component can make others unnecessary, as a server does the graph. `call_config_hook`
         # calls the method with `parts`, and turns an error in custom code into a ConfigError.
@@ -211,8 +215,8 @@ class RunConfig(PortableModel):
     @model_validator(mode="after")
     def _check(self) -> RunConfig:
         """Check that the settings and components are compatible with each other."""
-        # This hashes the source code of the user's own components, and stores it by slot in
-        # `self._identities`. `self.code(slot)` then returns the hash.
+        # The base class hashes the source code of the user's own components. Afterwards,
+        # `self._identities` has their slots as its keys, and `self.code(slot)` returns a hash.
         self._identify(self.own_parts)
         if not self.case.isprintable():
             raise ValueError(
@@ -224,24 +228,15 @@ class RunConfig(PortableModel):
                 f"rounds=0: must be at least 1 when {self.regime.as_setting} (0 is only "
                 "valid for methods that form clusters, such as ssdfl)"
             )
-        if self.total_steps > MAX_STEPS:
+        if self.total_steps > MAX_STEPS:  # Each of the `rounds` may take several steps.
             raise ValueError(
                 f"rounds={self.rounds}: the run would have {self.total_steps} steps, but at most "
                 f"{MAX_STEPS} are supported; reduce rounds, or the communication steps per round "
                 "(regime.tau_a and regime.tau_r)"
             )
-        if self.algorithm is not None:
-            self.algorithm._check_run(self)
-        check_needs(self.parts)  # What one component `needs`, such as a server, another must offer.
-        if self.privacy is not None:
-            call_config_hook(self.privacy._check_run, self)
-        for part in self.parts:
-            call_config_hook(part.check, self)
-            # Only a custom component has an `origin`. The result columns that it adds must not have
-            # the name of a built-in column or of a field of this class.
-            if part.origin and part.columns:
-                check_columns(part, type(self).model_fields.keys() - OPTIONAL_SLOTS)
-        # A plain path trains the model as an ordinary `nn.Module`, which not every model allows.
+        _check_components(self)
+        # With `fast_paths=false`, the model is trained as an ordinary `nn.Module`. This is called
+        # the plain path, and not every model has one.
         if not (self.fast_paths or self.backbone._has_plain_path):
             raise ValueError(
                 f"fast_paths=false: {self.backbone.as_setting} has no plain path in this run, "
@@ -334,15 +329,17 @@ class RunConfig(PortableModel):
     @property
     def _depends_on_length(self) -> bool:
         """Whether the first rounds of this run may differ from a complete run with fewer rounds."""
-        if self.serves:
+        if self.serves:  # The server's final training follows whichever round is the last.
             return True
-        # The protocol normally takes the same number of steps for each of the `rounds`. A remainder
-        # means that it adds a step after the last one.
-        if self.total_steps % self.rounds:
+        # `total_steps` is normally a multiple of `rounds`. It is not if the protocol appends a step
+        # to the run. For example, 40 rounds with `regime.restat=true` take 41 steps.
+        has_extra_final_step = self.total_steps % self.rounds != 0
+        if has_extra_final_step:
             return True
         if not self.algorithm:
             return False
-        # `names_used` returns the attribute and global names that occur in the class's code.
+        # An algorithm may read the length of the run, as in `client.config.rounds`. `names_used`
+        # returns the attribute and global names that occur in the code of its class.
         return bool(names_used(type(self.algorithm)) & {"rounds", "total_steps"})
 
     @property
@@ -390,6 +387,8 @@ class RunConfig(PortableModel):
         }
         return json.dumps(tree, sort_keys=True, separators=(",", ":"))
 
+    # The decorator changes the result only for SSD-FL. It converts the clustering settings to their
+    # earlier form, so that stored runs keep their IDs.
     @backward_compatible("clusters.content")
     def content(self) -> dict[str, Leaf]:
         """Return the settings that are hashed into the run ID, omitting hardware and display names.
@@ -399,7 +398,7 @@ class RunConfig(PortableModel):
         settings = self.flat()
         # A selector is the setting that chooses a component's class, such as `merge.name`. For a
         # custom class it may contain a file path, which must not affect the run ID.
-        for slot in self._identities:
+        for slot in self._identities:  # These are the slots of the user's own components.
             part = getattr(self, slot)
             settings[f"{slot}.{part.selector}"] = type(part).__name__
         has_custom_graph = "graph" in self._identities
@@ -407,8 +406,8 @@ class RunConfig(PortableModel):
         # connected, all values of that setting give the same run, and therefore the same ID.
         if settings.get("graph.name") in ALWAYS_CONNECTED and not has_custom_graph:
             settings["graph.connect"] = "allow"
-        # Older releases ignored the mixing weights that a custom graph provides. This extra entry
-        # changes the ID of such a run, so that their stored results are not reused.
+        # Older releases ignored the mixing weights that a custom graph provides, so their results
+        # must not be reused. `graph.mixing` is not a real setting, and only changes the run's hash.
         if has_custom_graph and uses_custom_weights(self):
             settings["graph.mixing"] = "as drawn"
 
@@ -417,38 +416,29 @@ class RunConfig(PortableModel):
 
     def _keys_outside_run_id(self, settings: Mapping[str, Leaf]) -> list[str]:
         """Return the keys that are left out when the run's `settings` are hashed."""
-        omitted: list[str] = list(LAYOUT_KEYS)  # the labels and hardware settings
-
-        # Where a hash of the contents (`sha256`) exists, the file's path or name is omitted.
-        if settings.get("backbone.sha256"):
-            omitted.append("backbone.weights")
-        if settings["data.sha256"]:
-            omitted.append("data.name")
-        else:
-            omitted.append("data.sha256")
-        # `derived` lists a component's computed settings. It has "sha256" if a file is read.
-        for part in (self.devices, self.graph):
-            if part and "sha256" in part.derived:
-                omitted.append(f"{part.slot}.file")
-        omitted += ["warm_start.path", "warm_start.run"]
-
+        # `LAYOUT_KEYS` are the labels, such as `case`, and hardware settings, such as `workers`.
+        omitted = [*LAYOUT_KEYS, *_file_location_keys(self, settings)]
         # `LATER` maps each setting that was added after the first release to the value that gives
-        # the previous behaviour.
+        # the previous behaviour. For example, a run with `fast_paths=True` is hashed without that
+        # key, and so has the same ID as before the setting existed.
         for key, previous_value in LATER.items():
             if settings.get(key) == previous_value and self._may_omit(key):
                 omitted.append(key)
         return omitted
 
     def _may_omit(self, key: str) -> bool:
-        """Return whether the run ID may omit `key`, a setting that older releases did not have.
+        """Return whether `key` counts as the built-in setting of that name in this run.
 
-        Omitting such a setting while it reproduces the old behaviour keeps old run IDs valid. A
-        custom component's unrelated field of the same name must still be hashed.
+        A custom component may have an unrelated field that happens to have the name of a setting
+        that fedscale added later. Such a field must be hashed whatever its value is.
         """
         slot, _, name = key.partition(".")
         is_top_level = not name
-        # The keys in `ALWAYS_OMITTED` are omitted even for custom components.
-        if is_top_level or key in ALWAYS_OMITTED:
+        if is_top_level:
+            return True
+        # An earlier release omitted these few keys even for custom components, and its run IDs must
+        # stay valid.
+        if key in ALWAYS_OMITTED:
             return True
         component = getattr(self, slot)
         if not component.origin:  # The component is built in.
@@ -461,6 +451,7 @@ class RunConfig(PortableModel):
         """The run ID: method, seed and a hash of the settings that affect results."""
         return run_id_of(self.content())
 
+    # The decorator translates the keys of older releases in `overrides` to the current ones.
     @backward_compatible("calls.replace")
     def replace(self, overrides: Mapping[str, Any], spare: list[str] | None = None) -> RunConfig:
         """Return a validated copy with `overrides` applied. They and `spare` are as in `preset`.
@@ -468,8 +459,47 @@ class RunConfig(PortableModel):
         Raises:
             ConfigError: a key is unknown or a value is invalid.
         """
+        # An override that does not apply to this run is an error, unless `spare` is a list. `build`
+        # then appends its key to that list instead.
         fields = ((key, getattr(self, key)) for key in type(self).model_fields)
         return build({k: value for k, value in fields if value is not None}, overrides, spare)
+
+
+def _check_components(run: RunConfig) -> None:
+    """Let each component reject a run that it cannot work in."""
+    # An algorithm and a privacy mechanism have mandatory checks in `_check_run`. These are separate
+    # from the method `check`, because a user's subclass may override that one.
+    if run.algorithm is not None:
+        run.algorithm._check_run(run)
+    check_needs(run.parts)  # What one component `needs`, such as a server, another must offer.
+    if run.privacy is not None:
+        call_config_hook(run.privacy._check_run, run)
+    for part in run.parts:
+        call_config_hook(part.check, run)
+        # Only a custom component has an `origin`. The result columns that it adds must not have the
+        # name of a built-in column or of a field of `RunConfig`. The name of an optional slot, such
+        # as "privacy", is allowed, because only its dotted keys are columns.
+        if part.origin and part.columns:
+            check_columns(part, type(run).model_fields.keys() - OPTIONAL_SLOTS)
+
+
+def _file_location_keys(run: RunConfig, settings: Mapping[str, Leaf]) -> list[str]:
+    """Return the keys that only say where a file is, so that moving it keeps the run ID.
+
+    A setting named `sha256` identifies such a file by a hash of its contents instead.
+    """
+    keys = []
+    if settings.get("backbone.sha256"):
+        keys.append("backbone.weights")
+    if settings["data.sha256"]:
+        keys.append("data.name")
+    else:  # The name identifies this dataset, so its empty hash is left out instead.
+        keys.append("data.sha256")
+    # `derived` lists a component's computed settings. It has "sha256" if a file is read.
+    for part in (run.devices, run.graph):
+        if part and "sha256" in part.derived:
+            keys.append(f"{part.slot}.file")
+    return [*keys, "warm_start.path", "warm_start.run"]
 
 
 def run_id_of(content: Mapping[str, Leaf]) -> str:
@@ -479,6 +509,7 @@ def run_id_of(content: Mapping[str, Leaf]) -> str:
     return f"{content['method']}-s{content['seed']}-{digest}"
 
 
+# The decorator accepts the earlier keys of renamed settings without calling this function.
 @backward_compatible("calls.check_key")
 def check_key(key: str, value: Any = "") -> None:
     """Reject a key that is neither a top-level setting nor a dotted key such as `merge.epsilon`.
@@ -506,6 +537,7 @@ def _known_keys() -> list[str]:
     return keys
 
 
+# The decorator translates overrides of SSD-FL's earlier clustering settings to the current ones.
 @backward_compatible("clusters.build")
 def build(
     values: Mapping[str, Any], typed: Mapping[str, Any], spare: list[str] | None = None
@@ -521,48 +553,61 @@ def build(
     Raises:
         ConfigError: names the key, its value and the remedy.
     """
-    # A sweep passes `spare`, because one override may suit only some of its methods. For example,
-    # `server.lr` needs a server. An optional component that only the overrides add is then dropped
-    # again if the run cannot support it.
-    droppable: list[str] = []
-    if spare is not None:
-        droppable = [slot for slot in OPTIONAL_SLOTS if values.get(slot) is None]
-    original_values = values
-    values, typed = _switch_optional_slots(values, typed, spare)
+    # For a single run, `spare` is None, and an override that does not apply is an error. A sweep
+    # passes a list, because it gives the same overrides to all of its methods. For example,
+    # `server.lr` applies to FedAvg, but is only appended to `spare` for a method without a server.
 
-    # Separate the components from the top-level settings, and apply the overrides to both.
-    parts = with_defaults(values)
-    run_settings = {key: value for key, value in values.items() if key not in BASES}
-    task = requested_task(typed)  # None unless the overrides select a task
+    # 1. Add or remove the optional components that the overrides switch on or off.
+    fields, overrides = _switch_optional_slots(values, typed, spare)
+
+    # 2. Separate the components from the top-level settings, and apply the overrides to both.
+    parts = with_defaults(fields)
+    run_settings = {key: value for key, value in fields.items() if key not in BASES}
+    task = requested_task(overrides)  # It is None unless the overrides select a task.
     if task:
         # `reading` returns data settings that parse the labels in the way that the task needs.
         is_regression = task._target_type == "continuous"
         is_segmentation = task._target_type == "masks"
         parts["data"] = parts["data"].reading(is_regression, is_segmentation)
-    overrides_by_slot = _apply_in_place(typed, run_settings, parts, spare)
-    for slot in droppable:
-        if slot in overrides_by_slot and not _is_supported(slot, parts):
-            del parts[slot]  # `_reject_unused_components` adds its overrides to `spare`.
-    is_on_benchmark = original_values.get("overridden") is not None
+    overrides_by_slot = _apply_in_place(overrides, run_settings, parts, spare)
+    if spare is not None:
+        _drop_unsupported_additions(parts, values, overrides_by_slot)
+    is_on_benchmark = values.get("overridden") is not None
     if is_on_benchmark:
-        run_settings["overridden"] = _overridden(original_values, run_settings | parts, typed)
+        run_settings["overridden"] = _overridden(values, run_settings | parts, overrides)
 
-    # Only the validated run shows which components and settings have no effect.
+    # 3. Create the run. Only then is it known which components and settings have no effect.
     run = _validate(run_settings, parts, task)
     _reject_unused_components(run, parts, overrides_by_slot, spare)
-    ignored = _ignored_overrides(run, typed)
+    ignored = _ignored_overrides(run, overrides)
     if not ignored:
         return run
     if spare is None:
         key = ignored[0]
         raise ConfigError(
-            f"{key}={typed[key]}: this setting changes nothing in this run "
+            f"{key}={overrides[key]}: this setting changes nothing in this run "
             f"({run.ignored_settings[key]}); remove it"
         )
+
+    # 4. Build the run again without the ignored overrides, so that it does not store their values.
+    # This call gets a throwaway list, because `spare` already has the keys that it would append.
     spare += ignored
-    # Build the run again without the ignored overrides. The second call gets a throwaway list,
-    # because it would otherwise append the same keys to `spare` a second time.
-    return build(values, {key: typed[key] for key in typed if key not in ignored}, [])
+    effective_overrides = {key: overrides[key] for key in overrides if key not in ignored}
+    return build(fields, effective_overrides, [])
+
+
+def _drop_unsupported_additions(
+    parts: dict[str, Any], base_values: Mapping[str, Any], overrides_by_slot: Mapping[str, Any]
+) -> None:
+    """Delete the optional components that the overrides have added but the run cannot support.
+
+    For example, `server.lr=0.1` adds a server optimizer to `parts`, which is deleted again if the
+    run has no server. `base_values` are the run's fields without the overrides.
+    """
+    for slot in OPTIONAL_SLOTS:
+        is_added = base_values.get(slot) is None and slot in overrides_by_slot
+        if is_added and not _is_supported(slot, parts):
+            del parts[slot]  # `_reject_unused_components` later reports its overrides as spare.
 
 
 def _apply_in_place(
@@ -595,27 +640,27 @@ def _apply_in_place(
 
 
 def _overridden(
-    before: Mapping[str, Any], after: Mapping[str, Any], typed: Mapping[str, Any]
+    before: Mapping[str, Any], after: Mapping[str, Any], overrides: Mapping[str, Any]
 ) -> str:
     """Return the keys, separated by spaces, in which a run differs from its benchmark.
 
-    `before` and `after` are the run's fields without and with the overrides `typed`. The keys that
+    `before` and `after` are the run's fields without and with the `overrides`. The keys that
     `before` already lists as overridden are kept.
     """
     keys = before["overridden"].split()
     old_parts = with_defaults(before)
-    keys += _changed_run_settings(before, after, typed)
+    keys += _changed_run_settings(before, after, overrides)
     for slot, base in BASES.items():
         old = old_parts.get(slot)
         new = after.get(slot)
         if type(old) is not type(new):
-            # A custom method is a component whose class has the method's name. It is the subject
-            # of the benchmark, and not a change to it.
+            # Replacing a component changes the benchmark, unless the new one is the custom method
+            # under test. A run of such a method has the name of its class as `method`.
             is_method = type(new).__name__ == before["method"]
             if not is_method:
                 keys.append(f"{slot}.{base.selector}")
         if new is not None and new is not old:
-            keys += _changed_component_settings(slot, old, new, typed)
+            keys += _changed_component_settings(slot, old, new, overrides)
     return " ".join(dict.fromkeys(keys))
 
 
@@ -686,8 +731,9 @@ def _reject_unused_components(
 def _ignored_overrides(run: RunConfig, overrides: Mapping[str, Any]) -> list[str]:
     """Return the keys of the user's overrides that have no effect on this run.
 
-    A recently added setting is not reported if its value reproduces the behaviour of older
-    releases. Programs can therefore pass the whole output of `RunConfig.flat()` as overrides.
+    A setting that was added after the first release is not reported while it has its value from
+    `LATER`, which gives the previous behaviour. Programs can therefore still pass the whole output
+    of `RunConfig.flat()` as overrides.
     """
     keys = sorted(overrides.keys() & run.ignored_settings.keys())
     return [key for key in keys if key not in LATER or run.flat().get(key) != LATER[key]]
@@ -726,11 +772,15 @@ def _switch_optional_slots(
         if is_switched_off(slot, choice):
             values[slot] = None
             _discard_overrides(slot, keys, overrides, spare)
-        elif keys and values.get(slot) is None:
-            if spare is None or _selects_or_sets_default(slot, keys):
-                values[slot] = DEFAULTS[slot]  # `build` then applies the overrides to it.
-            else:
-                _discard_overrides(slot, keys, overrides, spare)
+            continue
+        sets_empty_slot = keys and values.get(slot) is None
+        if not sets_empty_slot:
+            continue
+        is_sweep = spare is not None
+        if is_sweep and not _selects_or_sets_default(slot, keys):
+            _discard_overrides(slot, keys, overrides, spare)
+        else:
+            values[slot] = DEFAULTS[slot]  # `build` then applies the overrides to it.
     return values, overrides
 
 

@@ -56,31 +56,22 @@ class TuningSpace(Space):
             ConfigError: A range is malformed or contains an invalid value.
         """
         axes = _default_axes(base, overrides, benchmark)
-        uses_lora = "lora" in base.backbone.offers
+        uses_lora = "lora" in base.backbone.offers  # `offers` lists a component's capabilities.
         if uses_lora and any(key.startswith("lora.") for key in ranges):
             base = _with_lora_component(base)
         for key, axis in ranges.items():
             # The user's ranges are shared by all methods, so those that this one lacks are skipped.
             if key in axes or has_setting(base, key):
                 axes[key] = axis
+        # The base class `Space` can search several methods, so it takes a configuration for each.
         space = TuningSpace(bases={base.method: base}, axes=axes)
-        space.distributions()  # raises an error if a range does not suit its setting's type
-        for key, axis in axes.items():
-            if key.partition(".")[0] in _EXPERIMENT_SLOTS:
-                raise ConfigError(
-                    f"{key}={axis.text(search=True)}: settings of the data, task or metric cannot "
-                    "be tuned, because they change the problem being solved; give one value, or a "
-                    "comma-separated list of values to compare"
-                )
-            values = (axis.low, axis.high) if axis.searched else axis.choices
-            for value in values:
-                space.run({key: value})  # raises an error if the value is invalid
+        _check_ranges(space)
         return space
 
     @property
     def base(self) -> RunConfig:
         """The run configuration before any tuned hyperparameter values are applied."""
-        return next(iter(self.bases.values()))
+        return next(iter(self.bases.values()))  # A tuning space has only one method.
 
     @property
     def ranges(self) -> dict[str, str]:
@@ -105,8 +96,8 @@ class TuningSpace(Space):
         In semi-decentralized methods, `rounds` counts cycles of `regime.tau_a` training steps. If
         `tau_a` is tuned, `rounds` is adjusted so that no trial trains longer than the untuned run.
         """
-        # If the point has only untuned values, none is assigned, so that the trial has exactly the
-        # configuration and the run ID of the untuned run.
+        # A trial with the untuned values must have the run ID of the untuned run. Assigning those
+        # values could change the ID, for example by adding a component, so nothing is assigned.
         is_untuned = all(value == _untuned_value(self.base, key) for key, value in point.items())
         run = super().run({} if is_untuned else point, seed)
         # `regime.cycles` says whether the run's communication protocol trains in cycles.
@@ -158,12 +149,30 @@ class TuningSpace(Space):
         return not self.error({key: value})  # `error` returns the reason if it does not.
 
 
+def _check_ranges(space: TuningSpace) -> None:
+    """Raise ConfigError if a setting must not be tuned, or if its range has an invalid value."""
+    # Building Optuna's distributions fails if an integer setting has fractional bounds.
+    space.distributions()
+    for key, axis in space.axes.items():
+        if key.partition(".")[0] in _EXPERIMENT_SLOTS:
+            raise ConfigError(
+                f"{key}={axis.text(search=True)}: settings of the data, task or metric cannot "
+                "be tuned, because they change the problem being solved; give one value, or a "
+                "comma-separated list of values to compare"
+            )
+        # Building a configuration validates it, so one is built for each bound or choice.
+        values = (axis.low, axis.high) if axis.searched else axis.choices
+        for value in values:
+            space.run({key: value})
+
+
 def _with_lora_component(run: RunConfig) -> RunConfig:
     """Return an equivalent run that has a `lora` component, so that `lora.*` ranges apply to it.
 
-    A run that sets no LoRA option has no such component. Assigning any option creates it, so alpha
-    is assigned the value that it already has in effect. An unset or zero alpha stands for the rank.
+    A run can use LoRA without this component, which is created only when a `lora.*` setting is
+    assigned. This function therefore assigns `lora.alpha` the value that is already in effect.
     """
+    # If alpha is unset or 0, LoRA uses alpha = rank.
     alpha = setting_value(run, "lora.alpha") or setting_value(run, "backbone.rank")
     return run.replace({"lora.alpha": alpha})
 
@@ -212,35 +221,42 @@ def _untuned_value(run: RunConfig, key: str) -> Any:
     # If the slot is empty, the default comes from `BASES[slot]`, the base class of its components.
     if part is None and slot in BASES and name in BASES[slot].model_fields:
         return BASES[slot].model_fields[name].default
-    # For some settings, 0 stands for a value that the component computes in a property. For
-    # example, a compressor with gamma=0 uses its `default_gamma`.
-    property_name = f"default_{name}"
-    if value == 0 and isinstance(getattr(type(part), property_name, None), property):
-        return getattr(part, property_name)
+    if value == 0 and _has_computed_default(part, name):
+        return getattr(part, f"default_{name}")
     return value
 
 
-def _is_set_by_alias(run: RunConfig, overrides: Mapping[str, Any], key: str, axis: Axis) -> bool:
-    """Return whether the user has set the hyperparameter `key` under a deprecated name.
+def _has_computed_default(part: Part | None, name: str) -> bool:
+    """Return whether 0 in the setting `name` stands for a value that the component computes.
 
-    For example, `local.rho` is an old name of `optimizer.rho`. A value set in this way is not
-    tuned.
+    The component then has a property named `default_<name>`. For example, a compressor with
+    `gamma=0` uses the value of its property `default_gamma`.
+    """
+    return isinstance(getattr(type(part), f"default_{name}", None), property)
+
+
+def _is_set_by_alias(run: RunConfig, overrides: Mapping[str, Any], key: str, axis: Axis) -> bool:
+    """Return whether the user has set the hyperparameter `key` under a deprecated name, an alias.
+
+    For example, `local.rho=0.05` sets `optimizer.rho`, which must then not be tuned.
     """
     # `flat` returns the run's settings by their current keys, so any other key may be an alias.
-    known = run.flat()
-    aliases = {
-        name: value for name, value in overrides.items() if "." in name and name not in known
+    current_keys = run.flat()
+    possible_aliases = {
+        name: value for name, value in overrides.items() if "." in name and name not in current_keys
     }
-    if not aliases or not axis.searched:
+    if not possible_aliases or not axis.searched:
         return False
-    # Set `key` to each bound in turn and then apply the aliases. If one of them stands for `key`,
-    # it overwrites both bounds with the same value.
-    values = set()
-    for bound in (axis.low, axis.high):
-        at_bound = _replace_if_used(run, {key: bound})
-        with_aliases = _replace_if_used(at_bound, aliases)
-        values.add(setting_value(with_aliases, key))
-    return len(values) == 1
+
+    # Applying an override translates its alias, which reveals the setting that it stands for.
+    def value_after_aliases(start: float) -> Any:
+        """Set `key` to `start`, apply the possible aliases, and return the value of `key`."""
+        at_start = _replace_if_used(run, {key: start})
+        return setting_value(_replace_if_used(at_start, possible_aliases), key)
+
+    # In the example, `optimizer.rho` ends up as 0.05 from either bound. A setting that no alias
+    # overwrites keeps its starting value, so its two results differ.
+    return bool(value_after_aliases(axis.low) == value_after_aliases(axis.high))
 
 
 def _as_axis(key: str, values: Any) -> Axis:
@@ -289,22 +305,27 @@ def _declared_axes(run: RunConfig) -> Iterator[tuple[str, Axis]]:
         for name, values in _declared_ranges(part, run).items():
             # A plain name, such as "lr", is a setting of the component itself. A dotted name, such
             # as "optimizer.momentum", refers to a setting of another component.
-            is_dotted = "." in name
-            key = name if is_dotted else f"{part.slot}.{name}"
-            is_setting_of_other = is_dotted and _untuned_value(run, key) is not None
-            is_own_setting = name in type(part).model_fields
-            if not (is_own_setting or is_setting_of_other):
-                raise ConfigError(
-                    f"{part.as_setting}: search_space() returned a tuning range for {name!r}, "
-                    "which is not a setting of this component; choose from "
-                    f"{', '.join(type(part).model_fields)}"
-                )
+            key = name if "." in name else f"{part.slot}.{name}"
+            is_setting_of_other = "." in name and _untuned_value(run, key) is not None
+            if not is_setting_of_other:
+                _check_own_setting(part, name)
             axis = _as_axis(key, values)
             value = _untuned_value(run, key)
+            # Tuning a setting of another component may add that component to the run. If this is
+            # invalid even with the untuned value, the run cannot have it, and the range is skipped.
             if is_setting_of_other and not _accepts_value(run, key, value):
-                # Even the untuned value is refused, so the run cannot have the other component.
                 continue
             yield key, _widen(axis, run, key, value)
+
+
+def _check_own_setting(part: Part, name: str) -> None:
+    """Raise ConfigError if a component declares a range for a setting that it does not have."""
+    if name not in type(part).model_fields:
+        raise ConfigError(
+            f"{part.as_setting}: search_space() returned a tuning range for {name!r}, "
+            "which is not a setting of this component; choose from "
+            f"{', '.join(type(part).model_fields)}"
+        )
 
 
 def _declared_ranges(part: Part, run: RunConfig) -> Mapping[str, Any]:
