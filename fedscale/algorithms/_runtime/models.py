@@ -1,11 +1,12 @@
 """Convert between the engine's arrays and the ordinary modules that an `Algorithm` works with.
 
 The engine stores models as a `Block`: a dict of arrays, called entries, with one row per client.
-The names of the entries can differ from the keys of a module's state dict.
+For example, the entry "head.weight" has the shape (clients, classes, features). The hooks of an
+`Algorithm`, such as its method `client_update`, instead work with one module and its state dict, in
+which the same tensor may have the key "fc.weight".
 
-`Models.state_dict` and `Models.copy` lead from a block to a state dict and a module. In the other
-direction, `checked` and `state_of` validate what a hook returns, and `write`, `rows` and `complete`
-copy it into a block.
+The class `Models` first turns a block into a module for a hook. Afterwards, it validates what the
+hook returns, and copies that back into a block.
 """
 
 from __future__ import annotations
@@ -97,7 +98,8 @@ class Models:
             self._template = self.factory.template()
         # The load is not strict, because a block lacks the frozen weights.
         self._template.load_state_dict(self.state_dict(initial), strict=False)
-        # `_initial` is the same model as `initial`, but as a state dict with the frozen weights.
+        # The initial model is kept in two forms. `initial` is the engine's block. `_initial` is the
+        # module's state dict, which also has the frozen weights and defines the valid keys.
         self._initial = self._template.state_dict()
         # The copier is a faster `deepcopy` of the template. Some modules cannot be copied.
         self._copier = ModuleCopier(self._template) if self.factory.copyable else None
@@ -107,16 +109,20 @@ class Models:
 
     @property
     def copies_directly(self) -> bool:
-        """Whether no layer customizes how it is copied, loaded or put into evaluation mode.
+        """Whether weights can be copied directly into the tensors of an existing module.
 
-        Only then may one module be reused for several clients by overwriting its tensors.
+        One module can then serve many calls of a hook, instead of being built for each. This needs
+        a model in which no layer customizes how it is copied, loaded or put into evaluation mode.
         """
         copier = self._copier
-        if copier is None or not copier.has_usual_modes:  # The modes are `train` and `eval`.
+        # `has_usual_modes` is false if a layer customizes `train` or `eval`.
+        if copier is None or not copier.has_usual_modes:
             return False
         # `copier.tensors` has the tensors that can be replaced without `load_state_dict`.
         state_dict_keys = set(self.factory.keys.values())
         return copier.tensors.keys() >= state_dict_keys
+
+    # The next methods lead from a block to a state dict, and from there to a module for a hook.
 
     def _tensors(self, block: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return the parameters and buffers in the first row of `block`, on the device."""
@@ -136,15 +142,17 @@ class Models:
         merged = {key: self.frozen[key] for key in frozen_keys}
         merged |= state
         ordered = {key: merged[key] for key in self._initial if key in merged}
-        return ordered | merged  # Keys that the module lacks come last.
+        # A union keeps the order of its left side, so this only appends the keys of `state` that
+        # the module does not have.
+        return ordered | merged
 
     def copy(
         self, state: Mapping[str, Tensor], training: bool = True, fixed: Iterable[str] = ()
     ) -> nn.Module:
         """Return a new module with the initial weights, overwritten by those in `state`.
 
-        The parameters named in `fixed` get `requires_grad=False`. Unlike the weights in `frozen`,
-        they still belong to this copy alone.
+        `fixed` names the parameters that the algorithm's `initialize` hook has excluded from
+        training. They get `requires_grad=False`, but each copy still has its own tensors for them.
         """
         model = self._new_module(state, training)
         if self._is_recurrent:  # cuDNN needs the weights of an RNN in one contiguous buffer.
@@ -164,14 +172,16 @@ class Models:
         model.load_state_dict(self.state_dict(self.initial) | dict(state), strict=False)
         return model if training else model.eval()
 
+    # The next two methods validate a state dict or a module that comes back from a hook.
+
     def checked(self, state: Any, name: str, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return a possibly partial state dict after comparing it with the model's.
 
         Args:
             state: the value that a hook has returned as a state dict.
             name: what error messages call that value, such as 'update["model"]'.
-            like: the current versions of tensors that change in size, such as a set of prompts.
-                For these keys, it gives the expected shape in place of the initial model.
+            like: tensors whose shapes are expected in place of the initial model's, by key. This
+                allows for tensors that change in size during the run, such as a set of prompts.
 
         Raises:
             UnsupportedValueError: a key is unknown, or a value has the wrong type or shape.
@@ -213,15 +223,20 @@ class Models:
             raise UnsupportedValueError(f"{name} is not the run's model; use its architecture")
         return self.checked(state, name, like={})
 
+    # The last three methods copy a model back into a block.
+
     def complete(self, model: nn.Module, name: str) -> Block:
-        """Check a module with `state_of`, and copy it to a block of one-row NumPy arrays."""
+        """Validate a whole module, and return it as a new block of one-row NumPy arrays.
+
+        Error messages call the module `name`.
+        """
         rows = self.rows(self.state_of(model, name), like=self.initial)
         return {entry: row.numpy() for entry, row in to_host(rows).items()}
 
     def rows(self, state: Mapping[str, Tensor], like: Mapping[str, Any]) -> dict[str, Tensor]:
         """Copy a checked state dict to a new block of one-row tensors on the device.
 
-        The rows have the same shapes as those of the block `like`.
+        `like` is an existing block, from which only the shape of each entry's rows is taken.
         """
         block: dict[str, Tensor] = {}
         self.write(state, like, block, place=0, count=1)
@@ -237,8 +252,9 @@ class Models:
     ) -> dict[str, Tensor]:
         """Copy a checked state dict to the row `place` of `block`, and return the written rows.
 
-        An entry that `block` lacks is created with `count` rows, which have the same shape as the
-        rows of that entry in the block `like`.
+        An entry that `block` lacks is created with `count` rows. `like` is another block, from
+        which the shape of those rows is taken. For example, if a weight has the shape (1, 10, 64)
+        in `like` and `count` is 5, the new entry has the shape (5, 10, 64).
         """
         written = {}
         for entry, value in self.factory.to_entries(state).items():

@@ -63,13 +63,20 @@ def aggregate_updates(
     Args:
         runner: runs the algorithm's hooks on this worker.
         report: collects the hook's logs and costs.
-        neighbourhood: the inputs of the aggregation. `ids` lists the receivers, and `weights` is
-            the (receivers, senders) mixing matrix. `before` and `payload` have the receivers'
-            entries before and after local training, and `received` has the senders' entries.
+        neighbourhood: the inputs of the aggregation, which has these attributes:
+
+            - `ids` and `senders` are the client IDs of the receivers and of the senders.
+            - `weights` is the mixing matrix, with the shape (receivers, senders).
+            - `before` has the receivers' entries from before local training.
+            - `payload` has the receivers' entries from after local training.
+            - `received` has the entries that the senders have sent.
+
         means: the entries that the workers have already averaged for a server.
-        combine: the run's own aggregation.
+        combine: the run's own aggregation. It takes a neighbourhood and `means`, and returns the
+            receivers' new entries.
     """
-    # Entries with the prefix `UPLOADS` accompany the model. Only the model stays in `received`.
+    # Besides its model, a client may send the entries MASK, UPDATE and STALENESS, whose names start
+    # with `UPLOADS`. They are moved to `extras`, so that only the model stays in `received`.
     received = neighbourhood.received
     extras = {name: received.pop(name) for name in list(received) if name.startswith(UPLOADS)}
     if not runner.has_custom_aggregate:
@@ -90,11 +97,13 @@ def _aggregate_without_hook(
     combine: Combine,
 ) -> Payload:
     """Apply the run's own aggregation, but keep the tensors that no sender has sent."""
-    # A sender's row of MASK has a 1 for each model tensor that it has sent, and otherwise a 0. The
-    # weighted mean of these rows, (receivers, tensors), is zero for a tensor that nobody has sent.
+    # A sender's row of MASK has a 1 for each model tensor that it has sent, and otherwise a 0.
+    # `mask` is the weighted mean of these rows, with the shape (receivers, tensors), and so is zero
+    # for a tensor that nobody has sent. For a server, the workers may already have computed it.
     mask = means.pop(MASK) if MASK in means else neighbourhood.weights.float() @ extras[MASK]
     merged = combine(neighbourhood, means)
-    # If a transform such as privacy covers the whole message, all merged tensors are used anyway.
+    # The mask is ignored under a transform that protects everything a client sends, as privacy
+    # does. Otherwise, a receiver keeps its own value of each tensor that nobody has sent to it.
     takes_all_merged = runner.protects_whole_message or (mask > 0).all()
     if not takes_all_merged:
         # `was_sent` has one flag per receiver, which is broadcast over the tensor's other axes.
@@ -142,22 +151,24 @@ class _CustomAggregation:
         self.weights = neighbourhood.weights.numpy()
         self.sender_ids: list[int] = neighbourhood.senders.tolist()
 
-        # The hook starts from the model before training, but from the state after training. SERVER,
-        # CLIENT and NODE_OPTIMIZERS are the entries with the encoded `server.state`,
-        # `client.state` and state of the optimizers that a gossip node creates in the hook.
+        # `before` has the entries from which the hook starts. The model is the one from before
+        # training, but three entries are taken from after training. SERVER holds `server.state`.
         self.before = neighbourhood.before | neighbourhood.payload.only(SERVER)
+        # The other two concern gossip nodes. CLIENT holds `server.client.state`, and
+        # NODE_OPTIMIZERS holds the state of the optimizers that the hook has created earlier.
         self.before |= neighbourhood.payload.only(CLIENT, NODE_OPTIMIZERS)
         self.before_arrays = blocks.arrays(self.before)
         # After each call of the hook, `server.model` is copied to the receiver's row of these.
         self.new_models: dict[str, Tensor] = {}
 
-        # `_delivered_items` fills these two caches, whose keys are the senders' rows.
+        # `_delivered_items` fills these two caches, whose keys are the senders' rows. The first has
+        # the results of `_read_sender`, and the second the decoded items that receivers can share.
         self.senders: dict[int, _SentUpdate | None] = {}
         self.addressed: dict[int, dict[str, Any]] = {}
 
         # `_apply_default` has a shortcut for runs whose own aggregation is only a weighted mean. A
-        # server optimizer (`run.server`) corrects that mean. So does the order "combine", which
-        # averages the models from before training and then adds each client's local update.
+        # server optimizer (`run.server`) corrects that mean. So does a protocol whose step has
+        # `order="combine"`: it averages the untrained models, and then adds each local update.
         has_correction = self.run.server is not None or neighbourhood.step.order == "combine"
         self.is_plain_mean = only_averages(runner.context) and not has_correction
 
@@ -170,15 +181,16 @@ class _CustomAggregation:
         # Start from the old model and server state, and replace what any receiver has changed.
         initial_names = (*self.neighbourhood.received, SERVER)
         result = Payload({name: self.before[name] for name in initial_names})
+        # `changes[place]` has the entries that the hook has changed for that receiver.
         changed_names = dict.fromkeys(name for changed in changes for name in changed)
         for name in changed_names:
             if name in self.new_models:
                 result[name] = self._completed_tensor(name, changes)
-            elif name in result:  # The hook has changed `server.state`, for example.
-                result[name] = _stacked_state(name, changes, old=self.before[name])
-            else:  # The hook has changed other state, such as `client.state`, or has created it.
-                old = self.neighbourhood.payload.get(name)
-                result[name] = _stacked_state(name, changes, old)
+                continue
+            # The entry holds state. A receiver that has not changed it keeps its row of `old`,
+            # which is None if the hook has only just created the entry.
+            old = self.before[name] if name in result else self.neighbourhood.payload.get(name)
+            result[name] = _stacked_state(name, changes, old)
         self._check_finite()
         # The entry UPDATE holds the encoded updates. They have been used, so it is reset to EMPTY,
         # which is the encoding of no value.
@@ -206,64 +218,76 @@ class _CustomAggregation:
         """Call the hook for one receiver, and return the entries that it has changed."""
         runner = self.runner
         neighbourhood = self.neighbourhood
-        # `receiver` is a client ID. The ID 0 represents a central server.
-        receiver = 0 if self.run.regime.server else neighbourhood.ids[place]
+
+        # 1. Collect the updates. `receiver` is a client ID, for which a central server uses 0.
+        has_central_server = self.run.regime.server
+        receiver = 0 if has_central_server else neighbourhood.ids[place]
         updates = self._updates(place, receiver)
         if not updates:
             return {}
         has_models = any(update.get("model") for update in updates)
-        given_weights = weights_of(updates)  # sender ID → weight, before the hook can change them
+        given_weights = weights_of(updates)  # The hook may change these weights of the senders.
 
-        # Build the hook's `server` argument from the receiver's entries. Its attributes are set
-        # through `vars`, because a `Server` refuses assignments.
+        # 2. Build the hook's `server` argument from the receiver's entries. A `Server` forbids
+        # setting its private attributes, so they are assigned through `vars`.
         own_entries = {name: rows[place : place + 1] for name, rows in self.before_arrays.items()}
         server = runner.server(neighbourhood.step, own_entries, "aggregate", node=receiver)
-        if NODE_OPTIMIZERS in own_entries:  # The hook's optimizers resume from `_moments`.
+        if NODE_OPTIMIZERS in own_entries:
+            # An optimizer that the hook creates resumes from the state in `server._moments`.
             vars(server)["_moments"] = self.hooks.decode(own_entries[NODE_OPTIMIZERS])
 
-        # Call the hook. Its `super().aggregate(server, chosen)` calls `default_aggregate`, which
-        # records the entries that it has changed and the weights that it has used.
-        default_entries: Entries = {}
-        applied_weights: list[dict[int, float]] = []  # one dict per call
+        # 3. Call the hook. If it calls `super().aggregate(server, chosen)`, the base class passes
+        # `chosen` on to `server._aggregate`, which is the following function.
+        changed_by_super: Entries = {}
+        applied_weights: list[dict[int, float]] = []  # the senders' weights in each such call
 
         def default_aggregate(chosen: list[Update]) -> None:
             with server._activity.uncounted():  # The run's own rule takes no simulated time.
-                default_entries.update(self._apply_default(server, place, chosen, default_entries))
+                changed_by_super.update(
+                    self._apply_default(server, place, chosen, earlier=changed_by_super)
+                )
             applied_weights.append(weights_of(chosen))
 
         vars(server)["_aggregate"] = default_aggregate
-        with runner.counting_operations(server):
+        with runner.counting_operations(server):  # Simulated time needs the hook's FLOPs.
             self.hooks.call("aggregate", server, receiver, updates)
         del vars(server)["_aggregate"]  # The reference cycle would keep the model alive.
 
-        # If a round has several exchanges of messages, those without models need not aggregate.
-        if has_models or neighbourhood.step._position.exchanges == 1:
-            # `default_aggregation` lists the run's components, such as a robust rule, that act only
-            # through `super().aggregate()`.
+        # 4. Check how the hook has aggregated. An algorithm may exchange messages several times per
+        # round. An exchange that carries no models then need not aggregate, and is not checked.
+        is_only_exchange = neighbourhood.step._position.exchanges == 1
+        if has_models or is_only_exchange:
+            # A robust rule or a server optimizer takes effect only through `super().aggregate()`.
+            components_needing_super = runner.default_aggregation
             has_called_super = bool(applied_weights)
-            if runner.default_aggregation and not has_called_super:
-                problem = f"{runner.default_aggregation[0].as_setting} was not applied"
+            if components_needing_super and not has_called_super:
+                problem = f"{components_needing_super[0].as_setting} was not applied"
                 raise self.hooks.error(
                     "aggregate", f"{problem}; call super().aggregate() in every round"
                 )
             # If a node has replaced the graph's weights, the results omit the graph's mixing rate.
             self.report.has_own_weights |= replaces_weights(runner, given_weights, applied_weights)
 
-        # If all clients are processed at once, each repeats the aggregation of a central server.
-        # The logs and costs must count once, so a repetition writes them to a discarded report.
+        # 5. Record the hook's logs and costs. A central server is normally the only receiver. If a
+        # custom component needs all clients at once, however, every client is a receiver and
+        # repeats the server's aggregation. Only client 0 then writes to the real report.
         is_repetition = neighbourhood.ids[place] != receiver
         report = StageReport() if is_repetition else self.report
-        # `finish` records the logs and costs, and returns SERVER and CLIENT if they have changed.
+        # `finish` also returns the entries SERVER and CLIENT, if the hook has changed those states.
         changed_state = runner.finish("aggregate", server, receiver, report)
-        written = {}
-        if "model" in vars(server):  # A `Server` creates its model when the hook first uses it.
+
+        # 6. Copy `server.model` to the row `place` of `new_models`. The model is a cached property,
+        # so it is in `vars(server)` only if the hook has used it.
+        written_rows = {}
+        if "model" in vars(server):
             model = self.hooks.server_state_dict("aggregate", server)
             count = len(neighbourhood.ids)
-            # This copies the model to the row `place` of `new_models`, and returns that row.
-            written = self.models.write(model, own_entries, self.new_models, place, count)
-        if has_models and not changed_state and self._ignored_its_senders(place, written):
+            written_rows = self.models.write(model, own_entries, self.new_models, place, count)
+
+        # 7. Warn if the hook has stored its result neither in the model nor in the state.
+        if has_models and not changed_state and self._ignored_its_senders(place, written_rows):
             runner.context.warnings.add(advice.UNCHANGED_SERVER)
-        return default_entries | written | changed_state | self._moments_to_store(server)
+        return changed_by_super | written_rows | changed_state | self._moments_to_store(server)
 
     def _moments_to_store(self, server: Server) -> Entries:
         """Return the entry with the state of a gossip node's optimizers, or {} to discard it."""
@@ -272,7 +296,7 @@ class _CustomAggregation:
         is_needed = self.neighbourhood.step.remember or self.run.optimizer.carry
         if self.run.regime.server or not is_needed:
             return {}
-        moments = server._new_moments()
+        moments = server._new_moments()  # It is {} if none of the hook's optimizers has a state.
         if not moments:
             return {}
         encoded, _size = self.hooks.encode("aggregate", moments, "optimizer")
@@ -315,9 +339,10 @@ class _CustomAggregation:
         if sent is None:
             return None
 
-        # Every receiver decodes its own copy of the items, because its hook may change them. The
-        # exception is an update whose items besides "model" are all addressed, as in
-        # `fs.To({3: a, 5: b})`. Each value then has only one receiver, so one copy serves them all.
+        # Every receiver normally decodes its own copy of the items, because its hook may change
+        # them. An addressed item such as `fs.To({3: a, 5: b})` is different: only client 3 gets a,
+        # and only client 5 gets b. If all items besides "model" are addressed, no value is shared,
+        # so the update is decoded once and cached.
         items = self.addressed.get(row)
         if items is None:
             items = {"model": {}} if sent.items is None else self.hooks.decode(sent.items)
@@ -327,8 +352,9 @@ class _CustomAggregation:
         # `delivered` keeps the receiver's part of each `fs.To` item, and all other items.
         arrived = delivered(items, receiver, is_sender=self.sender_ids[row] == receiver)
         if arrived and "model" in arrived:
-            # So far, the item "model" has only the names of the frozen weights, which all clients
-            # already have. It is replaced by a state dict with those weights and the sent tensors.
+            # The model's tensors travel separately, in `sent.model`. Frozen weights are not sent at
+            # all, because every client has them. The decoded item "model" is only a placeholder
+            # that lists their keys, and is replaced here by a state dict with both kinds.
             frozen_keys = arrived["model"]
             state = {key: value.clone() for key, value in sent.model.items()}
             arrived["model"] = self.models.with_frozen(state, frozen_keys) if frozen_keys else state
@@ -344,9 +370,10 @@ class _CustomAggregation:
         tensors = {name: received[name][row : row + 1] for name, is_sent in flags if is_sent}
         # With no keys to add, `with_frozen` only puts the state dict into the module's order.
         model = self.models.with_frozen(self.models.state_dict(tensors), keys=())
-        # An update with nothing but a model has a known encoding, and need not be decoded. The
-        # encodings are padded to a common length, so only the beginning is compared.
-        model_only = self.runner.model_only_update[0]  # the only row of that encoding
+        # An update that has nothing but a model always encodes to the same bytes. Comparing with
+        # those bytes saves decoding. The senders' rows are padded to a common length, so only the
+        # beginning of `encoded` is compared.
+        model_only = self.runner.model_only_update[0]  # The array has the shape (1, bytes).
         if encoded[: len(model_only)].tobytes() == model_only.tobytes():
             return _SentUpdate(None, model)
         return _SentUpdate(encoded, model)
@@ -373,16 +400,19 @@ class _CustomAggregation:
             for name, values in received.items():
                 merged[name] = weighted_mean(name, self.neighbourhood.step, weights, values)
         else:
-            # `combine` needs a neighbourhood with only this receiver and the chosen updates.
+            # The run's own rule, `combine`, reads its inputs from a neighbourhood. It gets a copy
+            # that has only this receiver, and only the updates that the hook has chosen.
             has_several_receivers = len(self.neighbourhood.ids) > 1
             single = self.neighbourhood.one(place) if has_several_receivers else self.neighbourhood
-            # The receiver's entries are brought up to date with the `earlier` calls and with
-            # `server.model`, which the hook may have changed. `rows` converts it to entries.
+            # The rule must start from the receiver's current entries. These are its row of
+            # `before`, overwritten by the results of the `earlier` calls and then by the present
+            # weights of `server.model`, which `models.rows` converts to entries.
             current = self.before.at(slice(place, place + 1)) | earlier
             current |= blocks.views(self.models.rows(own_model, like=self.models.initial))
             inputs = replace(
                 single,
                 before=current,
+                # A server does not train, so its entries are the same before and after training.
                 payload=current if single.on_server else single.payload,
                 received=received,
                 weights=weights,

@@ -1,13 +1,18 @@
 """Keep a worker's gossip nodes on its device for a round, and store them when the round ends.
 
-In gossip, a node is a client together with its own server, and a round may consist of several
-exchanges of messages between the nodes. `load` reads their weights, state and optimizer state from
-the client store before the first exchange, and `save` writes them back after the last one. In
-between, the nodes are "live". Evaluation, checkpoints and recovery only ever see the store.
+Gossip has no central server, so each client aggregates its neighbours' messages itself. Such a
+client is called a node. The hooks of the user's `Algorithm` see it as a `Client` when it trains,
+and as a `Server` when it aggregates.
 
-For each call of one of the user's `Algorithm` hooks, the engine gets the hook's argument from
-`client` or `server`, and afterwards passes it to the `keep_*` methods, which keep what the hook has
-changed. `send` and `messages` carry the nodes' messages between workers.
+A round may consist of many exchanges, in each of which the nodes train, send and aggregate once.
+Between rounds, the nodes are in the worker's client store, which evaluation and checkpoints read.
+During a round they are "live", and the engine uses `LiveNodes` in this order:
+
+1. `load` moves the nodes from the store to the device.
+2. For each call of a hook, `client` or `server` builds its argument. Afterwards, the `keep_*`
+   methods keep what the hook has changed.
+3. In each exchange, `send` and `messages` carry the nodes' messages between workers.
+4. `save` writes the nodes back to the store.
 """
 
 from __future__ import annotations
@@ -75,15 +80,16 @@ class LiveNodes:
     outbox: torch.Tensor
 
     def __init__(self, runner: AlgorithmRunner, store: ClientStore, max_value_bytes: int) -> None:
-        self.runner = runner
+        self.runner = runner  # It has the run's settings, and `runner.hooks` calls the hooks.
         self.store = store
         self.max_value_bytes = max_value_bytes
         self.layout = FlatLayout(runner.models)
         self.nodes: dict[int, Node] = {}
-        self._session = ExitStack()
-        self._seeds: dict[tuple[str, int], list[int]] = {}
-        self._scratch: list[FlatModel] = []
+        self._session = ExitStack()  # `load` may open a context in it, which `release` closes.
+        self._seeds: dict[tuple[str, int], list[int]] = {}  # the cache of the method `seeds`
+        self._scratch: list[FlatModel] = []  # the buffers of the method `scratch`
         # Each node has an `nn.Module` that its hooks reuse, instead of getting a new copy per call.
+        # `setting.fixed` names the parameters that the hook `initialize` has frozen.
         self._modules = {
             node_id: ReusedModule(runner.models, runner.setting.fixed) for node_id in store.clients
         }
@@ -93,9 +99,10 @@ class LiveNodes:
         """Return a worker's nodes, or None if their model is too large or is not sent as it is."""
         context = runner.context
         initial = runner.models.initial  # These are a client's initial tensors, as arrays by name.
-        # A `Step` describes one exchange. A placeholder suffices to learn which tensors are sent.
+        # `sent_entries` selects the names of the tensors that clients send. It requires a `Step`,
+        # the plan of an exchange, for which a minimal one with a single client is enough.
         sent = context.sent_entries(Step(round=1, weights=[1.0]), initial)
-        # The module's tensors must be all of a client's tensors, and all must be sent.
+        # A client must have no tensors besides those of its module, and must send all of them.
         is_sent_whole = set(runner.models.names) == set(initial) == set(sent)
         is_float32 = all(array.dtype == np.float32 for array in initial.values())
 
@@ -110,10 +117,11 @@ class LiveNodes:
     def load(self) -> None:
         """Read the nodes from the store."""
         ids = self.runner.context.ids
-        # Hooks run inside a session, which restores the global random generators when it ends.
-        # Starting a session costs as much as a small training step. A worker that has all nodes
-        # need not take turns with other workers, so it keeps one session open for the whole round.
-        if len(ids) == self.runner.run.data.clients:
+        # Every hook runs in a session, a context that restores the global random generators when it
+        # ends. Opening one costs as much as a small training step. If this worker has all nodes, no
+        # other worker runs hooks during the round, so one session can stay open until `release`.
+        has_all_nodes = len(ids) == self.runner.run.data.clients
+        if has_all_nodes:
             self._session.enter_context(self.runner.hooks.session())
         # The block maps the name of each stored entry to an array with one row per node.
         block = self.store.read(ids, copy=False)
@@ -134,8 +142,9 @@ class LiveNodes:
             row: np.ndarray = rows[place if len(rows) > 1 else 0]
             return row
 
-        # A `KeptValue` holds an encoded row, and decodes it only when a hook needs the value.
-        # The `frozen` weights are shared by all nodes, so an encoded value only refers to them.
+        # The store holds a value such as `client.state` encoded as a row of bytes. A `KeptValue`
+        # wraps that row, and decodes it only when a hook needs the value. Decoding requires the
+        # frozen weights, because the row refers to them instead of containing a copy.
         kept = {}
         for name in KEPT_VALUES:
             row = row_of(name)
@@ -144,7 +153,8 @@ class LiveNodes:
         flags = zip(layout.names, row_of(MASK).tolist(), strict=True)
         sent_names = tuple(name for name, is_sent in flags if is_sent)
         module = self._modules[node_id]
-        module.parameter_groups.clear()  # This cache has the last round's learning rates.
+        # The module caches its optimizers' parameter groups, with the last round's learning rates.
+        module.parameter_groups.clear()
         return Node(
             id=node_id,
             weights=FlatModel(layout, self.weights[place]),
@@ -176,8 +186,12 @@ class LiveNodes:
     def _encoded_values(self) -> dict[tuple[str, int], np.ndarray]:
         """Return the nodes' changed state and logs as rows, by entry name and node ID."""
         nodes = self.nodes.values()
-        # A changed value has one of two forms. A small one is `packed`: it has been checked, and
-        # its tensors are still on the device. A large one is already encoded as a `row` of bytes.
+        # `keep_state` and `keep_moments` leave each `KeptValue` in one of three conditions:
+        #
+        # - They have kept no new value. The store is up to date, so there is nothing to write.
+        # - The new value is small. It is in `kept.packed`, which means that it has been validated
+        #   but that its tensors are still on the device. It has yet to be encoded.
+        # - The new value is large. It is already encoded in `kept.row`, and `is_encoded` is true.
         packed = {
             (name, node.id): kept.packed
             for node in nodes
@@ -186,10 +200,11 @@ class LiveNodes:
         }
         for node in nodes:
             if node.logs:
-                # An error message would call the value "the log". It has no frozen weights.
+                # The other arguments are the value's name in errors, and its frozen weights (none).
                 packed[LOGS, node.id] = pack(node.logs, "the log", {})
-        # One call encodes all values, which keeps the number of transfers from a GPU small.
+        # One call encodes all small values and logs, which needs only few transfers from a GPU.
         rows = dict(zip(packed, encode_packed(list(packed.values())), strict=True))
+        # The large values are added as they are.
         for node in nodes:
             for name, kept in node.kept.items():
                 if kept.is_encoded:
@@ -206,17 +221,19 @@ class LiveNodes:
 
     def seeds(self, hook: str, step: Step) -> list[int]:
         """Return the seed of each node's call of a hook in this exchange."""
-        # `step.wave` is the index of the exchange within its round. The seeds of several exchanges
-        # are computed in advance, because doing so between training steps is several times slower.
-        if (hook, step.wave) not in self._seeds:
-            # If the nodes mix after every mini-batch, `exchanges` is the number per mini-batch.
-            # Otherwise, it is the number per round, and `batches_per_round` is 0.
-            wave_count = step._position.exchanges * max(1, self.runner.setting.batches_per_round)
-            for wave in range(step.wave, min(wave_count, step.wave + SEEDED_EXCHANGES)):
-                # `seed_round` combines the round and the wave into one number for each exchange.
-                round = step.replace(wave=wave).seed_round
-                self._seeds[hook, wave] = self.runner.hooks.seeds(hook, round, self.store.clients)
-        return self._seeds.pop((hook, step.wave))
+        # The seeds of several exchanges are computed in advance, because doing so between training
+        # steps is several times slower.
+        current = step.wave  # This is the index of the exchange within its round, from 0.
+        if (hook, current) not in self._seeds:
+            # The algorithm asks for `_position.exchanges` exchanges per round. If the nodes mix
+            # after every mini-batch, these are repeated for each of the `batches_per_round`
+            # mini-batches. Otherwise, `batches_per_round` is 0.
+            total = step._position.exchanges * max(1, self.runner.setting.batches_per_round)
+            for index in range(current, min(total, current + SEEDED_EXCHANGES)):
+                # `seed_round` combines the round and the index into one number for each exchange.
+                round = step.replace(wave=index).seed_round
+                self._seeds[hook, index] = self.runner.hooks.seeds(hook, round, self.store.clients)
+        return self._seeds.pop((hook, current))
 
     def scratch(self, place: int) -> FlatModel:
         """Return the model-sized buffer number `place`, which the next hook call may overwrite."""
@@ -225,22 +242,29 @@ class LiveNodes:
         return self._scratch[place]
 
     def client(self, node: Node, step: Step, hook: str) -> Client:
-        """Return the client of a node, with its live state."""
-        kept = node.kept[CLIENT]
-        get_weights = node.weights.views.copy  # It returns a state dict of views of the weights.
-        client = Client(self.runner.setting, step, node.id, hook, kept.row, get_weights)
-        # `client.state` is read from `_kept`. Clients and servers refuse assignments to anything
-        # but `model` and `state`, so their private attributes are set through `vars`.
-        vars(client)["_kept"] = kept
+        """Return the `Client` that a hook receives for this node."""
+        state = node.kept[CLIENT]
+        # A client builds its model only if the hook reads `client.model`, so it takes a function
+        # that returns the weights. `views` is the node's state dict, and its method `copy` serves
+        # as that function.
+        get_weights = node.weights.views.copy
+        client = Client(
+            self.runner.setting, step, node.id, hook, state=state.row, weights=get_weights
+        )
+        # The encoded `row` may be outdated. Setting `_kept` makes `client.state` read the current
+        # value instead. The assignment goes through `vars`, because `Client` and `Server` forbid
+        # setting any attribute other than `model` and `state`.
+        vars(client)["_kept"] = state
         return client
 
     def server(self, node: Node, step: Step, hook: str) -> Server:
-        """Return the server of a node, with its live state and module."""
-        kept = node.kept[SERVER]
+        """Return the `Server` that a hook receives for this node. It is built like a `client`."""
+        state = node.kept[SERVER]
         get_weights = node.weights.views.copy
-        server = Server(self.runner.setting, step, kept.row, get_weights)
-        vars(server).update(_kept=kept, _module=node.module)
-        # `server.client` calls this function when a hook first reads it.
+        server = Server(self.runner.setting, step, state=state.row, weights=get_weights)
+        # Setting `_module` makes `server.model` reuse the node's module instead of building one.
+        vars(server).update(_kept=state, _module=node.module)
+        # `server.client` calls the function `_node` when a hook first reads it.
         vars(server)["_node"] = partial(self.client, node, step, hook)
         return server
 
@@ -251,26 +275,31 @@ class LiveNodes:
         """
         # A party's `state`, `model` and `client` are cached properties. Each of them is therefore
         # in `vars(party)` only if the hook has used it.
-        if "state" not in vars(party):
+        has_used_state = "state" in vars(party)
+        if not has_used_state:
             return False
-        assert party._kept is not None
+        assert party._kept is not None  # `client` or `server` has set it to the node's `KeptValue`.
+        # `packed_state` checks that the state can be stored, and `keep` stores a copy of it.
         party._kept.keep(self.runner.hooks.packed_state(hook, party), self.max_value_bytes)
         return bool(party.state)
 
     def keep_server_state(self, hook: str, server: Server) -> bool:
         """Call `keep_state` for a server and for its client; return whether either has a state."""
         has_state = self.keep_state(hook, server)
-        if "client" in vars(server):
+        has_used_client = "client" in vars(server)
+        if has_used_client:
             has_state |= self.keep_state(hook, server.client)
         return has_state
 
     def keep_moments(self, hook: str, party: Party, kept: KeptValue) -> None:
-        """Keep the state of a party's optimizers, if it lasts beyond this exchange."""
-        # A later step continues with the same optimizer state if the protocol asks for that
-        # (`remember`) or the user does (`optimizer.carry`). `_new_moments` returns that state, or
-        # {} if this call has produced none.
+        """Store the state of a party's optimizers, such as their momentum, in `kept` if needed."""
+        # The state is needed if the protocol continues with it in the next exchange (`remember`),
+        # or if the user keeps it between rounds (`optimizer.carry`).
         is_needed = party._step.remember or self.runner.run.optimizer.carry
-        if is_needed and (moments := party._new_moments()):
+        if not is_needed:
+            return
+        moments = party._new_moments()  # It is {} if none of the hook's optimizers has a state.
+        if moments:
             packed = self.runner.hooks.pack(hook, moments, "optimizer")
             kept.keep(packed, self.max_value_bytes)
 
@@ -279,10 +308,12 @@ class LiveNodes:
 
         These are the names in `layout.names`, which may differ from the keys of the state dict.
         """
-        # If `server.model` is still the node's module with an unchanged structure, `entries`
-        # returns its tensors, and otherwise None. `is_returned` tells it that the hook has ended.
+        # Usually, the hook has changed only the weights of the node's reused module, and `entries`
+        # returns them. `is_returned=True` tells the module that the hook has ended, so that it need
+        # not check itself for changes again before the next call.
         if entries := node.module.entries(server.model, is_returned=True):
             return entries
+        # The hook may have replaced the module or changed its structure, so it must be validated.
         state = self.runner.hooks.server_state_dict(hook, server)
         return self.runner.models.factory.to_entries(state)
 
@@ -292,7 +323,8 @@ class LiveNodes:
         hooks = self.runner.hooks
         server = self.server(node, step, "select")
         chosen = hooks.choice(server, id, candidates)  # This calls `select` and checks its result.
-        if "model" in vars(server):  # `select` may read the model, but must not change it.
+        has_used_model = "model" in vars(server)
+        if has_used_model:  # `select` may read the model, but must not change it.
             after = self.scratch(0)
             after.write(self.server_entries(node, "select", server))
             if not after.vector.equal(node.weights.vector):
@@ -328,14 +360,14 @@ class LiveNodes:
             vectors = torch.tensor(models).to(layout.models.device, non_blocking=True)
             for vector, sender in zip(vectors, fields, strict=True):
                 names, encoded, is_update = fields[sender]
-                # `FlatModel.hand_out` recognizes a whole model by the identity of the tuple
-                # `layout.names`, and is then faster. An equal tuple is therefore replaced by it.
+                # `FlatModel.hand_out` has a fast path for a whole model, which it detects with
+                # `names is layout.names`. A tuple from another worker is only an equal copy.
                 if names == layout.names:
                     names = layout.names
                 items = None
                 if encoded is not None:
-                    # A `Message` holds its items in packed form. The other two arguments only name
-                    # the hook and the value in error messages.
+                    # A `Message` does not hold its items as bytes, but in the form that `pack`
+                    # returns. The other arguments of `pack` name the hook and the value in errors.
                     items = hooks.pack("aggregate", hooks.decode(encoded), "")
                 messages[sender] = Message(FlatModel(layout, vector), names, items, is_update)
         return messages
