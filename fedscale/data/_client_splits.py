@@ -26,27 +26,30 @@ from fedscale.data.partitioning import Partition
 class ClientPartition(Partition):
     """The training samples of the M clients that train, with the samples that are kept from them.
 
-    The attributes also cover the N unseen clients, whose IDs are M to M + N − 1.
+    As a `Partition`, this object has only the M training parts, so code that knows nothing about
+    held-out samples can use it like any other partition. The attributes hold everything else. In
+    them, the N unseen clients have the IDs M to M + N − 1.
 
     Attributes:
-        training: each client's training samples.
-        held_out: the samples that each client is evaluated on. They are its local test set, or the
-            set that replaces it while hyperparameters are tuned (`data.validation`).
-        validation: the samples on which early stopping chooses a round. They are unrelated to
-            `data.validation`, and only the M clients that train have them.
-        groups: each client's group. The clients of a group share a distribution shift, such as a
-            rotation of their images.
+        training: the training samples of all M + N clients.
+        held_out: the samples on which each of the M + N clients is evaluated, normally its local
+            test set.
+        validation: the samples of the M clients on which early stopping chooses a round. It has no
+            parts in a run without early stopping.
+        groups: the group of each of the M + N clients. The clients of a group share a distribution
+            shift, such as a rotation of their images.
     """
 
     def __init__(
         self, training: Partition, held_out: Partition, validation: Partition, data: Data, seed: int
     ) -> None:
-        seen = training[: data.clients]  # As a `Partition`, this object has only these M parts.
+        seen = training[: data.clients]
         super().__init__(seen.indices, seen.offsets)
         self.training = training
         self.held_out = held_out
         self.validation = validation
-        # The training and the unseen clients are each divided equally among the groups.
+        # `assign` divides a number of clients equally among the groups, and returns each client's
+        # group. It is called separately for the M clients that train and the N unseen ones.
         counts = len(seen), len(training) - len(seen)
         self.groups = np.concatenate([data.client_shift.assign(count, seed) for count in counts])
 
@@ -60,20 +63,25 @@ def partition_clients(data: Data, train: Split, seed: int, validation: float = 0
     Raises:
         ValueError: the settings cannot be satisfied with these samples.
     """
+    # `client_splits` bundles the settings `data.local_test`, `data.unseen_clients` and
+    # `data.public`. `client_shift` bundles those of the distribution shifts.
     splits = data.client_splits
     holds_out_samples = splits.local_test or splits.public_size or validation
     if not holds_out_samples and not data.client_shift.active:
         return data.partition_of(train, seed)  # This applies just the scheme `data.partition`.
 
     def all_parts(examples: Split) -> Partition:
-        """Return M + N training parts, M + N held-out parts, and any M validation parts."""
+        """Return the training, held-out and early-stopping parts, in that order."""
         training_and_held_out = _divide(data, examples, seed)
-        return _with_validation(training_and_held_out, data, seed, validation)
+        return _with_early_stopping_parts(training_and_held_out, data, seed, fraction=validation)
 
-    # `train.partition` usually just returns `all_parts(train)`. A tokenized split passes its whole
-    # texts instead, so that no text has sequences in both a training and a held-out part. The
-    # function must return one `Partition`, so the three kinds of parts are separated afterwards.
+    # For most datasets, `train.partition(all_parts)` simply returns `all_parts(train)`. A tokenized
+    # dataset instead calls the function on its whole texts, and then replaces each text by its
+    # token sequences, so that no text is divided between training and evaluation.
     parts = train.partition(all_parts)
+
+    # `train.partition` handles only a single `Partition`, which is now cut into the three kinds of
+    # parts. With M = 3 and N = 1, these are the parts 0 to 3, 4 to 7, and 8 to 10.
     clients = data.clients + splits.unseen_clients  # M + N
     return ClientPartition(
         training=parts[:clients],
@@ -86,9 +94,14 @@ def partition_clients(data: Data, train: Split, seed: int, validation: float = 0
 
 def public_rows(data: Data, train: Split, seed: int) -> np.ndarray:
     """Return the sorted indices of the training samples that `data.public` keeps from clients."""
-    # The draw goes through `train.partition` as a partition with a single part. It thus selects
-    # whole texts of a tokenized split, as it does in `partition_clients`.
-    return train.partition(lambda examples: Partition.of([_draw_public(data, examples, seed)]))[0]
+
+    def public_part(examples: Split) -> Partition:
+        """Return a partition whose only part is the public samples."""
+        return Partition.of([_draw_public(data, examples, seed)])
+
+    # As in `partition_clients`, `train.partition` makes a tokenized dataset draw whole texts. Both
+    # functions therefore set aside the same samples.
+    return train.partition(public_part)[0]
 
 
 def shift_training_set(data: Data, dataset: Dataset, parts: Partition, seed: int) -> Dataset:
@@ -118,17 +131,25 @@ def client_names(data: Data, dataset: Dataset, parts: Partition) -> list[str]:
     names = np.asarray(dataset.client_names)
     if not (data._keeps_natural_clients and len(names)) or dataset.train.clients is None:
         return []
-    # `owners` has each client's index in `names`. A run that uses all natural clients keeps their
-    # order. In any other run, the index starts as -1, which means that it is unknown.
-    uses_all_clients = len(parts) == len(names)
-    owners = np.arange(len(parts)) if uses_all_clients else np.full(len(parts), -1)
-    # A client that has samples is identified by the first one. `offsets[:-1]` says where each part
-    # starts in `indices`, and `train.clients` has the owner of each sample.
+    name_indices = _natural_client_indices(parts, dataset.train.clients, len(names))
+    texts = [str(name) for name in names.tolist()]
+    return ["" if index == -1 else texts[index] for index in name_indices.tolist()]
+
+
+def _natural_client_indices(parts: Partition, owners: np.ndarray, num_natural: int) -> np.ndarray:
+    """Return the natural client to which each part belongs, or -1 if that is unknown.
+
+    The dataset has `num_natural` clients, and `owners` gives the client of each of its samples.
+    """
+    # A run that uses all natural clients keeps their order, which also identifies the empty parts.
+    uses_all_clients = len(parts) == num_natural
+    clients = np.arange(len(parts)) if uses_all_clients else np.full(len(parts), -1)
+    # A part that has samples belongs to the owner of its first one. `offsets[:-1]` says where each
+    # part starts in `indices`.
     has_samples = parts.sizes > 0
     first_samples = parts.indices[parts.offsets[:-1][has_samples]]
-    owners[has_samples] = dataset.train.clients[first_samples]
-    texts = [*map(str, names.tolist()), ""]  # The index -1 selects the final "".
-    return [texts[owner] for owner in owners.tolist()]
+    clients[has_samples] = owners[first_samples]
+    return clients
 
 
 def client_columns(data: Data, parts: Partition, ids: np.ndarray) -> dict[str, np.ndarray]:
@@ -155,7 +176,8 @@ def check_evaluated(data: Data, parts: Partition, evaluated: np.ndarray) -> None
         return
     held_out_sizes = cast(ClientPartition, parts).held_out.sizes[evaluated]
     if not held_out_sizes.any():
-        # A client needs a training sample and a test sample, and a third one for `data.validation`.
+        # A client needs a training sample and a test sample. Hyperparameter tuning, which sets
+        # `data.validation`, holds out a third one.
         min_samples = 3 if data.validation else 2
         raise ValueError(
             f"data.local_test={data.local_test:g}: every evaluated client has fewer than "
@@ -172,10 +194,12 @@ def check_validated(parts: Partition, evaluated: np.ndarray) -> None:
         )
 
 
-def _with_validation(parts: Partition, data: Data, seed: int, fraction: float) -> Partition:
-    """Append M parts for early stopping, which take a fraction of the first M parts' samples.
+def _with_early_stopping_parts(
+    parts: Partition, data: Data, seed: int, fraction: float
+) -> Partition:
+    """Move a `fraction` of each of the first M parts to M new parts at the end, for early stopping.
 
-    `parts` is returned unchanged if the fraction is 0.
+    `parts` is the result of `_divide`, and is returned unchanged if the fraction is 0.
     """
     if not fraction:
         return parts
@@ -187,7 +211,9 @@ def _with_validation(parts: Partition, data: Data, seed: int, fraction: float) -
             f"{data.as_setting}: some samples belong to several clients, so early stopping cannot "
             "hold them out; assign each sample to at most one client"
         )
-    return _joined(training, parts[data.clients :], validation)
+    # The unseen clients' training parts and all held-out parts stay as they are.
+    unchanged = parts[data.clients :]
+    return _joined(training, unchanged, validation)
 
 
 def _joined(*partitions: Partition) -> Partition:
@@ -222,14 +248,16 @@ def _divide(data: Data, train: Split, seed: int) -> Partition:
         )
     if splits.unseen_clients:
         parts = _move_unseen_last(parts, data, seed)
-    if not splits.local_test:  # Padding the sizes with zeros appends an empty part per client.
+    if not splits.local_test:
+        # The held-out parts are empty. For example, the sizes [5, 3] become [5, 3, 0, 0].
         return Partition.from_sizes(parts.indices, np.pad(parts.sizes, (0, len(parts))))
     _check_sizes(data, parts.sizes)
     rng = seeds.component_stream(seed, "<local test>")
     parts, held_out = partitioning.hold_out_rows(parts, splits.local_test, rng)
     if data.validation:
-        # Tuning must not see the local test sets. They are discarded, and a second set is held out
-        # of the remaining training samples to take their place.
+        # The setting `data.validation` serves hyperparameter tuning, and not early stopping. Tuning
+        # must not see the local test sets. They are discarded, and a second set is held out of the
+        # remaining training samples to take their place.
         parts, held_out = partitioning.hold_out_rows(parts, data.validation, rng)
     return _joined(parts, held_out)
 

@@ -1,8 +1,11 @@
 """Group runs into plot lines and choose their colours, styles and legend entries.
 
-The functions take `records`, a table from `fedscale.load` in which every row also has the settings
-of its run, in columns such as `local.lr`. Besides the swept runs, a sweep may have references,
-which are baselines with a `label` of their own.
+There are two ways to draw lines. `lines` does everything at once: it groups the runs by a setting,
+and names and colours each group. A figure that forms its own groups instead uses `line_styles`,
+`records_of`, `legend_text` and `names_of` for the separate steps.
+
+The argument `records` is a table from `fedscale.load` in which every row also has the settings of
+its run, in columns such as `local.lr`.
 
 The user can rename and recolour lines with `--label` and `--color`. `legends.name(text)` and
 `legends.color(names, default)` return that choice, or else the text or the default colour.
@@ -58,22 +61,24 @@ def lines(records: pd.DataFrame, key: str, apart: str = "") -> list[tuple[str, s
 
 def _other_keys(records: pd.DataFrame, key: str, apart: str = "") -> list[str]:
     """Return the columns besides `key` and `apart` in which the runs' configurations differ."""
-    # `varying_keys` finds the swept settings. They include "case" if the sweep has cases, which are
-    # named scenarios with settings of their own, but never "method".
-    varying = varying_keys(records)
+    varying = varying_keys(records)  # These are the swept settings, which never include "method".
     if records["method"].nunique() > 1:
         varying.insert(0, "method")
     other_keys = [name for name in varying if name not in (key, apart, "case")]
-    if "case" not in varying:
-        return other_keys
-
-    # The name of the case is needed only if two cases agree in all the columns that are shown.
-    distinct_keys = dict.fromkeys([key, apart, *other_keys])
-    shown = [name for name in distinct_keys if name]  # `apart` may be "".
-    cases_per_line = records.groupby(shown, dropna=False, observed=True)["case"].nunique()
-    if cases_per_line.max() > 1:
+    if "case" in varying and _cases_share_a_line(records, [key, apart, *other_keys]):
         other_keys.append("case")
     return other_keys
+
+
+def _cases_share_a_line(records: pd.DataFrame, keys: Sequence[str]) -> bool:
+    """Return whether grouping the runs by `keys` would put two cases on the same line.
+
+    A case is a named scenario of a sweep, with settings of its own. Its name is in the column
+    "case", and the legend shows it only if the `keys` do not already tell the cases apart.
+    """
+    columns = [name for name in dict.fromkeys(keys) if name]  # This drops repeated and empty keys.
+    cases_per_line = records.groupby(columns, dropna=False, observed=True)["case"].nunique()
+    return bool(cases_per_line.max() > 1)
 
 
 def line_styles(told_apart: pd.DataFrame) -> list[tuple[Any, str]]:
@@ -83,6 +88,8 @@ def line_styles(told_apart: pd.DataFrame) -> list[tuple[Any, str]]:
     settings vary, the one with the fewest values determines the dash style, provided that there are
     enough styles. Otherwise, the lines get their colours in turn.
     """
+    # For example, with 2 methods and 4 learning rates, each method gets a dash style and each rate
+    # a colour. `counts` has the number of values of each setting, here 2 and 4.
     counts = {name: told_apart[name].nunique(dropna=False) for name in told_apart}
     varying = [name for name, count in counts.items() if count > 1]
     if len(varying) > 1:
@@ -122,26 +129,40 @@ def records_of(
     If `reference` is true, select among the references, and otherwise among the swept runs. One of
     the `names` may be "name", which stands for a reference's label or a swept run's method.
     """
+    # A reference is a baseline that a sweep runs besides its grid. Only references have a label.
     is_reference = records["label"] != ""
     chosen = is_reference == reference
-    name_column = "label" if reference else "method"
+    # For example, names=["name", "local.lr"] and values=["fedavg", 0.1] select the swept runs of
+    # FedAvg with that learning rate. Each pair narrows the mask `chosen`.
     for key, value in zip(names, values, strict=True):
-        column = records[name_column if key == "name" else key]
-        if key == "name" and reference:
-            # If references with different methods share a label, their lines are named
-            # "label (method)". `with_method` returns that text for every row.
-            chosen &= (column == value) | (with_method(records) == value)
-            continue
-        if pd.notna(value):
-            chosen &= column == value
-            continue
-        # The line has no value for this setting, for one of two reasons. If some of the chosen runs
-        # lack the setting, the line consists of those. Otherwise, it is a reference that does not
-        # vary in this setting, and all its rows are kept.
-        some_lack_setting = column[chosen].isna().any()
-        if some_lack_setting:
-            chosen &= column.isna()
+        if key != "name":
+            chosen = _narrow(chosen, records[key], value)
+        elif reference:
+            chosen &= _is_reference_named(records, value)
+        else:
+            chosen = _narrow(chosen, records["method"], value)
     return records[chosen]
+
+
+def _is_reference_named(records: pd.DataFrame, line_name: str) -> pd.Series:
+    """Return a mask of the rows that belong to the reference line with this name."""
+    # A line is normally named by its label. If references with different methods share a label,
+    # their lines are named "label (method)", which `with_method` returns for every row.
+    return (records["label"] == line_name) | (with_method(records) == line_name)
+
+
+def _narrow(chosen: pd.Series, column: pd.Series, value: Any) -> pd.Series:
+    """Restrict the mask `chosen`, in place, to the rows with a line's `value`, and return it."""
+    if pd.notna(value):
+        chosen &= column == value
+        return chosen
+    # The line has no value for this setting, for one of two reasons. If some of the chosen runs
+    # lack the setting, the line consists of those. Otherwise, it is a reference that does not vary
+    # in this setting, and all its rows are kept.
+    some_lack_setting = column[chosen].isna().any()
+    if some_lack_setting:
+        chosen &= column.isna()
+    return chosen
 
 
 def legend_text(values: Sequence[Any], keys: Sequence[str], runs: Sequence[int]) -> str:
@@ -171,6 +192,8 @@ def names_of(label: str, values: Sequence[Any]) -> list[str]:
     `label` is the result of `legend_text` for the line's `values`. The names are that text without
     its run count, then each value as it is stored, and then each value as the legend shows it.
     """
+    # For example, "local.lr=0.1235 (3 runs)" with the value 0.123456 gives the three names
+    # "local.lr=0.1235", "0.123456" and "0.1235".
     without_run_count = label.rpartition(" (")[0]
     as_stored = [str(value) for value in values if format_value(value)]  # without missing values
     as_shown = [format_value(value) for value in values]

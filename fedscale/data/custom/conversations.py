@@ -28,8 +28,9 @@ Message = dict[str, str]
 
 CHAT_COLUMNS = ("messages", "conversations", "conversation")
 LAYOUTS = (
-    # An instruction, any columns of context, and a response under one of four names. The first
-    # layout that matches is used, so those with more columns come first.
+    # The generator yields 16 layouts, from ("instruction", "context", "input", "output") to
+    # ("instruction", "completion"). The first layout that matches a table is used, so those with
+    # more columns come first.
     *(
         ("instruction", *context, response)
         for context in (("context", "input"), ("input",), ("context",), ())
@@ -104,13 +105,16 @@ def find_layout(table: pa.Table, generic: bool = True) -> list[str]:
 
 def _holds_language(name: str, column: pa.ChunkedArray) -> bool:
     """Return whether a column holds texts or chats rather than numbers or categories."""
+    # `is_prose` accepts strings that average over three words, or that have a column name such as
+    # "text". `_is_free_text` also accepts shorter strings, such as one-word answers, if they vary.
     return is_prose(name, column) or _holds_messages(column) or _is_free_text(column)
 
 
 def _flatten_instances(table: pa.Table) -> pa.Table:
     """Turn nested responses, such as Self-Instruct's `instances: [{input, output}]`, into columns.
 
-    Each instance becomes a row. Other tables are returned unchanged.
+    Each instance becomes a row. Other tables are returned unchanged. The module `columns` calls
+    this function before it decides what a table's columns hold.
     """
     import pyarrow as pa
 
@@ -126,17 +130,26 @@ def _flatten_instances(table: pa.Table) -> pa.Table:
 
 
 def _should_flatten(table: pa.Table, fields: Sequence[str]) -> bool:
-    """Return whether the nested `fields` supply the response that a table lacks for a layout."""
+    """Return whether the nested `fields` supply the response that a table lacks for a layout.
+
+    For example, the fields "input" and "output" complete a table with the column "instruction".
+    """
     field_keys = {name_key(field) for field in fields}
-    all_keys = field_keys | {name_key(column) for column in table.column_names}
+    flattened_keys = field_keys | {name_key(column) for column in table.column_names}
+    # The flattened table must match a layout whose last column, the response, is such a field.
     provides_response = any(
-        all_keys.issuperset(layout) and layout[-1] in field_keys
+        flattened_keys.issuperset(layout) and layout[-1] in field_keys
         for layout in (*LAYOUTS, *GENERIC_LAYOUTS)
     )
+    if not provides_response:
+        return False
     # `SAMPLES` has column names such as "image" and "features", which show that the table is not
     # instruction data. Names that instruction data also uses, such as "inputs", do not count.
     other_data_keys = set(SAMPLES) - {*CONTEXT_COLUMNS, "inputs"}
-    return provides_response and all_keys.isdisjoint(other_data_keys) and not find_layout(table)
+    if flattened_keys & other_data_keys:
+        return False
+    # A table that already matches a layout has its response without the nested fields.
+    return not find_layout(table)
 
 
 def _flatten_column(table: pa.Table, name: str, fields: Sequence[str]) -> pa.Table:
@@ -198,10 +211,13 @@ def is_response(table: pa.Table, name: str) -> bool:
 
     This keeps a response column with a label-like name from being read as class labels.
     """
-    ends_layout = find_layout(table)[-1:] == [name]
-    if not (ends_layout and _is_varied(table[name])):
+    layout = find_layout(table)
+    if not layout or layout[-1] != name:  # The response is the last column of a layout.
         return False
-    # Class labels would have few words each, and few distinct values.
+    if not _is_varied(table[name]):  # Values that mostly repeat are class labels.
+        return False
+    # Even class labels can be mostly distinct in a small table. Responses differ from them in
+    # having several words each, or more distinct values than a categorical column may have.
     return is_prose(name, table[name]) or len(table[name].unique()) > MAX_CATEGORIES
 
 
@@ -216,17 +232,12 @@ def choose_columns(frame: Frame, requested: str, labelled: bool) -> list[str]:
     Raises:
         BadDataError: a requested column is missing, or a likely response would be ignored.
     """
-    table = frame.columns  # an Arrow table
+    table = frame.columns  # A `Frame` keeps its data, an Arrow table, in this attribute.
     if requested:
         return _requested_columns(table, requested)
 
     if layout := find_layout(table):
-        # A labelled table is ordinary tabular data if its layout has only generic names, such as
-        # input and output, and if its other columns include numeric or categorical features.
-        other_columns = Frame(table.drop_columns(layout), frame.train)
-        may_be_tabular = labelled and not find_layout(table, generic=False)
-        is_tabular = may_be_tabular and other_columns.has_features()
-        return [] if is_tabular else layout
+        return [] if _is_tabular_data(frame, layout, labelled) else layout
     if labelled:
         return []
 
@@ -239,6 +250,23 @@ def choose_columns(frame: Frame, requested: str, labelled: bool) -> list[str]:
         return chats
     _check_no_response_is_dropped(frame, prose)
     return []  # The table is read as plain text.
+
+
+def _is_tabular_data(frame: Frame, layout: list[str], labelled: bool) -> bool:
+    """Return whether a table is ordinary tabular data, although its column names match a layout.
+
+    An example is a table of flights with the columns source, target, distance and label. It has
+    labels, its layout has only generic names, and another of its columns is a usable feature.
+    """
+    table = frame.columns
+    # `frame.train` is the number of training rows, from which a `Frame` judges its columns.
+    other_columns = Frame(table.drop_columns(layout), frame.train)
+    if not labelled:
+        return False
+    has_specific_names = bool(find_layout(table, generic=False))  # such as premise and hypothesis
+    if has_specific_names:
+        return False
+    return other_columns.has_features()  # A feature is a numeric or categorical column.
 
 
 def _requested_columns(table: pa.Table, requested: str) -> list[str]:
@@ -287,7 +315,8 @@ def describe_columns(table: pa.Table, used: Sequence[str]) -> Iterator[str]:
             f"ignored: {join_first(unused, 8)}"
         )
         loses_text = any(name_key(name) in (*CONTEXT_COLUMNS, *RESPONSE_COLUMNS) for name in unused)
-        # A plain string is saved as a warning with the run's results, but an `Info` is only shown.
+        # Ignoring a likely context or response deserves a warning, which is saved with the run's
+        # results. The caller treats a plain string as a warning, but only prints an `Info`.
         yield note if loses_text else Info(note)
 
     response = used[-1]
@@ -348,7 +377,8 @@ def _to_messages(row: Mapping[str, Any], chat_columns: Sequence[str]) -> list[Me
         value = _parse_message_list(cell) if is_chat_as_string else cell
         if isinstance(value, list):
             chat = list(map(_parse_message, value))
-            # In preference datasets, the chat starts with a copy of the prompt column's messages.
+            # In preference datasets, the column "prompt" may hold [question], and the column
+            # "chosen" [question, answer]. The question must then not be added a second time.
             repeats_prompt = chat[: len(messages)] == messages
             messages = chat if repeats_prompt else messages + chat
             continue
