@@ -1,12 +1,12 @@
 """Create and modify a run's components from dotted settings such as `merge.epsilon=0.1`.
 
-For each kind of component, one key selects the class, as in `merge.name=ot` or
-`data.partition=iid`. When the class changes, settings that come from a common base class keep their
-values, and the others are dropped.
+A run has one component in each of its slots, such as `merge` or `data`. A component is an instance
+of a `Part` subclass, whose fields are its settings. One setting of each slot selects that subclass,
+as in `merge.name=ot` or `data.partition=iid`.
 
-In `merge.name=ot`, "merge" is the component's `slot`, "name" is the slot's `selector`, and "ot" is
-the class's `key`. Arguments named `kind` are component classes, and those named `base` are the base
-class of a slot, such as `Merge`.
+In this order, the functions here find the class that a name selects, create a component from its
+settings, replace a component, and check that a run's components are compatible. The last two
+functions format pydantic's errors and parse the run's setting `gpus_per_worker`.
 """
 
 from __future__ import annotations
@@ -33,36 +33,41 @@ Leaf = int | float | str | bool
 
 
 def choices(base: type[Part]) -> dict[str, type[Part]]:
-    """Map names such as "mean" to the built-in subclasses of a base class such as `Merge`."""
+    """Return the built-in subclasses of a slot's base class, such as `Merge`, by their `key`.
+
+    A class's key is the name that selects it and that is stored in results, such as "mean".
+    """
     return dict(_choices(base))
 
 
 def documented_choices(base: type[Part]) -> dict[str, type[Part]]:
-    """Map the documented names of built-in components to their classes, for one base class.
+    """Return the same classes as `choices`, under the names that the documentation uses.
 
-    A few differ from the names stored in results: "regression" is stored as "numbers", for example.
+    A few of these differ from the keys. For example, the task "regression" has the key "numbers".
     """
+    # For `task.name`, the `slot` is "task" and the `selector` is "name". `SPELLINGS` gives the
+    # names of this setting that differ, as {documented name: key}.
     spellings = SPELLINGS.get(f"{base.slot}.{base.selector}", {})
-    documented_name_of = {stored: documented for documented, stored in spellings.items()}
-    return {documented_name_of.get(stored, stored): cls for stored, cls in _choices(base)}
+    documented_name_of = {key: documented for documented, key in spellings.items()}
+    return {documented_name_of.get(key, key): cls for key, cls in _choices(base)}
 
 
 @functools.cache
 def _choices(base: type[Part]) -> tuple[tuple[str, type[Part]], ...]:
     """Return (key, class) for all direct and indirect built-in subclasses of `base`, sorted."""
-    # Importing `methods` defines every built-in component, so that `__subclasses__` finds them all.
-    # This assertion keeps that import in use.
+    # `__subclasses__` finds only classes that have been imported, and importing `methods` imports
+    # the built-in components. The assertion uses that import, so that linters do not remove it.
     assert methods.METHODS
     classes = {}
     pending = [base]
     while pending:
         cls = pending.pop()
         pending += cls.__subclasses__()
-        # Algorithms are imported on demand, so listing them would make the result depend on what
-        # was imported. Only they have the class method `_lazy_names`, which lists them instead.
-        is_lazy = hasattr(cls, "_lazy_names")
+        # Built-in algorithms are left out. They are imported on demand, so the result would depend
+        # on which ones have been used. Only algorithms have the class method `_lazy_names`.
+        is_algorithm = hasattr(cls, "_lazy_names")
         has_own_key = "key" in vars(cls) and cls.key
-        if has_own_key and not is_lazy and cls.__module__.startswith("fedscale."):
+        if has_own_key and not is_algorithm and cls.__module__.startswith("fedscale."):
             classes[cls.key] = cls
     return tuple(sorted(classes.items()))
 
@@ -75,7 +80,7 @@ def find_component_class(base: type[Part], name: Any) -> type[Part]:
     """
     if isinstance(name, type) and issubclass(name, base):
         return name
-    # `data.partition` may also be one of Flower's partitioner objects.
+    # `data.partition` may also be one of Flower's partitioner objects, which gets a wrapper class.
     if base is Data and (wrapper := _flower.class_for(name)):
         return wrapper
     setting = f"{base.slot}.{base.selector}={name}"
@@ -85,16 +90,18 @@ def find_component_class(base: type[Part], name: Any) -> type[Part]:
         return built_in[name]
     if isinstance(name, str) and ":" in name:
         try:
-            # `class_for` recognizes a slot's own forms, such as timm:NAME for a model.
+            # `class_for` handles the names that are specific to a slot, such as timm:NAME for a
+            # model, and returns None for others. `load` imports a class from a file or a module.
             return base.class_for(name) or loading.load(name, base)
         except ConfigError as error:
             raise ConfigError(f"{setting}: {error}") from None
-    # Built-in algorithms are missing from `built_in`, because `class_for` imports them on demand.
-    lazy_names = _names_imported_on_demand(base)
-    if name in lazy_names and (imported := base.class_for(name)):
+    # Built-in algorithms are missing from `built_in`. Their base class lists their names, and its
+    # `class_for` imports the one that is asked for.
+    algorithm_names = _names_imported_on_demand(base)
+    if name in algorithm_names and (imported := base.class_for(name)):
         return imported
 
-    valid_names = sorted({*documented_choices(base), *lazy_names})
+    valid_names = sorted({*documented_choices(base), *algorithm_names})
     matches = difflib.get_close_matches(str(name), valid_names, n=1)
     did_you_mean = f"did you mean {matches[0]}? " if matches else ""
     raise ConfigError(
@@ -109,7 +116,7 @@ def _names_imported_on_demand(base: Any) -> list[str]:
 
 
 def make_component(kind: type[Part], values: Mapping[str, Any]) -> Any:
-    """Instantiate a component class with validated settings.
+    """Instantiate the component class `kind` with the settings `values`, after validating them.
 
     Raises:
         ConfigError: a setting is unknown or a value is invalid.
@@ -134,7 +141,10 @@ def make_component(kind: type[Part], values: Mapping[str, Any]) -> Any:
 
 
 def _option(kind: type[Part], name: str, value: Any) -> Any:
-    """Convert a string to the matching option of a Literal field, such as "2" to 2."""
+    """Convert a string to the matching option of a Literal field, such as "2" to 2.
+
+    Any other value is returned unchanged.
+    """
     annotation = kind.model_fields[name].annotation
     options = get_args(annotation) if get_origin(annotation) is Literal else ()
     return next((option for option in options if str(option) == value), value)
@@ -146,7 +156,8 @@ def _explain_unknown_setting(kind: type[Part], name: str) -> str:
     # Only a custom class has an `origin`, which records where it was loaded from.
     class_name = kind.origin.name if kind.origin else kind.key
     classes_with_it = [key for key, other in choices(base).items() if name in other.model_fields]
-    # A class that wraps the user's function may have parameters that cannot be settings.
+    # A class may wrap a user's function, whose parameters then become its settings. If a parameter
+    # cannot be one, `unsettable_reason` says why, for example because its default is a list.
     if reason := unsettable_reason(kind, name):
         return f"cannot be set: it {reason}"
     if not classes_with_it:
@@ -179,12 +190,13 @@ def suggest_keys(key: str, known: Sequence[str]) -> str:
 def iter_settings(part: Part) -> Iterator[tuple[str, Any]]:
     """Yield a component's settings as (name, value) pairs.
 
-    A built-in component whose results were changed by a bug fix also yields ("code", a label for
-    the fix), which gives its runs new IDs.
+    A run's ID is a hash of these pairs. If a bug fix has changed the results of a built-in
+    component, its `correction` is a label for that fix. The label is yielded as a further pair with
+    the name "code", so that runs get new IDs and results from before the fix are not reused.
     """
     for name in type(part).model_fields:
-        # A component may wrap a user's function, whose parameters then become settings. One that
-        # is left at the function's own default has no value to yield.
+        # A wrapped function may accept options through `**kwargs`. Such an option is skipped unless
+        # the user has set it, because it is then not passed to the function either.
         if not uses_function_default(part, name):
             yield name, vars(part)[name]
     if is_builtin_class(type(part)) and part.correction:
@@ -202,15 +214,18 @@ def inherited_settings(old: Part, kind: type[Part], new: Mapping[str, Any]) -> d
         kind: the new component's class.
         new: the settings given for the new component.
     """
-    # `derived` names the settings that are computed from others, and thus were not set explicitly.
+    # Pydantic's `model_fields_set` names the settings that were given a value. Those in `derived`,
+    # such as the hash of a file, got their value from fedscale and not from the user.
     explicit_names = old.model_fields_set.difference(old.derived)
+    # `declaring_class` returns the class that defines a setting, such as `Local` for `lr`.
     shared = {
         name: vars(old)[name]
         for name in explicit_names
         if name in kind.model_fields
         and declaring_class(type(old), name) is declaring_class(kind, name)
     }
-    return kind.inherit(old, shared, new)  # This is `shared`, unless the class has its own rules.
+    # The new class may adjust this selection. By default, `inherit` returns `shared` unchanged.
+    return kind.inherit(old, shared, new)
 
 
 def combine(old: Part | None, new: Part) -> Part:
@@ -229,8 +244,8 @@ def apply_overrides(old: Part, base: type[Part], typed: Mapping[str, Any]) -> Pa
 
     Args:
         old: the current component.
-        base: the base class of this kind of component, such as `Merge`.
-        typed: overrides by setting name, possibly including the key that selects the class.
+        base: the base class of the component's slot, such as `Merge`.
+        typed: the overrides that the user has entered, such as {"name": "ot", "epsilon": 0.1}.
 
     Raises:
         ConfigError: the class or a setting is unknown, or a value is invalid.
@@ -241,9 +256,9 @@ def apply_overrides(old: Part, base: type[Part], typed: Mapping[str, Any]) -> Pa
     if base.selector in settings:
         kind = find_component_class(base, settings.pop(base.selector))
     for name, value in settings.items():
-        # If the class wraps a user's function, some of its parameters cannot be settings. Such a
-        # parameter may be named like a built-in setting. `make_component` would then silently set
-        # the built-in one, so the name is rejected here.
+        # `make_component` rejects only unknown names, which misses one case. A user's model factory
+        # may have a parameter that is named like a built-in setting, such as `rank`. The override
+        # would silently change the built-in setting and never reach the factory.
         if unsettable_reason(kind, name):
             raise ConfigError(f"{base.slot}.{name}={value}: {_explain_unknown_setting(kind, name)}")
     return make_component(kind, {**inherited_settings(old, kind, settings), **settings})
@@ -269,17 +284,26 @@ def check_needs(parts: Sequence[Part]) -> None:
 
 def _required_settings(missing: Sequence[str], parts: Sequence[Part]) -> str:
     """Return the settings that provide all `missing` capabilities, as in "A or B and C"."""
-    # A remedy is a text such as "A" or "A or B", whose alternatives each provide one capability.
+    # A remedy is a text such as "A" or "A or B", in which each alternative provides one capability.
     remedies = [_remedy_for(capability, parts) for capability in missing]
-    alternatives = {remedy: set(remedy.split(" or ")) for remedy in remedies if remedy}
-    # If one capability needs "A" and another "A or B", then "A or B" is redundant. A remedy is
-    # therefore dropped if the alternatives of another one are a proper subset (<) of its own.
+    distinct_remedies = list(dict.fromkeys(remedy for remedy in remedies if remedy))
     needed = [
         remedy
-        for remedy, own in alternatives.items()
-        if not any(other < own for other in alternatives.values())
+        for remedy in distinct_remedies
+        if not any(_is_stricter(other, remedy) for other in distinct_remedies)
     ]
-    return " and ".join(needed) or f"{', '.join(missing)}, which no available component offers"
+    if not needed:
+        return f"{', '.join(missing)}, which no available component offers"
+    return " and ".join(needed)
+
+
+def _is_stricter(first: str, second: str) -> bool:
+    """Return whether the remedy `first` allows only some of the alternatives of `second`.
+
+    For example, "A" is stricter than "A or B". A message that asks for "A" need not ask for the
+    other one too.
+    """
+    return set(first.split(" or ")) < set(second.split(" or "))
 
 
 def _advice_to_replace(part: Part) -> str:
@@ -292,7 +316,10 @@ def _advice_to_replace(part: Part) -> str:
 
 
 def _remedy_for(capability: str, parts: Sequence[Part]) -> str:
-    """Suggest a `key=value` setting that gives a run a missing capability, such as "server"."""
+    """Suggest a `key=value` setting that gives a run a missing capability, such as "server".
+
+    Several alternatives are joined as "A or B". The result is "" if there is none.
+    """
     for part in parts:
         if remedy := _setting_that_offers(part, capability):
             return remedy

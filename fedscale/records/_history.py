@@ -54,29 +54,33 @@ class _KnownPack(NamedTuple):
 
 
 class History:
-    """Reads runs by ID. It remembers which pack holds each run, so a read opens only that pack."""
+    """Reads runs by ID, from their own files or from their packs.
+
+    A caller first asks `stored` which runs have results, and then calls `read` for each of them.
+    """
 
     def __init__(self, root: str, sweep: str) -> None:
         self.system, self.folder = folder_of(root, sweep)  # `system` is a PyArrow file system.
+
+        # `_index_packs` maintains these two, so that a read needs to open only one pack.
         self.packs: dict[str, _KnownPack] = {}
         """The packs whose runs have been listed, by file name."""
         self.pack_of: dict[str, str] = {}
         """The file name of the pack that holds each run, by run ID."""
+
         self.cache: dict[str, pa.Table] = {}
         """The tables of the pack that was read last, by path."""
         self.older_files: dict[tuple[str, str], list[RunFile]] = {}
-        """The files of the first release, which had no packs, by table and run ID."""
+        """The files of runs that the first release wrote, by (table, run ID); `stored` finds them.
+
+        That release had no packs, and kept each run's own files outside the folder `LIVE`.
+        """
 
     def stored(self, run_ids: Iterable[str]) -> list[str]:
         """Return those of `run_ids` that have results, in the order that is fastest to read."""
         listing = list_results(self.system, self.folder)
-        # `listing.run_files` has the files that belong to a single run. Those outside `LIVE` are
-        # from the first release, and are remembered for `read`.
-        self.older_files = {}
-        for table, run_files in listing.run_files.items():
-            for file in run_files:
-                if f"/{LIVE}/" not in file.path:
-                    self.older_files.setdefault((table, file.run_id), []).append(file)
+        # For each table, `listing.run_files` lists the files that belong to a single run.
+        self.older_files = _files_outside_live(listing.run_files)
         unpacked = {file.run_id for file in listing.run_files["runs"]}
         self._index_packs()
         found = (run_id for run_id in run_ids if run_id in unpacked or run_id in self.pack_of)
@@ -91,21 +95,24 @@ class History:
         """
         if run_id in self.pack_of:
             return self._assemble(run_id, after)
-        # If the run is packed while its own files are read, the read either fails or misses rows.
-        # The pack is written before those files are deleted, so in both cases it exists by the end
-        # of the read. `_assemble` is then called again, and reads the pack.
+
+        # The run has its own files, but another process may pack it during this read. That process
+        # writes the pack first, and then deletes the files.
         try:
             from_own_files = self._assemble(run_id, after)
         except files.StoreError:
-            if self._has_been_packed(run_id):
-                return self._assemble(run_id, after)
-            raise
+            if not self._has_been_packed(run_id):
+                raise
+            # A file was deleted before it could be read, so the pack is read instead.
+            return self._assemble(run_id, after)
         if self._has_been_packed(run_id):
+            # Files that were deleted before they could be listed cause no error, but their rows are
+            # missing. The pack has all of them.
             return self._assemble(run_id, after)
         return from_own_files
 
     def _has_been_packed(self, run_id: str) -> bool:
-        """Look for new packs, and return whether one of them holds the run."""
+        """Add any new packs to `pack_of`, and return whether the run is now in a pack."""
         self._index_packs()
         return run_id in self.pack_of
 
@@ -138,11 +145,10 @@ class History:
         if not records:
             raise files.MissingResultError(f"{self.folder}: the run {run_id} is not stored")
         record = records[0]
-        if record["steps"] == 0:  # Such a run does not train, and only forms clusters.
+        if record["steps"] == 0:  # A run without rounds only groups its clients into clusters.
             evaluations = self._clustering_evaluations(run_id, after)
         else:
-            rows = sorted(self._rows("rounds", run_id, after), key=lambda row: row["round"])
-            evaluations = {row["round"]: _numbers(row) for row in rows}
+            evaluations = self._round_evaluations(run_id, after)
         # `leaves` flattens the nested configuration into (dotted key, value) pairs.
         settings = dict(leaves(json.loads(record["config"])))
         status, reason, start = (record[name] or "" for name in ("status", "reason", "start"))
@@ -153,24 +159,38 @@ class History:
         """Return the scores of the clustering that a run chose, as the evaluation of round 0."""
         # The table has a row for each clustering that the run tried, and one of them is chosen.
         chosen = [row for row in self._rows("clusters", run_id) if row["chosen"]]
-        if after >= 0:  # The caller has asked only for the rounds after round 0.
+        if after >= 0:  # The caller wants only later rounds than round 0, and there are none.
             return {}
-        return {number: _numbers(row) for number, row in enumerate(chosen)}
+        # The result is {0: scores}, or {} if the run has not stored its choice yet.
+        return dict(enumerate(map(_numbers, chosen)))
 
-    def _rows(self, table: str, run_id: str, after: int = -1) -> list[dict[str, Any]]:
-        """Return a run's rows of a table.
+    def _round_evaluations(self, run_id: str, after: int) -> Evaluations:
+        """Return the metrics of a run's evaluated rounds that are later than `after`."""
+        parts = self._read_parts("rounds", run_id, after)
+        # The table also has rows for the rounds without an evaluation. In those rows, both the
+        # duration of the evaluation and the accuracy are null.
+        is_evaluated = pc.field("measure_seconds").is_valid() | pc.field("accuracy_mean").is_valid()
+        is_wanted = is_evaluated & (pc.field("round") > after)
+        rows = [row for part in parts for row in part.filter(is_wanted).to_pylist()]
+        rows.sort(key=lambda row: row["round"])
+        return {row["round"]: _numbers(row) for row in rows}
 
-        For the table `rounds`, return only the evaluated rounds that are later than `after`.
+    def _rows(self, table: str, run_id: str) -> list[dict[str, Any]]:
+        """Return all of a run's rows of a table."""
+        return [row for part in self._read_parts(table, run_id) for row in part.to_pylist()]
+
+    def _read_parts(self, table: str, run_id: str, after: int = -1) -> list[pa.Table]:
+        """Return a run's rows of a table, as one Arrow table for each file that was read.
+
+        Files that hold no round later than `after` may be skipped. The default skips none.
         """
-        if pack_name := self.pack_of.get(run_id):
-            parts = [select_runs(rows, [run_id]) for rows in self._pack(table, pack_name)]
-        else:
-            parts = self._read_own_files(table, run_id, after)
-        if table == "rounds":
-            # These columns are null in rounds without an evaluation.
-            scored = pc.field("measure_seconds").is_valid() | pc.field("accuracy_mean").is_valid()
-            parts = [rows.filter(scored & (pc.field("round") > after)) for rows in parts]
-        return [row for rows in parts for row in rows.to_pylist()]
+        pack_name = self.pack_of.get(run_id)
+        if not pack_name:
+            return self._read_own_files(table, run_id, after)
+        rows_of_all_runs = self._read_pack(table, pack_name)
+        if rows_of_all_runs is None:
+            return []
+        return [select_runs(rows_of_all_runs, [run_id])]
 
     def _read_own_files(self, table: str, run_id: str, after: int) -> list[pa.Table]:
         """Read an unpacked run's files of one table, skipping those that end by round `after`."""
@@ -179,24 +199,32 @@ class History:
             own_files = list_live_files(self.system, f"{self.folder}/{LIVE}/{run_id}", table)
         # `without_overlaps` drops each file whose rounds are all contained in another file.
         distinct_files = without_overlaps(own_files, [run_id])
-        # `file.last` is a file's last round. In the tables without rounds it is 0, so their files
-        # are always read, because `after` is −1 for them.
+        # `file.last` is the last round in a file, and is never negative.
         return [read_file(self.system, table, file) for file in distinct_files if file.last > after]
 
-    def _pack(self, table: str, name: str) -> list[pa.Table]:
-        """Read one table of the pack `name`, through the cache.
-
-        The result is a list with that table, or an empty list if the pack has no file for it.
-        """
+    def _read_pack(self, table: str, name: str) -> pa.Table | None:
+        """Return one table of the pack `name`, or None if the pack has no file for that table."""
         path = f"{self.folder}/{table}/{name}"
         if path not in self.cache:
             with files.as_store_error(path):
                 if not self.system.get_file_info(path).is_file:
-                    return []
+                    return None
             # The cache holds one pack at a time, so the tables of any other pack are evicted.
             self.cache = {key: rows for key, rows in self.cache.items() if key.endswith(name)}
             self.cache[path] = read_file(self.system, table, RunFile(path))
-        return [self.cache[path]]
+        return self.cache[path]
+
+
+def _files_outside_live(
+    files_by_table: Mapping[str, Iterable[RunFile]],
+) -> dict[tuple[str, str], list[RunFile]]:
+    """Group the files that are not in the folder `LIVE` by (table, run ID)."""
+    grouped: dict[tuple[str, str], list[RunFile]] = {}
+    for table, run_files in files_by_table.items():
+        for file in run_files:
+            if f"/{LIVE}/" not in file.path:
+                grouped.setdefault((table, file.run_id), []).append(file)
+    return grouped
 
 
 def _numbers(row: Mapping[str, Any]) -> dict[str, float]:

@@ -1,9 +1,10 @@
 """`fedscale.load`: read a sweep's results into pandas, omitting runs that a rerun replaced.
 
-A run's stored JSON configuration includes a hash of each custom component's source code (`code`).
-Editing such a component, or changing the evaluation settings, and repeating the sweep therefore
-adds runs beside the old ones. The sweep records the code and the evaluation settings that it uses
-with `prefer_code`, and `drop_superseded` later uses this record to choose among such runs.
+Editing a custom component, or changing the evaluation settings, gives a sweep's runs new IDs.
+Repeating the sweep then adds runs beside the old ones, and the old ones count as replaced.
+
+Each time that a sweep starts, `prefer_code` records both the code and the evaluation settings that
+it uses. `drop_superseded` later uses this record to decide which runs are the replaced ones.
 """
 
 from __future__ import annotations
@@ -21,10 +22,11 @@ if TYPE_CHECKING:
     import pandas as pd
 
 PREFERRED = "_code.json"
-"""The file in a sweep's folder that lists the versions it has used, with the most recent last.
+"""The file in which a sweep records the code and the evaluation settings that it has used.
 
-A version is a string of one of two kinds, which share the list. It describes either a run's code
-hashes (`RerunKey.code`) or its evaluation settings (`_evaluation`).
+The file holds a JSON list of strings, called versions, with the most recently used ones last. It
+mixes versions of the code, such as '{"merge": "3f2a"}', with versions of the evaluation settings,
+such as "eval_every=5 eval_size=1000". A version is only ever compared with those of its own kind.
 """
 
 REPETITION_KEYS = ("seed", "eval_every", *LAYOUT_KEYS)
@@ -69,7 +71,8 @@ def load(
         [1, 2]
     """
     records = reading.load(path_or_uri, table, where)
-    # A custom component has a column with its code hash, such as "merge.code".
+    # Reruns can exist only if there is custom code, or if the evaluation settings vary. A custom
+    # component has a column with the hash of its source code, such as "merge.code".
     has_custom_code = any(name.endswith(".code") for name in records.columns)
     evaluation_keys = [key for key in ("eval_every", "data.eval_size") if key in records.columns]
     evaluation_varies = (records[evaluation_keys].nunique() > 1).any()
@@ -94,8 +97,10 @@ def prefer_code(folder: Place, configs: Iterable[str]) -> None:
     """
     versions: set[str] = set()
     for config in configs:
-        versions.add(RerunKey.of(config).code)
-        versions.add(_evaluation(config))
+        code_version = RerunKey.of(config).code
+        versions.add(code_version)
+        evaluation_version = _evaluation(config)
+        versions.add(evaluation_version)
     if not versions:
         return
     content = files.read_bytes(folder, PREFERRED)
@@ -118,8 +123,10 @@ def drop_superseded(runs: pd.DataFrame, preferred: Collection[str] = ()) -> pd.D
     """
     import pandas as pd
 
-    # `keys` has one row per run, with the index of `runs` and the fields of `RerunKey` as columns.
-    keys = pd.DataFrame(map(RerunKey.of, runs["config"]), runs.index, RerunKey._fields)
+    # `keys` has the same index as `runs`, and the columns "settings", "seed" and "code".
+    keys = pd.DataFrame(
+        map(RerunKey.of, runs["config"]), index=runs.index, columns=RerunKey._fields
+    )
     # A more recently used version has a higher rank. Versions that are not listed rank as -1.
     rank = {version: number for number, version in enumerate(preferred)}
     with_latest_code = _keep_latest_code(keys, runs, rank)
@@ -148,9 +155,10 @@ def _keep_one_run_per_seed(
     Completed runs take precedence. Ties go to the evaluation settings with the highest `rank`, and
     then to the run that started last.
     """
+    # `keys` has only some rows of `runs`, in another order, and `reindex` selects the same rows.
     complete = runs["status"].eq("completed").reindex(keys.index)
     evaluation_rank = runs["config"].map(lambda text: rank.get(_evaluation(text), -1))
-    ranked = keys.assign(complete=complete, evaluation_rank=evaluation_rank)
+    ranked = keys.assign(complete=complete, evaluation_rank=evaluation_rank.reindex(keys.index))
     best_last = ranked.sort_values(["complete", "evaluation_rank", "start"], kind="stable")
     return best_last.drop_duplicates(["settings", "seed"], keep="last")
 
@@ -176,7 +184,9 @@ class RerunKey(NamedTuple):
         # Older releases stored fewer settings. Filling them in makes their runs comparable.
         tree = fill_added_settings(json.loads(config))
         settings = {key: value for key, value in tree.items() if key not in REPETITION_KEYS}
-        # Each component is a nested dict, from which its code hash is moved into `code`.
+        # Each component is a nested dict. Its code hash is removed from `settings` and put into
+        # `code`. For example, {"merge": {"lr": 1, "code": "3f2a"}} leaves the settings
+        # {"merge": {"lr": 1}} and gives the code {"merge": "3f2a"}.
         code: dict[str, Any] = {}
         for key, component in settings.items():
             if isinstance(component, dict):

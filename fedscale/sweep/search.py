@@ -68,14 +68,54 @@ def optuna_study(
     )
 
 
-def _identity(search: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings by which a saved hyperparameter search is recognized when resuming.
+def _search_settings(
+    other_settings: Mapping[str, Any],
+    space: Mapping[str, optuna.distributions.BaseDistribution],
+    mode: str,
+    seed: int,
+    prune: str,
+) -> dict[str, Any]:
+    """Return the settings that identify a search, in the form in which the journal stores them."""
+    to_json = optuna.distributions.distribution_to_json
+    axes = {key: json.loads(to_json(axis)) for key, axis in space.items()}
+    settings = {**other_settings, "mode": mode, "seed": seed, "space": axes}
+    # The round trip gives the same types as a saved search has, such as lists for tuples.
+    stored: dict[str, Any] = json.loads(json.dumps(settings))
+    if prune:  # The journal stores the rule "median" as true, and other rules by name.
+        stored["prune"] = True if prune == "median" else prune
+    return stored
 
-    The journal is a list of saved searches. Each is a dict with the search's settings under "about"
-    and its log under "events". The number of random start-up trials is left out here, so several
-    saved searches may have the same identity.
+
+_SavedSearch = dict[str, Any]
+"""One search in the journal: {"about": its settings, "events": its log}."""
+
+
+def _identity(search: _SavedSearch) -> dict[str, Any]:
+    """Return the settings by which a saved search is recognized when resuming.
+
+    These are all of its settings except "startup", the number of random start-up trials. Several
+    saved searches may therefore have the same identity.
     """
     return {key: value for key, value in search["about"].items() if key != "startup"}
+
+
+def _suggested_points(searches: Sequence[_SavedSearch]) -> list[Point]:
+    """Return the hyperparameter values of all trials that the saved searches have suggested."""
+    events = [event for search in searches for event in search["events"]]
+    return [point for kind, _, point in events if kind == "ask"]
+
+
+def _shared_startup_events(by_startup: Mapping[int, _SavedSearch], startup: int) -> list[list[Any]]:
+    """Return the saved events with which a new search with `startup` random trials can begin.
+
+    `by_startup` has saved searches that differ from the new one only in their number of random
+    trials. They have the same seed, and so begin with the same trials, which need not run again.
+    For example, a search with 8 random trials takes over the first 5 trials of one that had 5.
+    """
+    largest_startup = max(by_startup)
+    num_shared = min(startup, largest_startup)
+    events = by_startup[largest_startup]["events"]
+    return [[kind, number, value] for kind, number, value in events if number < num_shared]
 
 
 class Study:
@@ -120,9 +160,8 @@ class Study:
             rounds: Number of rounds in a full run.
             startup: Number of initial random trials; a resumed search keeps its saved number.
             first: The hyperparameter values of the first trial; they must be the same on resuming.
-            reproducible: Use `startup` even if the saved search has another number, so that the
-                result does not depend on earlier commands. Of such a search, only the random
-                trials that both have in common are resumed.
+            reproducible: Insist on `startup` instead of keeping the saved number, so that the
+                result does not depend on earlier commands.
 
         Raises:
             StoreError: The search log is unreadable or from an incompatible Optuna version.
@@ -130,22 +169,18 @@ class Study:
         self.place = place
         self.space = dict(space)
         self.applies = applies
-        to_json = optuna.distributions.distribution_to_json
-        axes = {key: json.loads(to_json(axis)) for key, axis in space.items()}
-        about = {**about, "mode": mode, "seed": seed, "space": axes}
-        # The round trip gives the same types as a saved search has, such as lists for tuples.
-        self.about: dict[str, Any] = json.loads(json.dumps(about))
-        if prune:  # The journal stores the rule "median" as true, and other rules by name.
-            self.about["prune"] = True if prune == "median" else prune
+        self.about: dict[str, Any] = _search_settings(about, space, mode, seed, prune)
+        """The settings of this search, which the journal stores together with its events."""
 
+        # Find the saved search to resume, if there is one.
         searches = self._read_journal(fresh)
         matching = [search for search in searches if _identity(search) == self.about]
         self.others = [search for search in searches if _identity(search) != self.about]
         """Saved searches with other settings, which stay in the journal."""
         saved_events: list[list[Any]] = []
         if matching and not fresh:
-            resumed = self._with_startup(matching, startup) if reproducible else matching[-1]
-            self.about = resumed["about"]
+            resumed = self._choose_by_startup(matching, startup) if reproducible else matching[-1]
+            self.about = resumed["about"]  # These are the same settings, plus any saved "startup".
             # The sampler must draw the hyperparameters in the same order as in the saved search.
             self.space = {key: self.space[key] for key in self.about["space"]}
             saved_events = list(resumed["events"])
@@ -153,31 +188,35 @@ class Study:
             # The search starts anew. The journal stores this number only if it is not the default.
             self.about["startup"] = startup
 
+        # Create a study without any trials.
         self.startup: int = self.about.get("startup", DEFAULT_STARTUP)
         self.study = optuna_study(mode, seed, prune, rounds, self.startup)
         if first:
             self.study.enqueue_trial(first)
         self.trials: list[optuna.Trial] = []
         self.points: list[Point] = []
-        """The suggested points, in order."""
+        """The suggested points, in order. `trials` has Optuna's trial for each of them."""
         self.told: dict[int, float] = {}
-        """Result by point index: the last value if pruned, and infinitely bad if failed."""
+        """The final score that Optuna was told for each finished trial, by trial number.
+
+        A pruned trial has its last score, and a failed trial has an infinitely bad one.
+        """
         self.pruned: set[int] = set()
         self.reported: set[tuple[int, int]] = set()
-        """The point index and round of each intermediate score."""
-        self.replaced: list[Point] = []
+        """The (trial number, round) of each intermediate score."""
+        self.replaced: list[Point] = _suggested_points(matching) if fresh else []
         """Points of the saved search that `fresh` discards. The caller deletes their results."""
 
-        if fresh:
-            old_events = [event for search in matching for event in search["events"]]
-            self.replaced = [point for kind, _, point in old_events if kind == "ask"]
+        # Bring the study to the state in which the saved search stopped.
         self._replay(saved_events)
+        self.events: list[list[Any]] = saved_events
+        """The log of this search, to which `_write` appends."""
         self.waiting = [number for number in range(len(self.points)) if number not in self.told]
-        """Indices of suggested points that have no result and are not running."""
+        """The numbers of the suggested trials that have no result and are not running."""
         self.is_exhausted = False
         """Whether every point of a finite space has been suggested."""
 
-    def _read_journal(self, fresh: bool) -> list[dict[str, Any]]:
+    def _read_journal(self, fresh: bool) -> list[_SavedSearch]:
         """Return all saved searches. With `fresh`, a damaged journal counts as empty."""
         try:
             return journal.read(self.place)
@@ -186,26 +225,20 @@ class Study:
                 return []
             raise
 
-    def _with_startup(self, saved: list[dict[str, Any]], startup: int) -> dict[str, Any]:
-        """Return the search to resume with `startup` random trials; add the rest to `self.others`.
+    def _choose_by_startup(self, matching: list[_SavedSearch], startup: int) -> _SavedSearch:
+        """Return the search with `startup` random trials, and keep the rest in `self.others`.
 
-        The `saved` searches differ only in their number of random start-up trials.
+        The `matching` searches differ only in their number of random trials. If none of them has
+        the wanted number, the result is a new search.
         """
-        by_startup = {search["about"].get("startup", DEFAULT_STARTUP): search for search in saved}
-        exact_match = by_startup.pop(startup, None)
-        self.others += by_startup.values()
-        if exact_match is not None:
-            return exact_match
-        # No saved search has this number, so a new one is created. It has the same seed as the
-        # saved searches, and so begins with the same random trials, which need not run again. For
-        # example, a search with 8 random trials copies the first 5 trials of one that had 5.
-        largest_startup = max(by_startup)
-        num_shared = min(startup, largest_startup)
-        saved_events = by_startup[largest_startup]["events"]
-        events = [
-            [kind, number, value] for kind, number, value in saved_events if number < num_shared
-        ]
-        return {"about": {**saved[-1]["about"], "startup": startup}, "events": events}
+        by_startup = {
+            search["about"].get("startup", DEFAULT_STARTUP): search for search in matching
+        }
+        self.others += [search for count, search in by_startup.items() if count != startup]
+        if startup in by_startup:
+            return by_startup[startup]
+        events = _shared_startup_events(by_startup, startup)
+        return {"about": {**matching[-1]["about"], "startup": startup}, "events": events}
 
     def forget(self) -> None:
         """Delete this search's saved history, as `--fresh` requires, keeping other searches."""
@@ -215,53 +248,65 @@ class Study:
         """Repeat the saved events, which restores the state of the sampler and the pruner."""
         for kind, number, value in events:
             if kind == "ask":
-                self._ask(expected=value)
+                self._ask_again(saved_point=value)
                 # The redrawn point may differ by rounding, so the saved values replace it.
                 self.points[number] = value
             else:
                 self._apply(kind, number, value)
-        self.events: list[list[Any]] = list(events)
 
-    def _ask(self, expected: Point | None = None) -> bool:
-        """Ask Optuna for a new hyperparameter combination and append it to `self.points`.
-
-        If Optuna keeps suggesting combinations that were already tried, a random untried one is
-        used. Return False if none is left.
-
-        Args:
-            expected: When a search resumes, the saved combination that Optuna must reproduce.
-
-        Raises:
-            StoreError: The installed Optuna does not reproduce the saved combination.
-        """
-        for attempt in range(ATTEMPTS):
-            is_last_attempt = attempt == ATTEMPTS - 1
-            if is_last_attempt:
-                untried = list(islice(self._untried(), MAX_UNTRIED))
-                if not untried:
-                    return False
-                generator = random.Random(len(self.points))  # A replay makes the same choice.
-                self.study.enqueue_trial(generator.choice(untried))  # The next `ask` returns it.
-            trial = self.study.ask()
-            point = self._sample_point(trial)
-            # A running search accepts the first new point. A replay accepts only the saved point,
-            # and gets there by discarding the same repeated points as the original search did.
-            is_new = point not in self.points
-            is_accepted = is_new if expected is None else points_equal(point, expected)
-            if is_accepted:
+    def _ask(self) -> bool:
+        """Append a point that has not been tried to `self.points`; return False if none is left."""
+        for trial, point in self._candidates():
+            if point not in self.points:
                 self.trials.append(trial)
                 self.points.append(point)
                 return True
-            if is_new:  # The replay has drawn a new point other than the saved one.
+            self._discard(trial)
+        return False
+
+    def _ask_again(self, saved_point: Point) -> None:
+        """Repeat the call of `_ask` that gave `saved_point` in the saved search.
+
+        The sampler has the same seed, so it first suggests the same repeated points as it did then.
+
+        Raises:
+            StoreError: The installed Optuna does not reproduce the saved point.
+        """
+        for trial, point in self._candidates():
+            if points_equal(point, saved_point):  # This comparison tolerates rounding errors.
+                self.trials.append(trial)
+                self.points.append(point)
+                return
+            if point not in self.points:  # `_ask` would have chosen this point instead.
                 raise SearchJournalError(
                     f"{files.display_path(self.place)}: cannot resume the search, because another "
-                    f"version of Optuna suggested {expected} where the installed version "
+                    f"version of Optuna suggested {saved_point} where the installed version "
                     f"({optuna.__version__}) suggests {point}; remove {journal.NAME} from this "
                     "folder to restart the search (completed runs are kept)"
                 )
-            # The sampler ignores failed trials, so this discards the repeated point.
-            self.study.tell(trial, state=optuna.trial.TrialState.FAIL)
-        return False
+            self._discard(trial)
+
+    def _candidates(self) -> Iterator[tuple[optuna.Trial, Point]]:
+        """Yield up to `ATTEMPTS` new Optuna trials, each with its point.
+
+        Optuna's sampler may keep suggesting points that were already tried. The last trial
+        therefore gets a random untried point instead, if one is left.
+        """
+        for _ in range(ATTEMPTS - 1):
+            trial = self.study.ask()
+            yield trial, self._sample_point(trial)
+
+        untried = list(islice(self._untried(), MAX_UNTRIED))
+        if not untried:
+            return
+        generator = random.Random(len(self.points))  # A replay makes the same choice.
+        self.study.enqueue_trial(generator.choice(untried))  # Optuna's next trial gets this point.
+        trial = self.study.ask()
+        yield trial, self._sample_point(trial)
+
+    def _discard(self, trial: optuna.Trial) -> None:
+        """End a trial that repeats a point. It is marked as failed, so the sampler ignores it."""
+        self.study.tell(trial, state=optuna.trial.TrialState.FAIL)
 
     def _sample_point(self, trial: optuna.Trial) -> Point:
         """Draw a trial's value of each hyperparameter that applies, given the earlier values."""
@@ -338,8 +383,8 @@ class Study:
         """Return a message that explains why trial `number` was stopped early."""
         value = self.told[number]
         metric = self.about["metric"]
-        # The journal stores the rule "median" as true.
-        verdict = "worse than the median" if self.about["prune"] is True else "not among the best"
+        uses_median_rule = self.about["prune"] is True  # Other rules are stored by name.
+        verdict = "worse than the median" if uses_median_rule else "not among the best"
         return f"round {self.reached(number)}: {metric} {value:.4f} is {verdict}"
 
     def _apply(self, kind: str, number: int, value: Any) -> bool:
@@ -434,7 +479,8 @@ class StudySearcher(Searcher):
             study: The study, which no other process may use.
             mode: "max" or "min".
             prepare: Called with each point before it starts; returns the point's runs.
-            width: Returns how many points may be running or waiting for resources.
+            width: Returns the current limit on the number of concurrent trials. Trials that are
+                still waiting for resources count towards it.
         """
         super().__init__(metric="score", mode=mode)
         self.study = study
@@ -459,17 +505,9 @@ class StudySearcher(Searcher):
 
         Return None if Tune must wait for running trials, or FINISHED if nothing is left to try.
         """
-        num_running = len(self.numbers)
-        num_finished = len(self.study.told)
-        startup = self.study.startup
-        num_started = num_finished + num_running
-        # The sampler draws at random until `startup` trials have finished. On a large cluster, all
-        # trials of a small search could start before that, and so all would be random. Such a
-        # search therefore pauses after `startup` trials until their results have arrived.
-        is_small_search = startup < DEFAULT_STARTUP
-        awaits_startup_results = num_started >= startup and num_finished < startup
-        if is_small_search and awaits_startup_results:
+        if self._awaits_startup_results():
             return None
+        num_running = len(self.numbers)
         if num_running >= self.width():
             return None
         number = self.study.next(self.numbers.values())
@@ -478,6 +516,19 @@ class StudySearcher(Searcher):
             return self.FINISHED if is_finished else None
         self.numbers[trial_id] = number
         return {"runs": self.prepare(self.study.points[number])}
+
+    def _awaits_startup_results(self) -> bool:
+        """Return whether the search must pause until its random start-up trials have finished.
+
+        The sampler draws at random until those trials have their scores. On a large cluster, all
+        trials of a small search could start before that, and so all would be random. For example, a
+        search of 8 trials has 4 random ones, and starts the fifth only when those 4 have finished.
+        """
+        startup = self.study.startup
+        is_small_search = startup < DEFAULT_STARTUP  # `startup_trials` gives small searches fewer.
+        num_finished = len(self.study.told)
+        num_started = num_finished + len(self.numbers)
+        return is_small_search and num_started >= startup and num_finished < startup
 
     def report(self, trial_id: str, step: int, value: float) -> int | None:
         """Pass a trial's score at round `step` to Optuna's pruner.

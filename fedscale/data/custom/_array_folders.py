@@ -1,12 +1,13 @@
 """Read NumPy files: a .npz file, or a folder of .npz or .npy files by client or split.
 
-`read_folder` first collects the files into groups. A group holds one set of named arrays, and is
-either one .npz file or several .npy files. For example, north/train.npz and north/train/{x,y}.npy
-each form a group with the training set of the client north. The reader then loads each group, and
-joins the groups of all clients.
+`read_folder` works in three steps:
 
-The split and the client that a path names are called its roles. They come from the user's
-`data.layout`, a pattern such as {client}/{split}.npz, or else are guessed from the path.
+1. It collects the files into groups, each of which holds one set of named arrays. A group is one
+   .npz file, such as north/train.npz, or several .npy files, such as north/train/{x,y}.npy.
+2. It finds each group's roles, which are its split and its client: "train" and "north" in both
+   examples. They come from the user's `data.layout`, a pattern such as {client}/{split}.npz, or
+   else are guessed from the paths.
+3. It loads each group, and joins the groups of all clients.
 """
 
 from __future__ import annotations
@@ -28,10 +29,12 @@ from fedscale.data.custom.listing import File, choose_splits, paths_of, strip_en
 from fedscale.data.custom.table import NO_CLIENTS, BadDataError, Info, RawSplit, join_first
 
 _Groups = dict[str, dict[str, File]]
-"""The files of each group, by group name and then by array name.
+"""The files of each group, as {group name: {array name: file}}.
 
-An example is {"north/train.npz": {"x": x_file, "y": y_file}}. The group of a .npz file has that
-file as its only item, whose key is not used.
+A .npy file holds one array, so a group of them is, for example, {"x": x_file, "y": y_file}. A .npz
+file names its arrays itself. It is the only item of its group, and the key of that item is ignored.
+
+A `File` has a `name`, which is its path within the dataset's folder, and a full `path`.
 """
 
 _PICKLED = (
@@ -97,28 +100,34 @@ def _read_group(
 def _group_by_layout(files: Sequence[File], layout: Layout) -> tuple[Assignment, _Groups]:
     """Group the .npy files to which `layout` gives the same split and client.
 
-    Each .npz file is a group by itself. Return the roles of the groups, and the groups. A group is
-    represented by its first file, and has that file's name.
+    Each .npz file is a group by itself. A group has the name of its first file.
+
+    Returns:
+        An `Assignment`, whose `entries` have the split and client of each group, and the groups.
     """
-    # The result has one `Entry` per file, with the file's `split` and `client`. Array files follow
-    # the same rules as table files. The function `guess` is required, but unused with a layout.
-    roles = assign_roles(files, "tables", layout, guess=lambda: Assignment([]))
+    # `assign_roles` matches the files against the layout, and raises an error if they do not form
+    # a dataset. The kind "tables" means that the files contain their labels, so the paths must not
+    # state any. The function `guess` is a required argument, but is not called with a layout.
+    roles = assign_roles(files, kind="tables", layout=layout, guess=lambda: Assignment([]))
     groups: _Groups = {}
     first_entries: dict[object, Entry] = {}
-    for entry in roles.entries:
+    for entry in roles.entries:  # Each entry has one `file`, with its `split` and `client`.
         # Files with the same key belong to the same group.
         group_key = (entry.split, entry.client) if _is_npy(entry.file) else entry.file
         if group_key not in first_entries:
             first_entries[group_key] = entry
         group_name = first_entries[group_key].file.name
         _add_to_group(groups.setdefault(group_name, {}), entry)
-    return replace(roles, entries=list(first_entries.values())), groups
+    # The entry of a group's first file stands for the whole group.
+    group_roles = replace(roles, entries=list(first_entries.values()))
+    return group_roles, groups
 
 
 def _add_to_group(group: dict[str, File], entry: Entry) -> None:
     """Add an entry's file under the name of its array, unless another file already has the name."""
-    # `entry.rest` is the text that the layout's last * matches, or "". With the layout
-    # {client}_*.npy, the file north_x.npy therefore holds the array x.
+    # The array is named after the text that the layout's last * matches, which is `entry.rest`.
+    # With the layout {client}_*.npy, for example, north_x.npy holds the array x. If the layout has
+    # no *, the array is named after the file.
     array_name = os.path.basename(entry.rest or entry.file.name).removesuffix(".npy")
     if array_name in group and group[array_name] is not entry.file:
         raise BadDataError(
@@ -129,11 +138,14 @@ def _add_to_group(group: dict[str, File], entry: Entry) -> None:
 
 
 def _group_by_folder(files: Sequence[File]) -> tuple[Assignment, _Groups]:
-    """Group the .npy files of each folder, and guess the roles of the groups from their names.
+    """Group the .npy files of each folder, and guess the groups' splits and clients.
 
-    Return the roles of the groups, and the groups. A group of .npy files is named like the .npz
-    file that could replace it: north/train/*.npy becomes north/train.npz. The .npy files that are
-    in no subfolder become data.npz.
+    A group of .npy files is named like the .npz file that could replace it, so that both formats
+    can be guessed in the same way. For example, north/train/*.npy becomes north/train.npz. The .npy
+    files that are in no subfolder become data.npz.
+
+    Returns:
+        An `Assignment`, whose `entries` have the split and client of each group, and the groups.
     """
     groups: _Groups = {}
     # These are the same files, named without the outer folders that enclose all of them.
@@ -144,31 +156,36 @@ def _group_by_folder(files: Sequence[File]) -> tuple[Assignment, _Groups]:
         array_name = os.path.basename(file.name)[:-4]  # This removes .npy or .npz.
         groups.setdefault(group_name, {})[array_name] = file
 
-    # `assign_roles` makes the guess and checks it. If the guess is doubtful, it suggests other
-    # layouts, which depend on the kind of file. With the kind "tables", a file's name may be a
-    # client. This cannot be so for a .npy file, which is named after its array.
+    # `assign_roles` calls `guess` and checks the result. If the guess is doubtful, it suggests
+    # values of `data.layout`, which depend on the kind of the files. With "tables", a file's name
+    # may be a client, as in north.npz. A .npy file is named after its array instead, so it needs
+    # the kind "unlabelled", with which only folders can be clients. With both kinds, the labels
+    # come from the arrays and not from the paths.
     kind: Literal["unlabelled", "tables"] = "unlabelled" if _is_npy(files[0]) else "tables"
-    roles = assign_roles(files, kind, None, guess=lambda: _guess_roles(groups, files, inner_files))
+    roles = assign_roles(
+        files, kind, layout=None, guess=lambda: _guess_roles(groups, files, inner_files)
+    )
     return roles, groups
 
 
 def _guess_roles(groups: _Groups, files: Sequence[File], inner_files: Sequence[File]) -> Assignment:
-    """Guess each group's split and client, as if the group were one table file with its name."""
-    # The guess does not depend on a file's size and change time, so both are given as 0.
-    guessed = guess_tables([File(name, name, 0, 0) for name in groups])
+    """Guess each group's split and client from the group's name."""
+    # `guess_tables` recognizes names such as CLIENT.npz, CLIENT/train.npz and CLIENT_train.npz. It
+    # takes files but reads only their names, so each group is passed as an empty placeholder file.
+    placeholders = [File(name=name, path=name, size=0, changed=0) for name in groups]
+    guessed = guess_tables(placeholders)
 
-    # Each entry has a `pattern`, which messages offer to the user as a value of `data.layout`. It
-    # must therefore match the real paths instead of the group names. For example,
-    # {client}/{split}.npz becomes archive/{client}/{split}/*.npy if the data consists of .npy files
-    # and the folder "archive" encloses all of them.
-    outer_folders = enclosing_pattern(files, inner_files)  # "archive/" in the example
+    # Each guessed entry has a `pattern` that matches its group's name. Messages offer it to the
+    # user as a value of `data.layout`, so it must be converted to match the real paths. If all
+    # files are in the folder "archive", for example, it gets the prefix "archive/".
+    outer_folders = enclosing_pattern(files, inner_files)
     entries = []
     for entry in guessed.entries:
-        if not _is_npy(files[0]):
+        if not _is_npy(files[0]):  # A .npz file has the same name as its group.
             inner_pattern = entry.pattern
-        elif "/" in inner_files[0].name:
+        elif "/" in inner_files[0].name:  # {client}/{split}.npz becomes {client}/{split}/*.npy.
             inner_pattern = f"{entry.pattern.removesuffix('.npz')}/*.npy"
-        else:
+        else:  # The .npy files are in no subfolder.
             inner_pattern = "*.npy"
         entries.append(entry._replace(pattern=outer_folders + inner_pattern))
     return replace(guessed, entries=entries)
@@ -186,20 +203,22 @@ def read_folder(
         layout: the value of `data.layout`, or None to guess the roles of the files.
     """
     roles, groups = _group_by_layout(files, layout) if layout else _group_by_folder(files)
-    # There is one shard per group, with its `split`, its `client` ("" if the path names none) and
-    # the group's name as `file.name`. The training shards come first.
+    # A shard describes one group. It has the group's `split`, its `client` ("" if the path names
+    # none), and the group's name as `file.name`. `to_shards` puts the training groups first.
     shards = table_folders.to_shards(roles)
-    # Only two splits are used. The note tells the user about any others, such as "val".
+    # `choose_splits` returns the names of the two splits to use, such as "train" and "test", and a
+    # note that tells the user about any others, such as "val".
     train_name, test_name, unused_note = choose_splits({shard.split for shard in shards})
     used_shards = [shard for shard in shards if shard.split in (train_name, test_name)]
 
+    # A `RawSplit` holds the samples and labels of one split, and notes for the user.
     train_by_client = dict[str, RawSplit]()
     test_by_client = dict[str, RawSplit]()
 
     def add(by_client: dict[str, RawSplit], name: str, samples: RawSplit, group_name: str) -> None:
         """Store the samples of the client `name`, which must not have any in `by_client` yet."""
         if name in by_client:
-            # `offer` lists the values of `data.layout` that fit the files.
+            # `offer` returns a text such as "; the files fit data.layout={client}.npz", or "".
             raise BadDataError(
                 f"{group_name} repeats the client and split of another file; keep one "
                 f".npz file per client and split{offer(files, 'tables')}"
@@ -216,9 +235,10 @@ def read_folder(
             add(test_by_client, shard.client, test_samples, group_name)
 
     train, test = _join_groups(train_by_client, test_by_client, client)
+    # The training set records which files were read, so that the user can be warned about others.
     paths = paths_of(file for group in groups.values() for file in group.values())
     train = replace(train.with_notes(unused_note), files=paths)
-    # `describe` attaches the layout, and any warning about it, to the training set.
+    # `describe` returns a copy that also records the layout, and any warning about the guess.
     return roles.describe(train), test
 
 
@@ -229,10 +249,11 @@ def _join_groups(
 
     In both dictionaries, the key "" holds the data whose path names no client.
     """
-    # Beside north/train.npz and south/train.npz, a test.npz is a test set that all clients share.
-    # Beside a train.npz, it is simply the test set of that file.
+    # A file test.npz names no client. Beside north/train.npz and south/train.npz, it is a test set
+    # that all clients share. Beside a train.npz, it is simply the test set of that file.
+    training_paths_name_clients = "" not in train_by_client
     shared_test = None
-    if "" not in train_by_client:
+    if training_paths_name_clients:
         shared_test = test_by_client.pop("", None)
 
     test_sets = list(test_by_client.values())
