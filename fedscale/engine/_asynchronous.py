@@ -3,15 +3,13 @@
 Asynchronous clients finish training at different simulated times. A wave is a set of client updates
 that do not depend on each other's results, so they can be computed together.
 
-The two `Stages` classes run a wave from the orchestrator, the process that directs the run. Their
-methods are called in the order `select`, `broadcast`, `train`, `aggregate` and `finish`, and each
-gets the result of the one before it. They have the workers execute the functions further below:
+Each protocol has a `Stages` class, whose methods run in the orchestrator, the process that directs
+the run. They are called in the order `select`, `broadcast`, `train`, `aggregate` and `finish`, and
+have the workers execute the functions in the second half of this file:
 
-    AsyncServerStages   `train_stale`, then `apply_updates`
-    AsyncGossipStages   `train_peers`, then `mix_peers`
-
-The workers pass tensors around in two forms. A `Block` is {name: array with one row per client}.
-`Rows` is {name: (client IDs, array)}, and `as_rows` creates it from a block and its clients' IDs.
+    class               training        aggregation
+    AsyncServerStages   `train_stale`   `apply_updates`
+    AsyncGossipStages   `train_peers`   `mix_peers`
 """
 
 from __future__ import annotations
@@ -50,12 +48,17 @@ class AsyncServerStages(Stages[list[Future]]):
     wave: ServerWave
 
     def broadcast(self, cohort: list[np.ndarray]) -> list[Future]:
-        """Return for each worker {version: model} of the older models that its clients need."""
+        """Return for each worker {version: model} of the older models that its clients need.
+
+        `cohort` has the IDs of the clients that train in this wave, as one array per worker.
+        """
         models_by_worker = []
-        for ids in cohort:  # `cohort` has one array of client IDs per worker.
-            # `step.cohort.ids` has the sorted IDs of all clients that train in this wave, and
-            # `wave.bases` has, in the same order, the version that each of them downloaded.
-            downloaded = self.wave.bases[self.step.cohort.ids.searchsorted(ids)]
+        for ids in cohort:
+            # `wave.bases` has the version that each client of the wave downloaded. It is ordered
+            # like `step.cohort.ids`, the sorted IDs of those clients. For example, if the IDs are
+            # [2, 5, 9], then client 5 is at position 1 and has downloaded the version `bases[1]`.
+            positions = self.step.cohort.ids.searchsorted(ids)
+            downloaded = self.wave.bases[positions]
             outdated = sorted(set(downloaded.tolist()) - {self.wave.version})
             models_by_worker.append(
                 {version: self.workers.versions[version] for version in outdated}
@@ -68,14 +71,15 @@ class AsyncServerStages(Stages[list[Future]]):
         for worker_index, (ids, models) in enumerate(zip(cohort, messages, strict=True)):
             if not len(ids):
                 continue
-            # `pool.call` starts a function on a worker and returns a future for each of its
-            # `returns` results. Ray replaces a future by its value only if it is an argument of its
-            # own, so the models are unpacked, and their versions are passed as a list.
+            # `pool.call` starts a function on a worker, and returns one future for each of its
+            # results, of which there are `returns`. The models are futures too. Ray resolves only
+            # futures that are separate arguments, so the dict is passed as its keys and values.
+            versions = list(models)
             upload, report = self.workers.pool.call(
-                worker_index, train_stale, self.wave, ids, list(models), *models.values(), returns=2
+                worker_index, train_stale, self.wave, ids, versions, *models.values(), returns=2
             )
             uploads.append(upload)
-            self.reports.append(report)
+            self.reports.append(report)  # The reports become the round's row of results.
         return uploads
 
     def aggregate(self, updates: list[Future]) -> list[Future]:
@@ -114,8 +118,8 @@ class AsyncGossipStages(Stages[tuple[list[Future], dict[int, Future]]]):
         """Return the IDs of the clients that take part in this wave, as one array per worker."""
         # A run is `dense` if it has custom components that need all of its clients at once.
         if self.workers.dense:
-            all_clients = np.arange(self.step.cohort.size)  # `size` counts all clients of the run.
-            return self.workers.by_owner(all_clients)
+            population = self.step.cohort.size  # `step.cohort` is a mask over all clients.
+            return self.workers.by_owner(np.arange(population))
         # The receivers are the clients that aggregate in this wave. Their `neighbourhood` consists
         # of themselves and of the clients that send to them.
         return self.workers.by_owner(self.step.mixing.neighbourhood(self.wave.receivers))
@@ -123,7 +127,14 @@ class AsyncGossipStages(Stages[tuple[list[Future], dict[int, Future]]]):
     def train(
         self, cohort: list[np.ndarray], messages: list[Future]
     ) -> tuple[list[Future], dict[int, Future]]:
-        """Return the tensors that the clients send, and by worker index their other new state."""
+        """Train the clients in `cohort`, which has one array of IDs per worker.
+
+        Gossip has no broadcast, so `messages` is ignored.
+
+        Returns:
+            A list with the tensors that each worker's clients send, and a dict from each worker's
+            index to its clients' private state, which is the new state that they do not send.
+        """
         pool = self.workers.pool
         sent_by_worker = []
         private_by_worker = {}
@@ -141,9 +152,10 @@ class AsyncGossipStages(Stages[tuple[list[Future], dict[int, Future]]]):
         sent_by_worker, private_by_worker = updates
         workers = self.workers
         # A worker aggregates its receivers in groups to limit its memory, except in a dense run.
-        group_size = min(workers.chunk, scheduling.MAX_RECEIVERS)
         if workers.dense:
-            group_size = self.step.cohort.size
+            group_size = self.step.cohort.size  # This is the number of clients in the run.
+        else:
+            group_size = min(workers.chunk, scheduling.MAX_RECEIVERS)
         for worker_index, receivers in enumerate(workers.by_owner(self.wave.receivers)):
             for ids in scheduling.chunks(receivers, group_size):
                 private = private_by_worker[worker_index]
@@ -155,6 +167,16 @@ class AsyncGossipStages(Stages[tuple[list[Future], dict[int, Future]]]):
 
     def finish(self, results: list[Future]) -> None:
         """Do nothing, because the clients share no model."""
+
+
+# The functions below run on the workers, which hold the clients' tensors in two forms:
+#
+# - A `Block` is {name: array}. An array has one row per client, or one row that all share.
+# - `Rows` is {name: (client IDs, array)}, and so also says whose rows the array holds.
+#
+# `as_rows(block, ids)` converts a block to `Rows`. `assemble` converts back: it collects the rows
+# of the clients `ids` from several `sources`. A client without a row there gets its value from
+# the block `shared`.
 
 
 def _per_row(values: np.ndarray, like: np.ndarray) -> np.ndarray:
@@ -180,19 +202,30 @@ def train_stale(
 ) -> tuple[list[Rows], StageReport]:
     """Train each client in `cohort` from the possibly outdated global model that it downloaded.
 
-    `versions[i]` is the older global model whose version is `numbers[i]`. Return the clients'
-    uploads, one item per group that trains together, and a report of losses, bytes and durations.
+    Args:
+        worker: the worker that stores these clients.
+        wave: the plan of the wave.
+        cohort: the IDs of the clients to train.
+        numbers: the version number of each of the older models.
+        versions: the older global models themselves.
+
+    Returns:
+        The uploads of each group of clients that trained together, and a report of losses, bytes
+        and durations.
     """
     state = worker.state  # It stores the clients' tensors; `shared` has the current global model.
     trainer = worker.trainer(wave.step)
-    model_by_version = {wave.version: state.shared} | dict(zip(numbers, versions, strict=True))
-    # Without older models, no tensor needs replacing, since `state.read` gives the current model.
-    names_to_replace = list(versions[0]) if versions else []
+    older_models = versions
+    model_by_version = {wave.version: state.shared} | dict(zip(numbers, older_models, strict=True))
+    # All older models have the same tensor names. Without older models, no tensor needs replacing,
+    # because `state.read` gives the current model.
+    names_to_replace = list(older_models[0]) if older_models else []
     messages = []
 
     def read(ids: np.ndarray) -> Block:
         """Return the clients' state, with the global model that each of them downloaded."""
-        client_versions = wave.bases[np.searchsorted(wave.step.cohort.ids, ids)].tolist()
+        positions = np.searchsorted(wave.step.cohort.ids, ids)  # among the clients of the wave
+        client_versions = wave.bases[positions].tolist()
         # Each array of a global model has one row, so this gives one row per client.
         downloaded = {
             name: np.concatenate([model_by_version[version][name] for version in client_versions])
@@ -232,31 +265,31 @@ def apply_updates(worker: ClientWorker, wave: ServerWave, *messages: list[Rows])
     state = worker.state
     cohort = wave.step.cohort.ids
     all_uploads = [rows for worker_uploads in messages for rows in worker_uploads]
-    # `assemble(defaults, ids, sources)` joins several `Rows` into the block of the clients `ids`.
-    received = assemble({}, cohort, all_uploads)
+    received = assemble(shared={}, ids=cohort, sources=all_uploads)
     losses = received.pop(blocks.LOSS)
     report = StageReport()
     models_in_use = []
     for version, ids in enumerate(wave.buffers, start=wave.version):
         positions = np.searchsorted(cohort, ids)  # These clients' rows in `received` and `losses`
-        # The global model at `version` consists of the shared tensors that clients upload and, for
-        # an `Algorithm`, of its `server.state`, which is stored under the name SERVER.
+        # `current` is the global model at `version`. It has the server's value of every tensor that
+        # clients upload. An `Algorithm` also has a server state, which is the tensor named SERVER.
         current = {name: state.shared[name] for name in (*received, SERVER) if name in state.shared}
         if version in wave.in_use:
             models_in_use.append(current)
         # The first context adds the round and clients to errors, and the second times the block.
         with error_context(f"round {wave.step.round}, aggregation", ids), report.merging():
             models = _rebased_models(wave, received, positions, current, version)
-            # An `Upload` is the input of a synchronous server update: losses and weighted models.
+            # `update_server` is the aggregation of a synchronous round, and takes an `Upload`. This
+            # one holds the clients' losses, and their models with equal weights.
             upload = Upload(rows=[as_rows({blocks.LOSS: losses[positions]}, ids)])
             upload.add(run, ids, models, weights=np.full(len(ids), 1 / len(ids)))
-            # `update_server` aggregates all clients of the step (the plan) that it gets, so with
-            # several buffers, it needs a step that lists only the clients of this one.
+            # `update_server` expects a model from every client that its `step` lists. `wave.step`
+            # lists the clients of all buffers, so one of several buffers needs a step of its own.
             step = wave.step
             if len(wave.buffers) > 1:
                 step = uniform_step(step.round, run.data.clients, ids, step.wave)
             new_model, server_report = update_server(worker, step, upload)
-        report.notes += server_report.notes
+        report.notes += server_report.notes  # These are the metrics that the server has logged.
         report.extra_scalars = server_report.extra_scalars
         state.share(new_model)  # This updates `state.shared`.
     return new_model, report, *models_in_use
@@ -274,7 +307,8 @@ def _rebased_models(
         rows = values[positions]  # This is a copy, which the lines below change in place.
         models[name] = rows
         if name == STALENESS:
-            # An `Algorithm` reads here the number of server updates since each client's download.
+            # An `Algorithm`'s uploads have a slot of this name, which the server fills with the
+            # number of server updates since each client's download.
             rows[:] = version - wave.bases[positions]
             continue
         if name.startswith(UPLOADS):  # What an `Algorithm` sends besides its model stays as it is.
@@ -304,7 +338,8 @@ def train_peers(
     The inactive clients only send their current models.
 
     Returns:
-        The tensors that the clients send, their other changed state, and training metrics.
+        The tensors that the clients send, the changed tensors that stay private, and a report of
+        losses, bytes and durations.
     """
     state = worker.state
     trainer = worker.trainer(step)
@@ -317,32 +352,37 @@ def train_peers(
         return block | {name: block[f"{START}.{name}"] for name in _names_with_start(block)}
 
     def send(ids: np.ndarray, start: Block, result: LocalResult) -> None:
-        """Add the clients' changes to their current models, and collect the results."""
-        # Both names refer to one dict, from which `take_message` below removes what is sent.
-        changed = blocks.arrays(result.changed)
-        result.changed = changed
-        # `start` is what `read` returned. Read the current values of the sent and changed tensors,
-        # except for those that training has only just created.
-        needed_names = list({*result.sent, *changed} & set(start))
+        """Collect the results of a group of clients that has trained from the tensors `start`."""
+        # `result.changed` has the tensors that training has changed. They become NumPy arrays here.
+        result.changed = blocks.arrays(result.changed)
+        # `result.sent` names the tensors to send. Read the stored values of the sent and changed
+        # tensors. Those that training has only just created are not in `start`, and have none.
+        needed_names = list({*result.sent, *result.changed} & set(start))
         current = state.read(ids, needed_names)
+        # Training began from the start copy, so its change is added to the current model.
         for name in _names_with_start(start):
-            if name in changed:
-                changed[name] = current[name] + (changed[name] - start[name])
-        # A sent tensor comes from `changed`, or from `current` if training has not changed it.
+            if name in result.changed:
+                result.changed[name] = current[name] + (result.changed[name] - start[name])
+        # `take_message` returns the tensors to send. It moves them out of `result.changed`, and
+        # takes any unchanged ones from `current`. What remains in `result.changed` is private.
         message = result.take_message(current) | {blocks.LOSS: result.loss}
         messages.append(as_rows(message, ids))
-        private.append(as_rows(changed, ids))
+        private.append(as_rows(result.changed, ids))
 
+    # For each group of clients, the trainer calls `read`, trains the clients, and calls `send`.
     trainer.train(clients, state.row_bytes, read, send)
-    # Every private tensor that some client has changed needs a row for each of `clients`. In
-    # `assemble`, later sources win: a client gets its new value, or else its stored one, or else
-    # the value that all clients share.
+
+    # Join the groups. A private tensor that any group has changed needs a row for every client. A
+    # client gets its new value, or else its stored one, or else the value that all clients share.
     private_names = list(dict.fromkeys(name for rows in private for name in rows))
-    other_state = assemble(
-        state.shared, clients, [state.rows(clients, private_names), *private], private_names
+    private_state = assemble(
+        shared=state.shared,
+        ids=clients,
+        sources=[state.rows(clients, private_names), *private],  # Later sources take precedence.
+        names=private_names,
     )
-    sent = assemble({}, clients, messages)
-    return as_rows(sent, clients), as_rows(other_state, clients), trainer.report
+    sent = assemble(shared={}, ids=clients, sources=messages)
+    return as_rows(sent, clients), as_rows(private_state, clients), trainer.report
 
 
 def mix_peers(
@@ -358,23 +398,32 @@ def mix_peers(
     report = StageReport()
     if worker.context.dense:  # Custom components need all of the worker's clients at once.
         ids = worker.context.ids
-        senders = np.arange(step.cohort.size)
+        senders = np.arange(step.cohort.size)  # These are all clients of the run.
     else:
         ids = receivers
         senders = step.mixing.neighbourhood(receivers)
     with error_context(f"round {step.round}, aggregation", ids), report.merging():
         # `before` and `after` are the clients' tensors before and after this wave's training.
         before = state.read(ids)
-        after = before | assemble({}, ids, [private, *messages])
-        del after[blocks.LOSS]
-        exchange = Exchange(ids, senders, before, after, received=assemble({}, senders, messages))
+        after = before | assemble(shared={}, ids=ids, sources=[private, *messages])
+        del after[blocks.LOSS]  # The messages include the loss, which is not part of the state.
+        # An `Exchange` bundles the inputs of aggregation: the state of the clients that aggregate,
+        # and the tensors that they have received, with one row per sender.
+        exchange = Exchange(
+            receivers=ids,
+            senders=senders,
+            before=before,
+            after=after,
+            received=assemble(shared={}, ids=senders, sources=messages),
+        )
         after |= worker.aggregate(step, exchange, report)  # It returns the aggregated tensors.
-        # Renew the start copies of the clients that have trained, for which `cohort.at` is True.
+        # The aggregated model becomes the new start copy of each client that has just trained.
+        # `step.cohort.at(ids)` returns a mask that is True for those clients.
         for name in _names_with_start(after):
             has_trained = _per_row(step.cohort.at(ids), after[name])
             start_name = f"{START}.{name}"
             after[start_name] = np.where(has_trained, after[name], after[start_name])
         # Store only the receivers' rows. With `dense`, `ids` also has other clients.
-        new_state = assemble({}, receivers, [as_rows(after, ids)])
+        new_state = assemble(shared={}, ids=receivers, sources=[as_rows(after, ids)])
         state.write(as_rows(new_state, receivers))
     return report

@@ -29,7 +29,11 @@ CLIENT_COLUMNS = tuple(name for name in SCHEMAS["clients"].names if name != "run
 LOSS_WARNING_THRESHOLD = 10_000
 """The mean training loss above which a run gets a divergence warning."""
 RHO_EVERY_ROUND = 512
-"""Above this many clients, the mixing factor ρ is computed only in evaluated rounds."""
+"""Above this many clients, the mixing factor ρ is computed only in evaluated rounds.
+
+ρ is the worst-case fraction of the disagreement between clients that remains after they have
+averaged their models once with the round's mixing matrix.
+"""
 _SCALAR_BYTES = 4
 """A number that a client sends besides its model, such as its loss, is a float32."""
 
@@ -38,33 +42,41 @@ _SCALAR_BYTES = 4
 class StageReport:
     """The training losses, bytes sent and durations that one call on a worker reports.
 
-    Attributes:
-        losses: the clients' mean training losses, one array per group of clients.
-        notes: the custom metrics that components logged, one dict per group of clients.
-        extra_scalars: how many numbers, such as its loss, a client sends besides its model.
-        work: the inputs of the time simulation, one (4, clients) array per group. Its rows are the
-            client IDs, the number of local training loops, and the bytes uploaded and downloaded.
-        links: (sender, receiver, bytes) for the clients whose messages differ by receiver.
-        delays: (ID, bytes sent, bytes received, operations) for further work of a client or server
-            after the exchange of messages. The time simulation reads `links` and `delays`.
-        gradient_steps: the number of optimizer steps that the clients took.
-        effort: the samples and trainable weights in the backward passes of clients and servers.
-        has_own_weights: whether an algorithm's `aggregate` hook has chosen its own mixing weights.
-        bytes_prompts: the bytes of the prompts that the clients sent.
+    The clients of a call train in groups. Most lists have one item for each of these groups.
     """
 
     losses: list[np.ndarray] = field(default_factory=list)
+    """Each client's mean training loss."""
     notes: list[dict[str, np.ndarray]] = field(default_factory=list)
+    """The custom metrics that components logged, as {result column: one value per client}."""
+
+    # The next three lists are read by the simulation of device and network times.
     work: list[np.ndarray] = field(default_factory=list)
+    """Arrays with one column per client, and four rows.
+
+    The rows are the client's ID, its number of local training loops, its uploaded bytes and its
+    downloaded bytes.
+    """
     links: list[tuple[float, ...]] = field(default_factory=list)
+    """One (sender, receiver, bytes) per message, for clients whose messages differ by receiver."""
     delays: list[tuple[float, ...]] = field(default_factory=list)
+    """The further work of a client or a server after the exchange of messages.
+
+    Each item is (its ID, bytes sent, bytes received, floating-point operations).
+    """
+
     gradient_steps: int = 0
+    """The number of optimizer steps that the clients took."""
     effort: Effort = field(default_factory=Effort)
+    """The samples and trainable weights in the backward passes of clients and servers."""
     has_own_weights: bool = False
+    """Whether an algorithm's `aggregate` hook has chosen its own mixing weights."""
     bytes_sent: float = 0.0
     bytes_prompts: float = 0.0
+    """The bytes of the soft prompts that the clients sent."""
     bytes_downloaded: float = 0.0
     extra_scalars: int = 0
+    """How many numbers, such as its loss, a client sends besides its model."""
     train_seconds: float = 0.0
     merge_seconds: float = 0.0
 
@@ -103,14 +115,12 @@ def step_row(
     scalar_bytes = _scalar_bytes(exchanges or [(step, reports)])
     sent = sum(report.bytes_sent for report in reports) + scalar_bytes
     downloaded = sum(report.bytes_downloaded for report in reports)
-    # `mixing.row` has the weights of a server's average, and is None without a server.
-    is_gossip = step.mixing.row is None
-    if is_gossip:  # Neighbours receive the scalars too.
+    if not _has_server(step):  # In gossip, the neighbours download the scalars that clients send.
         downloaded += scalar_bytes
     effort = Effort.total(report.effort for report in reports)
     is_effort_unknown = np.isnan(effort.samples)
     return {
-        **dict.fromkeys(COLUMNS),
+        **dict.fromkeys(COLUMNS),  # A column that gets no value below stays None.
         "round": step.round,
         "phase": step.phase,
         "cycle": step.cycle,
@@ -124,10 +134,16 @@ def step_row(
         "trained_weights": None if is_effort_unknown else effort.weights,
         "train_seconds": sum(report.train_seconds for report in reports),
         "merge_seconds": sum(report.merge_seconds for report in reports),
-        **_mean_notes([notes for report in reports for notes in report.notes]),
-        **step.notes,  # the columns that the protocol adds
+        **_mean_metrics([notes for report in reports for notes in report.notes]),
+        **step.notes,  # The communication protocol may add columns of its own.
         "active_clients": len(step.cohort.ids),
     }
+
+
+def _has_server(step: Step) -> bool:
+    """Return whether all clients receive the same weighted average, as they do from a server."""
+    # Such a mixing matrix has equal rows, and is stored as the single `row`.
+    return step.mixing.row is not None
 
 
 def _mixing_factor(step: Step, reports: Sequence[StageReport], always: bool) -> float | None:
@@ -135,9 +151,9 @@ def _mixing_factor(step: Step, reports: Sequence[StageReport], always: bool) -> 
     if any(report.links or report.has_own_weights for report in reports):
         # The clients chose their receivers or weights, so the planned matrix was not applied.
         return None
-    if step.mixing.row is not None:
+    if _has_server(step):
         return 0.0  # A server gives all clients the same model.
-    is_evaluated = step.measure
+    is_evaluated = step.measure  # The models are evaluated after this step.
     clients = step.mixing.shape[0]
     if always or is_evaluated or clients <= RHO_EVERY_ROUND:
         return mixing.mixing_factor(step.mixing.matrix)
@@ -149,14 +165,15 @@ def _scalar_bytes(exchanges: Sequence[tuple[Step, Sequence[StageReport]]]) -> fl
     scalars = 0
     for step, reports in exchanges:
         if per_message := extra_scalars(step, reports):
-            scalars += per_message * step.message_counts.values.sum()
+            num_messages = step.message_counts.values.sum()  # `values` has a count per sender.
+            scalars += per_message * num_messages
     return _SCALAR_BYTES * float(scalars)
 
 
 def extra_scalars(step: Step, reports: Sequence[StageReport]) -> int:
     """Return how many scalars a client sends besides its model, e.g. its loss."""
     count = max(report.extra_scalars for report in reports)
-    is_push_sum = step.update_scales is not None
+    is_push_sum = step.update_scales is not None  # Only push-sum gossip scales local updates.
     if is_push_sum:  # Each message also carries its sender's weight.
         count += 1
     return count
@@ -170,11 +187,14 @@ def weighted_mean(values: np.ndarray, weights: np.ndarray) -> float | None:
     return float(np.average(values[known], weights=weights[known]))
 
 
-def _mean_notes(notes: Sequence[dict[str, np.ndarray]]) -> dict[str, float | None]:
-    """Average over clients each metric that components logged with `note()`, ignoring NaN."""
+def _mean_metrics(groups: Sequence[dict[str, np.ndarray]]) -> dict[str, float | None]:
+    """Average each metric over the clients of all groups, ignoring NaN.
+
+    Each group is {result column: one value per client}, and may lack some of the columns.
+    """
     means: dict[str, float | None] = {}
-    for column in dict.fromkeys(column for note in notes for column in note):
-        values = np.concatenate([note[column] for note in notes if column in note])
+    for column in dict.fromkeys(column for group in groups for column in group):
+        values = np.concatenate([group[column] for group in groups if column in group])
         known = values[~np.isnan(values)]
         means[column] = float(known.mean()) if len(known) else None
     return means
@@ -185,48 +205,52 @@ def evaluation_columns(
 ) -> dict[str, Any]:
     """Summarize one round's test metrics, such as the mean accuracy, by result column name.
 
-    `reports` holds each worker's per-client metrics. `population` holds the metrics over all
-    clients, such as the averaged model's score.
+    Args:
+        reports: each worker's evaluation report. Its "chunks" are one dictionary for each group of
+            clients, whose arrays have one value per client.
+        population: the metrics over all clients, such as the averaged model's score.
     """
-    chunks = _chunks_of(reports)  # one dictionary of arrays per group of clients
-    metric = population["measure"]  # the name of the task's main metric, such as "accuracy"
+    chunks = _chunks_of(reports)
+    metric = population["measure"]  # This is the name of the main metric, such as "accuracy".
     # "score" is each client's value of that metric, and "score_own" its value on data that is
     # distributed like the client's own.
     all_scores = _concatenated(chunks, "score")
     own_scores = _concatenated(chunks, "score_own")
-    prompts = _concatenated(chunks, "prompts")  # each client's number of prompts
+    prompt_counts = _concatenated(chunks, "prompts")
+
+    # Clients are scored either on samples that each has held out, or on a shared test set. Only in
+    # the first case do the chunks have a "weight", which is the size of a client's held-out data.
     uses_held_out_samples = "weight" in chunks[0]
     if uses_held_out_samples:
-        # Each client was scored on its own held-out samples, and its weight is 0 if it has none.
         weights = _concatenated(chunks, "weight")
-        summaries = _held_out_means(metric, all_scores, weights, chunks)
-        scores = np.sort(all_scores[weights > 0])
+        scores = np.sort(all_scores[weights > 0])  # A client without such samples has no score.
+        further_columns = _held_out_means(metric, all_scores, weights, chunks)
         worst_tenth = scores[: math.ceil(len(scores) / 10)]
-        summaries[f"{metric}_worst_tenth"] = float(worst_tenth.mean())
-        if "unseen" in population:  # The run has clients that never train and are only evaluated.
-            summaries[f"{metric}_unseen"] = population["unseen"]
+        further_columns[f"{metric}_worst_tenth"] = float(worst_tenth.mean())
+        if "unseen" in population:  # This is the score of the clients that never train.
+            further_columns[f"{metric}_unseen"] = population["unseen"]
     else:
         scores = all_scores
-        summaries = _shared_test_summaries(metric, len(scores), own_scores, chunks, population)
+        further_columns = _shared_test_columns(metric, len(scores), own_scores, chunks, population)
 
     copied = ("consensus_error", "disagreement", "prompt_norm", "prompt_spread", "head_error")
-    return {
+    common_columns: dict[str, Any] = {
         f"{metric}_mean": float(scores.mean()),
         f"{metric}_min": float(scores.min()),
         f"{metric}_max": float(scores.max()),
         f"{metric}_std": float(scores.std()),
         f"{metric}_own_mean": None if np.isnan(own_scores).all() else float(np.nanmean(own_scores)),
-        f"{metric}_averaged": population["averaged"],
+        f"{metric}_averaged": population["averaged"],  # the score of the clients' averaged model
         **{column: population[column] for column in copied},
-        "prompts_mean": float(prompts.mean()),
+        "prompts_mean": float(prompt_counts.mean()),
         "evaluated_clients": len(own_scores),
         "measure_seconds": population["seconds"] + sum(report["seconds"] for report in reports),
-        # With held-out samples, `summaries` replaces the first column with a weighted mean.
-        **summaries,
     }
+    # With held-out samples, the weighted mean from `_held_out_means` replaces the plain mean above.
+    return common_columns | further_columns
 
 
-def _shared_test_summaries(
+def _shared_test_columns(
     metric: str,
     num_clients: int,
     own_scores: np.ndarray,
@@ -234,26 +258,29 @@ def _shared_test_summaries(
     population: dict[str, Any],
 ) -> dict[str, float | None]:
     """Return the further columns of a run in which all clients are scored on the same test set."""
-    # The confidence interval is over test samples, each with its mean score over the clients.
+    # The confidence interval is over test samples. Each chunk has every sample's score summed over
+    # its clients, so `per_sample` is every sample's mean score over all clients.
     per_sample = sum(chunk["score_sum_per_sample"] for chunk in chunks) / num_clients
-    test_size = population["images"]  # The key is the same for samples of any kind.
-    summaries: dict[str, float | None] = {
+    test_size = population["images"]  # This counts the test samples, even if they are not images.
+    columns: dict[str, float | None] = {
         f"{metric}_ci": metrics.confidence_half_width(per_sample, test_size)
     }
-    # A chunk's "notes" are all further metrics, by name.
-    summaries |= _mean_notes([chunk["notes"] for chunk in chunks])
-    if "weight_own" in chunks[0]:  # The dataset also gives each client its own test samples.
+    # A chunk's "notes" are its metrics other than the main one, by result column.
+    columns |= _mean_metrics([chunk["notes"] for chunk in chunks])
+    # If the dataset assigns the test samples to clients, "weight_own" says how many each one has.
+    if "weight_own" in chunks[0]:
         weights = _concatenated(chunks, "weight_own")
-        summaries[f"{metric}_own_weighted"] = weighted_mean(own_scores, weights)
-    return summaries
+        columns[f"{metric}_own_weighted"] = weighted_mean(own_scores, weights)
+    return columns
 
 
 def _held_out_means(
-    name: str, scores: np.ndarray, weights: np.ndarray, chunks: Sequence[dict[str, Any]]
+    metric: str, scores: np.ndarray, weights: np.ndarray, chunks: Sequence[dict[str, Any]]
 ) -> dict[str, float | None]:
     """Average the clients' scores and other metrics, weighted by their held-out samples."""
-    columns = {f"{name}_mean": scores, **_client_columns(chunks, "notes")}
-    # A metric that uses only part of a client's samples has weights of its own.
+    columns = {f"{metric}_mean": scores, **_client_columns(chunks, "notes")}
+    # A metric that uses only some of a client's samples, such as an attack's success rate, has
+    # weights of its own.
     column_weights = _client_columns(chunks, "note_weights")
     return {
         column: weighted_mean(values, column_weights.get(column, weights))
@@ -329,9 +356,12 @@ def client_rows(
     # This maps each result column to its key in the chunks.
     keys = {name: "score", f"{name}_own": "score_own", "loss": "loss", "prompts": "prompts"}
     columns = {column: _concatenated(chunks, key) for column, key in keys.items()}
-    # A chunk's "columns" describe the clients, its "notes" are further metrics, and "latest" has
-    # the values that an algorithm logged last. If names collide, the later of these wins.
-    for kind in ("columns", "notes", "latest"):
+    # A chunk has three further dictionaries of columns. If their names collide, the last one wins.
+    for kind in (
+        "columns",  # descriptions of the clients, and what they logged when they last trained
+        "notes",  # the metrics other than the main one
+        "latest",  # the last values that an algorithm logged during this evaluation
+    ):
         columns |= _client_columns(chunks, kind)
     return [
         {

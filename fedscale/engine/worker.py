@@ -1,11 +1,11 @@
 """The worker, which stores a range of clients and runs their training, aggregation and testing.
 
-The engine calls a worker's methods by name, including private ones that this file does not use. A
-run starts with `setup`, `probe` and `reset`. Each round then trains and aggregates, and ends with
-`finish_step`. Each evaluation calls `evaluate` and `summarize`.
+The orchestrator, the process that directs a run, calls a worker's methods by name. This includes
+several private methods that have no caller in this file. The methods are arranged in sections, in
+the order in which a run needs them: starting, checkpoints, rounds and evaluation.
 
-The worker mainly holds state. The work of a round is done by functions in other modules, which
-receive the worker and use its attributes, its `trainer` and its `aggregate`.
+The worker mainly holds state. Each kind of protocol, such as server-based training or gossip, has
+functions that receive the worker and run a round with its `trainer` and `aggregate` methods.
 """
 
 from __future__ import annotations
@@ -63,17 +63,22 @@ class ClientWorker:
     """Simulates a range of clients on one CPU or GPU, in this process or inside a Ray actor.
 
     Every worker has a copy of the state that all clients share, such as the global model, and the
-    individual state of its own clients. State is passed around in two forms. A `Block` maps tensor
-    names to arrays with one row per client, or with a single row that all clients share. `Rows`
-    maps each name to a pair of client IDs and their rows.
+    individual state of its own clients. State is passed around in two forms:
+
+    - A `Block` is {tensor name: array}. An array has one row per client, or one row that all share.
+    - `Rows` is {tensor name: (client IDs, array)}, and so also says whose rows the array holds.
     """
 
     context: RunContext
     """The current run's configuration, model and data, and this worker's range of clients."""
     state: ClientStore
-    """The current parameters and algorithm state of the worker's clients."""
+    """The current parameters and algorithm state of the worker's clients.
+
+    `state.shared` is a block with a single row. A client has these values, except for the tensors
+    for which the store holds an individual row.
+    """
     outbox: ClientStore
-    """The version of that state that the clients send in a gossip step. Otherwise, it is empty."""
+    """The state that the clients offer to their neighbours in a gossip step; otherwise empty."""
 
     def __init__(self, threads: int = 1, device: str = "cpu") -> None:
         """Create a worker on `device` with `threads` CPU threads.
@@ -81,7 +86,7 @@ class ClientWorker:
         A worker that only checks or loads a saved model passes `threads=0`. It then leaves the
         thread count and the memory settings of its process alone, and does not compile the model.
         """
-        self._trains = bool(threads)
+        self._trains = bool(threads)  # This is False for a worker that only checks or loads.
         if self._trains:
             passes.use_threads(threads)
         self.threads = threads if device == "cpu" else 1
@@ -95,20 +100,27 @@ class ClientWorker:
         self.learner: Any = None
         self.key: tuple[Any, ...] | None = None
         self.test_inputs: Any = None
-        self.initial: InitialState | None = None  # `probe` sets this, and `reset` uses it.
+        # This describes the clients' state before round 1. `probe` sets it, and `reset` uses it.
+        self.initial: InitialState | None = None
 
-        # `_gossip.train_all` sets these two when it fills `outbox`. `step` is the plan of the
-        # gossip step, and `sent` maps each tensor name in a message to its name in `outbox`.
+        # A `Step` is the plan of a round: who trains, and with which weights models are averaged.
+        # In gossip, training and aggregation are separate calls. The training call leaves its plan
+        # here for the aggregation call, and `finish_step` clears it.
         self.step = NO_STEP
+        # The training call also records which tensor of `outbox` supplies each tensor of a message.
+        # The two names are equal unless, for example, compression sends an estimate instead.
         self.sent: dict[str, str] = {}
 
-        # If the run's method is an `Algorithm`, this object calls its hooks.
+        # An `Algorithm` is a method written in plain PyTorch. If the run has one, this object calls
+        # its hooks. Otherwise, the run's components train and aggregate many clients at once.
         self.algorithm: AlgorithmRunner | None = None
-        self.nodes: LiveNodes | None = None  # `prepare_nodes` sets this.
+        self.nodes: LiveNodes | None = None  # The section on gossip nodes explains this attribute.
 
         # Early stopping reports these rounds through `_note_stopping`. Until then, they are 0.
         self._best_round = 0
         self._last_round = 0
+
+    # Starting a run. The orchestrator calls `setup`, `probe` and `reset`, in this order.
 
     def reuse_learner(self, run: RunConfig, learner: Learner) -> None:
         """Keep a learner that was built for `run` on the CPU, so that `setup` need not build it."""
@@ -202,31 +214,37 @@ class ClientWorker:
     def probe(self, dense: bool) -> PayloadSizes:
         """Prepare the initial model and return the size in bytes of one client's state.
 
-        With `dense`, the worker will process all its clients at once instead of in small groups.
+        A worker normally processes its clients in small groups. The orchestrator passes `dense` if
+        a custom component needs all of them at once.
         """
         context = self.context
         with error_context("before round 1", context.clients):
             context.dense = dense
             # This initializes a few clients to find the tensors that start out equal for all.
             self.initial = InitialState.probe(context)
-            saved_weights = context._start  # A run has these only if it is a warm start.
+            saved_weights = context._start  # A run has these only if it starts from a saved model.
             if saved_weights:
                 context.warnings.update(saved_weights.warnings())
             # `shared` has the initial tensors of client 0, which are the default for all clients.
             shared = self.initial.shared
-            # The names of the tensors that clients send depend on the plan of the round (`Step`).
-            # A plan with uniform server averaging stands in for the real ones.
-            population = context.run.data.clients
-            example_step = Step(round=1, weights=np.full(population, 1 / population))
-            sent_names = context.sent_entries(example_step, shared)
+            sent_names = self._sent_names(shared)
             # `model_entries` keeps the parameters and buffers, and drops the algorithm state.
             context.initial_model = model_entries(shared)
-            # The privacy, compression and attack components must be able to act on what is sent.
+            # Transforms are the run's privacy, compression and attack components. Each one raises
+            # an error here if it cannot act on the tensors that clients send.
             for transform in transforms(context.run):
                 transform._check_message(context.run, sent_names)
             if context.run.algorithm is not None:
                 self.algorithm = AlgorithmRunner(context, context.initial_model)
             return PayloadSizes.of(context.run, shared, sent_names, self.learner)
+
+    def _sent_names(self, tensors: Block) -> list[str]:
+        """Return the names of those `tensors` that clients send, omitting personal layers."""
+        # The answer depends on the plan of a round, and no round has been planned yet. A plan with
+        # uniform server averaging stands in for the real ones.
+        population = self.context.run.data.clients
+        example_step = Step(round=1, weights=np.full(population, 1 / population))
+        return self.context.sent_entries(example_step, tensors)
 
     def reset(self, shared: Block | None) -> None:
         """Discard all client state and give every client the checkpoint's tensors in `shared`.
@@ -237,7 +255,8 @@ class ClientWorker:
         with error_context("before round 1", context.clients):
             self.discard_nodes()
             self.outbox = ClientStore(range(0))
-            # To spill is to move the clients' individual state to temporary files.
+            # If a round reads only the sampled clients, the store may move the clients' individual
+            # state to temporary files, which is called spilling.
             may_spill = spills(context.run, context.dense)
             self.state = ClientStore(context.clients, shared, may_spill)
             if self.test_inputs is None:
@@ -266,6 +285,8 @@ class ClientWorker:
             # resulting tensors to all clients.
             self.state.share(self.algorithm.initial_state(self.state.shared))
 
+    # Checkpoints. The orchestrator saves and restores the clients' state through these methods.
+
     def read(self, ids: np.ndarray) -> Rows:
         """Return the state stored individually for clients `ids`, with one array row per client."""
         return self.state.rows(ids)
@@ -290,6 +311,8 @@ class ClientWorker:
         if saving:
             self.state.mark_saved()
         return inventory
+
+    # Rounds. A round trains the clients, aggregates their models, and ends with `finish_step`.
 
     def collect_client_stats(self) -> list[Block]:
         """Measure what is needed to sample or cluster this worker's clients, such as their losses.
@@ -319,7 +342,9 @@ class ClientWorker:
     def trainer(self, step: Step, inbox: Inbox | None = None) -> LocalTrainer:
         """Return the object that trains this worker's clients in `step`.
 
-        If the run has an `Algorithm`, `inbox` holds the messages that its server has broadcast.
+        The trainer's method `train` splits the clients into groups that fit in memory, and trains
+        one group after another. If the run has an `Algorithm`, `inbox` holds the message that its
+        server has broadcast to each client.
         """
         runner = self.algorithm
         if runner is None:
@@ -328,26 +353,40 @@ class ClientWorker:
         def call_client_update(
             step: Step, report: StageReport, ids: np.ndarray, block: Block
         ) -> list[tuple[slice, LocalResult]]:
-            """Call the hook `client_update` for the clients `ids`, whose state is `block`."""
+            """Call the hook `client_update` for the clients `ids`, whose state is `block`.
+
+            Each item of the result is a slice of `ids` with those clients' new tensors and losses.
+            """
             return ClientUpdates(runner, inbox, step, report, ids, block).results()
 
         # The trainer calls this function for each group of clients, in place of built-in training.
+        # It limits the size of the groups by the bytes of one client's individual state.
         return LocalTrainer(self.context, step, call_client_update, self.state.private_row_bytes)
 
     def aggregate(self, step: Step, exchange: Exchange, report: StageReport) -> Block:
-        """Aggregate the models in `exchange`, and return the receivers' new parameters and state.
+        """Aggregate models, and return the receivers' new parameters and state.
 
-        `report` collects the values that the aggregation adds to the round's results.
+        Args:
+            step: the plan of the round, which has the aggregation weights.
+            exchange: the receivers' own state and the models that they have received. The receivers
+                are a group of gossip clients, or the server.
+            report: collects the values that the aggregation adds to the round's results.
         """
+        # Both calls below go to the imported function `aggregate`, not to this method.
+        if not self.algorithm:
+            return aggregate(self.context, step, exchange, report, None)
         # With an `Algorithm`, `aggregate_updates` takes the place of the run's aggregation rule. It
         # calls the algorithm's own `aggregate` hook if there is one, and otherwise that rule.
-        wrapper = partial(aggregate_updates, self.algorithm, report) if self.algorithm else None
-        return aggregate(self.context, step, exchange, report, wrapper)
+        algorithm_rule = partial(aggregate_updates, self.algorithm, report)
+        return aggregate(self.context, step, exchange, report, algorithm_rule)
 
-    # The methods from here to `discard_nodes` serve an `Algorithm` that uses gossip, in which the
-    # clients are called nodes. A round may have many exchanges of messages. "Live" nodes stay on
-    # the device for all of them, instead of passing through `state` in each one. Such a round calls
-    # `load_nodes`, then `train_nodes` and `mix_nodes` for each exchange, and finally `save_nodes`.
+    # Gossip nodes. If an `Algorithm` uses gossip, its clients are called nodes, and they may
+    # exchange messages many times in a round. Reading them from `state` for each exchange would be
+    # slow, so they stay on the device for the whole round, and are then called live. The order is:
+    #
+    # 1. `load_nodes`
+    # 2. for each exchange: `train_nodes`, `send_messages` and `mix_nodes`
+    # 3. `save_nodes`
 
     def prepare_nodes(self) -> bool:
         """Create the live nodes if the model allows it, and return whether it does."""
@@ -371,11 +410,14 @@ class ClientWorker:
         return LiveTraining(self._live, step).run()
 
     def send_messages(self, ids: np.ndarray) -> Parcel:
-        """Return the messages of the live nodes `ids` as a parcel for another worker."""
+        """Pack the messages of the live nodes `ids` into a parcel for another worker."""
         return self._live.send(ids)
 
     def mix_nodes(self, step: Step, *parcels: Parcel) -> StageReport:
-        """Aggregate the messages of this worker's live nodes and those in others' `parcels`."""
+        """Let each live node aggregate its neighbours' messages.
+
+        `parcels` has the messages of the neighbours that are on other workers.
+        """
         report = StageReport()  # Its context `merging` measures the time of the aggregation.
         activity = f"round {step.round}, aggregation"
         with error_context(activity, self.context.clients), report.merging():
@@ -393,13 +435,15 @@ class ClientWorker:
             self.nodes.release()
         self.nodes = None
 
+    # The end of a round
+
     def finish_step(self, drop_moments: bool, shared: Block, *returned: list[Rows]) -> None:
         """End a round by storing the new global model `shared` on this worker.
 
         For load balancing, other workers may have trained some of this worker's clients. `returned`
         holds the new state of those clients, as lists with one `Rows` per trained group.
 
-        With `drop_moments`, also discard the clients' optimizer state.
+        With `drop_moments`, also discard the clients' optimizer state, such as Adam's moments.
         """
         self.step = NO_STEP
         self.outbox = ClientStore(range(0))
@@ -411,16 +455,24 @@ class ClientWorker:
             self.state.remove(f"{MOMENTS}.")  # The names of the optimizer state have this prefix.
 
     def _end_exchanges(self) -> None:
-        """Discard the models that clients keep between the exchanges of a round."""
-        self.state.remove(WEIGHTS)  # This is the name under which an `Algorithm` stores them.
+        """Discard the clients' copies of their models after the last exchange of a round.
+
+        If an `Algorithm`'s clients exchange several messages with the server in a round, the later
+        messages may lack the model. Each client therefore keeps a copy, under the name `WEIGHTS`.
+        """
+        self.state.remove(WEIGHTS)
+
+    # Computations on all clients' models. The orchestrator takes a `snapshot` of every worker, and
+    # passes the snapshots to `watch` or `finalize` on worker 0.
 
     def snapshot(self) -> Rows:
         """Return the latest parameters and state of this worker's clients, with their IDs."""
-        # In a gossip step with the order "adapt", clients train and then send the trained models.
-        # Until the aggregation, these models are in the outbox and not yet in `state`.
+        # Gossip clients normally train first and then send the trained models. This order is called
+        # "adapt". Until the aggregation, the trained models are only in the outbox. In the other
+        # order, clients send their old models, and training writes directly to `state`.
         is_in_gossip_step = bool(self.outbox.shared)  # Only an empty store has no shared tensors.
-        is_in_outbox = is_in_gossip_step and self.step.order == "adapt"
-        store = self.outbox if is_in_outbox else self.state
+        outbox_is_newer = is_in_gossip_step and self.step.order == "adapt"
+        store = self.outbox if outbox_is_newer else self.state
         return as_rows(store.read(self.context.ids), self.context.ids)
 
     def _join(self, snapshots: Sequence[Rows]) -> Block:
@@ -433,13 +485,16 @@ class ClientWorker:
     ) -> dict[str, Any]:
         """Compute diagnostics from all clients' parameters before and after a round.
 
-        The result is `measure(step, before, after)`, which gets only the trainable parameters.
-
-        `snapshots` holds every worker's state before the step, followed by those after it.
+        Args:
+            measure: the communication protocol's function that computes the diagnostics.
+            step: the plan of the round.
+            snapshots: one snapshot per worker from before the round, and then one per worker from
+                after it.
         """
-        half = len(snapshots) // 2
-        before = self._join(snapshots[:half])
-        after = self._join(snapshots[half:])
+        num_workers = len(snapshots) // 2
+        before = self._join(snapshots[:num_workers])
+        after = self._join(snapshots[num_workers:])
+        # `blocks.trained` selects the trainable parameters.
         return measure(step, blocks.trained(before), blocks.trained(after))
 
     def finalize(self, *snapshots: Rows) -> Block:
@@ -454,23 +509,27 @@ class ClientWorker:
             clients = self.context.view(ids, payload)
             for component in self.context.run.parts:
                 if overrides_hook(component, "finalize"):
-                    with seed_hook(component, "finalize", clients):
+                    with seed_hook(component, "finalize", clients):  # It seeds the random draws.
                         final_model |= get_hook(component, "finalize")(clients)
             return blocks.arrays(final_model)
+
+    # Evaluation. Every worker runs `evaluate`, and one worker then runs `summarize`.
 
     def evaluator(self, round: int) -> Evaluator:
         """Return an `Evaluator` that tests the current models of this worker's clients."""
         reader = ModelReader(self.context, self.state)
-        # Other than the final round, a round may be evaluated on a sample of the test set. With
-        # early stopping, the best round gets the whole set, and the last round counts as final.
+        # With `data.eval_size`, only the final round is evaluated on the whole test set. Early
+        # stopping adds the best round, and makes the round at which it stops the final one.
+        is_best_round = round == self._best_round
+        is_stopping_round = round == self._last_round
         return Evaluator(
             reader,
             self.test_inputs,
             self.test_labels,
             round,
             self.algorithm,
-            uses_all_samples=round == self._best_round,
-            stops=round == self._last_round,
+            uses_all_samples=is_best_round,
+            stops=is_stopping_round,
         )
 
     def _hook_session(self) -> AbstractContextManager[None]:

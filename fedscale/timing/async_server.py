@@ -55,6 +55,7 @@ class AsyncServerClock(EventClock):
         link_free: when the server's outgoing and incoming links become free.
     """
 
+    # A checkpoint stores these attributes.
     saved_attributes: ClassVar[tuple[str, ...]] = (
         *EventClock.saved_attributes,
         "version",
@@ -78,20 +79,25 @@ class AsyncServerClock(EventClock):
         # A FedBuff round is one server update with a buffer of several client updates. A FedAsync
         # round is several server updates, each with a single client update.
         server_updates, buffer_size = self._regime.round_shape(self.run)
-        # A client is busy from the start of its download until its update has been aggregated. Each
-        # queued event is [time, kind, tie-breaker, client, version of the client's starting model].
-        busy = {client for _, _, _, client, _ in self.queue}
+        # A client is busy from the start of its download until its update has been aggregated. When
+        # a round begins, the busy clients are therefore those that have an event in the queue. An
+        # event is the list [time, kind, tie-breaker, client, base]. A STARTED event concerns no
+        # client and has the placeholder −1, which does no harm in this set.
+        busy = {client for _time, _kind, _tie_breaker, client, _base in self.queue}
         buffers = []
         for _ in range(server_updates):
-            buffers.append(sorted(self._next_arrival(busy) for _ in range(buffer_size)))
-            busy -= {arrival.client for arrival in buffers[-1]}
+            buffer = [self._next_arrival(busy) for _ in range(buffer_size)]
+            buffers.append(sorted(buffer))  # This sorts the arrivals by client ID.
+            # The server aggregates the buffer, after which its clients are idle again.
+            busy -= {arrival.client for arrival in buffer}
             self.version += 1
         arrivals = [arrival for buffer in buffers for arrival in buffer]
         staleness = sum(arrival.version - arrival.base for arrival in arrivals) / len(arrivals)
         # `columns` are added to the round's results.
         self.columns = {"staleness": staleness, "active_clients": len(arrivals)}
         clients = [arrival.client for arrival in arrivals]
-        # The outer step only lists the clients that train in this round. Its waves do the work.
+        # `uniform_step` returns a plan in which the given clients train. This one summarizes the
+        # whole round. The engine executes its waves, each of which has a plan of its own.
         step = uniform_step(round, self.run.data.clients, clients)
         return step.replace(waves=self._waves(round, buffers))
 
@@ -130,7 +136,8 @@ class AsyncServerClock(EventClock):
                 retry_at = min(retry_at, available_at)
                 continue
             received = self._transfer(client, upload=False)
-            # `processed` returns the number of samples in the client's local update.
+            # `processed` returns the number of samples in the client's local update, and
+            # `_start_update` returns the simulated time that training on them takes.
             training_seconds = self._start_update(client, samples=fleet.processed(client))
             computed = received + training_seconds
             self.timeline.add(client, COMPUTING, received, computed)
@@ -140,8 +147,9 @@ class AsyncServerClock(EventClock):
             if not self.vacancies:
                 return
         if retry_at < math.inf:
-            # An event starts with its time and its kind.
-            is_scheduled = any(event[:2] == [retry_at, STARTED] for event in self.queue)
+            is_scheduled = any(
+                time == retry_at and kind == STARTED for time, kind, *_ in self.queue
+            )
             if not is_scheduled:
                 self._push(retry_at, STARTED)
 
@@ -150,6 +158,7 @@ class AsyncServerClock(EventClock):
 
         The transfer queues behind earlier transfers that use the server's bandwidth.
         """
+        # Sizes are in bytes, and the rates of the device and the server are in bytes per second.
         device = self.fleet.device(client)
         work = self.workload
         size = work.message_bytes if upload else work.model_bytes
@@ -157,6 +166,7 @@ class AsyncServerClock(EventClock):
         server_done = max(self.now, self.link_free[link]) + size / self.fleet.server_rate
         self.link_free[link] = server_done
         device_done = self.now + size / (device.upload if upload else device.download)
+        # The slower of the two ends determines when the transfer is complete.
         arrival = float(max(server_done, device_done) + device.latency)
         self.timeline.add(client, SENDING if upload else RECEIVING, self.now, arrival)
         return arrival
@@ -164,40 +174,56 @@ class AsyncServerClock(EventClock):
     def _waves(self, round: int, buffers: list[_Buffer]) -> list[ServerWave]:
         """Return the waves that train and aggregate the client updates of a round's `buffers`."""
         groups = _group_by_wave(buffers)
-        # After a wave, the server must keep the model versions that are still `in_use`. These are
-        # the starting models of later waves, and of the clients that have not finished when the
-        # round ends. The loop therefore goes from the last wave to the first, and extends the set.
-        in_use = frozenset(base for _, kind, _, _, base in self.queue if kind != STARTED)
+        # Each wave needs to know which model versions the server must keep after it. After the last
+        # wave, these are the starting models of the clients that are still training or uploading.
+        in_use = frozenset(
+            base for _time, kind, _tie_breaker, _client, base in self.queue if kind != STARTED
+        )
+        # An earlier wave must also keep the starting models of all waves after it. The waves are
+        # therefore built from the last to the first, and each one adds its starting models.
         waves = []
-        for index, group in reversed(list(enumerate(groups))):
-            arrivals = sorted(arrival for buffer in group for arrival in buffer)
-            ids, bases, versions = np.array(arrivals).T  # The three fields of `Arrival`, as arrays
-            staleness = (versions - bases).tolist()
-            staleness_weights = np.array([self._regime.weight(age) for age in staleness])
-            ids_by_buffer = [np.array([arrival.client for arrival in buffer]) for buffer in group]
-            wave = ServerWave(
-                step=uniform_step(round, self.run.data.clients, ids, wave=index),
-                version=_version_before(group),
-                bases=bases,
-                scales=staleness_weights,
-                buffers=ids_by_buffer,
-                in_use=in_use,
-                # FedBuff's clients upload the change of their model, and FedAsync's the model.
-                uploads_changes=self._regime._uploads_changes,
-            )
+        for index in reversed(range(len(groups))):
+            wave = self._make_wave(round, index, groups[index], in_use)
             waves.append(wave)
-            in_use |= set(bases.tolist())  # This creates a new frozenset, so `wave` keeps its own.
+            in_use = in_use | set(wave.bases.tolist())
         return waves[::-1]
+
+    def _make_wave(
+        self, round: int, index: int, group: list[_Buffer], in_use: frozenset[int]
+    ) -> ServerWave:
+        """Return wave `index` of a round, which trains and aggregates the buffers in `group`.
+
+        `in_use` has the model versions that the server must keep after this wave.
+        """
+        arrivals = sorted(arrival for buffer in group for arrival in buffer)
+        ids, bases, versions = np.array(arrivals).T  # The three fields of `Arrival`, as arrays
+        staleness = (versions - bases).tolist()
+        staleness_weights = np.array([self._regime.weight(age) for age in staleness])
+        ids_by_buffer = [np.array([arrival.client for arrival in buffer]) for buffer in group]
+        return ServerWave(
+            step=uniform_step(round, self.run.data.clients, ids, wave=index),
+            version=_version_before(group),
+            bases=bases,
+            scales=staleness_weights,
+            buffers=ids_by_buffer,
+            in_use=in_use,
+            # FedBuff's clients upload the change of their model, and FedAsync's the model.
+            uploads_changes=self._regime._uploads_changes,
+        )
 
 
 def _group_by_wave(buffers: list[_Buffer]) -> list[list[_Buffer]]:
     """Group consecutive buffers whose clients can train in parallel.
 
-    A new group starts when a client needs a global model that the current group produces.
+    A buffer joins a group if all its clients start from models that exist before the group begins.
+    For example, let a group begin at version 5. A buffer whose clients start from the versions 3
+    and 5 joins it. A buffer with a client that starts from version 6 begins a new group, because
+    that model does not exist until the current group has been aggregated.
     """
     groups: list[list[_Buffer]] = []
     for buffer in buffers:
-        if groups and max(arrival.base for arrival in buffer) <= _version_before(groups[-1]):
+        newest_base = max(arrival.base for arrival in buffer)
+        if groups and newest_base <= _version_before(groups[-1]):
             groups[-1].append(buffer)
         else:
             groups.append([buffer])
