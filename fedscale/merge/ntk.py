@@ -38,7 +38,12 @@ from fedscale.payload import Payload
 from fedscale.tasks.classification import CLASSES
 
 SENT = "sent.jacobian"
-"""Name of the tensor with the bytes that each client sends to a neighbour besides its weights."""
+"""Name of the tensor with the bytes that each client sends to a neighbour besides its weights.
+
+The engine counts the traffic of every tensor whose name starts with "sent.". This tensor is a
+placeholder for the Jacobian, which is never built: `initial` stores one size per client in it, and
+`message_bytes` tells the engine to count those sizes.
+"""
 LAYERS = ("body.1.weight", "body.1.bias", "head.weight", "head.bias")
 """The parameters of the two-layer MLP with d inputs, h hidden units and K classes.
 
@@ -73,7 +78,7 @@ class NTK(Merge):
 
     def check(self, run: RunSettings) -> None:
         """Reject personalized classifier heads, because NTK-DFL averages whole models."""
-        if self.head == "local":
+        if self.head == "local":  # `head` is a setting of the base class `Merge`.
             raise ValueError(
                 "merge.head=local: NTK-DFL (merge.name=ntk) averages whole models, so clients "
                 "cannot keep personal classifier heads; set merge.head=mixed"
@@ -116,26 +121,30 @@ class NTK(Merge):
         """
         from fedscale.local.ondemand import preprocess_rows
 
+        # `neighbourhood` describes a group of receiving clients and the models that were sent.
         learner: Any = neighbourhood.model  # the object that runs the MLP
         device = learner.device
         # `mean` holds w̄. Each of its tensors has one row per receiving client, and the loop
         # overwrites the rows of the clients that train in this round, which `active` marks.
         mean = neighbourhood.mean()
         train = neighbourhood.dataset.train
-        for place in np.flatnonzero(neighbourhood.active).tolist():
-            # These are the IDs of the clients whose models enter row `place` of the mean.
-            neighbours = neighbourhood.senders[neighbourhood.sender_indices(place)].tolist()
+        for receiver in np.flatnonzero(neighbourhood.active).tolist():
+            # `receiver` is a row of `mean`. `senders` has the IDs of all clients that sent a model,
+            # and `sender_indices` returns the positions of those that this receiver averages.
+            positions = neighbourhood.sender_indices(receiver)
+            neighbours = neighbourhood.senders[positions].tolist()
             # `partition` has the indices of each client's training samples.
-            rows = np.concatenate([neighbourhood.partition[client] for client in neighbours])
-            if not len(rows):
+            samples = np.concatenate([neighbourhood.partition[client] for client in neighbours])
+            if not len(samples):
                 continue
-            # `preprocess_rows` loads these samples as one batch, and `view.ready` normalizes it.
-            x = learner.view.ready(preprocess_rows(train, rows, learner.inputs)).flatten(1)
-            y = torch.as_tensor(train.labels[rows], device=device)
-            start = [mean[name][place].to(device) for name in LAYERS]
-            evolved = evolve(start, x, y, self.time, self.times, self.loss)
+            # `preprocess_rows` loads these samples as one batch. `view` is the model's input
+            # transform, whose method `ready` resizes and normalizes images. `x` is then (N, d).
+            x = learner.view.ready(preprocess_rows(train, samples, learner.inputs)).flatten(1)
+            y = torch.as_tensor(train.labels[samples], device=device)
+            start = [mean[name][receiver].to(device) for name in LAYERS]
+            evolved = evolve(start, x, y, time=self.time, tried=self.times, loss=self.loss)
             for name, value in zip(LAYERS, evolved, strict=True):
-                mean[name][place] = value.to(mean[name])
+                mean[name][receiver] = value.to(mean[name])
         # The message sizes that `initial` has computed are passed on unchanged.
         return mean | neighbourhood.payload.only(SENT)
 
@@ -182,10 +191,11 @@ def evolve(
     # The intervals of the integration end at time/2048, …, time/4, time/2 and time. Only the last
     # `tried` of these are candidate times; the earlier ones merely subdivide the integration.
     interval_ends = [time / 2**n for n in reversed(range(DOUBLINGS))]
-    integrals = _residuals(kernel, outputs, targets, interval_ends, loss)
+    integrals = _integrate_residuals(kernel, outputs, targets, interval_ends, loss)
+    candidate_integrals = islice(integrals, DOUBLINGS - tried, None)
     best = list(start)
     lowest = math.inf
-    for integral in islice(integrals, DOUBLINGS - tried, None):
+    for integral in candidate_integrals:
         residual = integral / len(x)  # (1/N) ∫ r ds, with shape (N, K)
         # Backpropagating `residual` through the MLP multiplies it by Jᵀ. The result, `change`, has
         # one tensor for each of `LAYERS`.
@@ -194,7 +204,8 @@ def evolve(
         candidate = [value - step for value, step in zip(start, change, strict=True)]
         # Candidates are compared by the loss of the real model, not the linearized one.
         logits = F.linear(F.linear(x, *candidate[:2]).relu(), *candidate[2:])
-        cross_entropy = CLASSES.total(logits, y) / len(y)  # `total` sums over the samples.
+        # `CLASSES` is the classification task, whose `total` sums the cross-entropy over samples.
+        cross_entropy = CLASSES.total(logits, y) / len(y)
         error = cross_entropy if loss == "cross_entropy" else F.mse_loss(logits, targets)
         if float(error) < lowest:
             best = candidate
@@ -202,39 +213,42 @@ def evolve(
     return best
 
 
-def _residuals(
+def _integrate_residuals(
     kernel: torch.Tensor,
     outputs: torch.Tensor,
     targets: torch.Tensor,
-    times: Sequence[float],
+    interval_ends: Sequence[float],
     loss: str,
 ) -> Iterator[torch.Tensor]:
-    """Integrate the prediction error of a linearized model as it trains by gradient flow.
+    """Yield ∫ r ds from 0 to each of the `interval_ends`, as a tensor of shape (N, K).
 
-    For each t in `times`, yield the integral of (prediction − target) from 0 to t, with shape
-    (samples, classes). The weight change at time t follows from this integral.
-
-    Each integration step treats the error as linear in the logits, which has a closed-form solution
-    along each eigenvector of `kernel`. For the squared loss, the slope is 1 and the step is exact.
-    For cross-entropy, softmax's largest slope of ½ is used, so that no step overshoots.
+    The residual r is the prediction minus the target. The logits f start at `outputs`, and follow
+    the gradient flow f' = −H r, where H is the `kernel`.
     """
-    slope, steps = (0.5, STEPS) if loss == "cross_entropy" else (1.0, 1)
+    # Within one step, r is treated as a linear function of f with the given slope. For the squared
+    # loss, r = f − Y has the slope 1, so a single step per interval is exact. For cross-entropy,
+    # the largest slope of the softmax is used, so that no step overshoots.
+    if loss == "cross_entropy":
+        slope, steps = 0.5, STEPS
+    else:
+        slope, steps = 1.0, 1
+
+    # With H = U Λ Uᵀ, the flow separates into one scalar equation for each eigenvector in U.
     eigenvalues, eigenvectors = torch.linalg.eigh(kernel)
-    eigenvalues = eigenvalues.clamp(min=1e-12)[:, None]
-    # The kernel is H = U Λ Uᵀ, where U holds the eigenvectors and Λ the eigenvalues. `total` is the
-    # integral so far in that basis, Uᵀ ∫ r ds. Integrating f' = −H r gives the current logits:
-    #     f(t) = f(0) − H ∫ r ds = outputs − U Λ total.
-    total = torch.zeros_like(outputs)
-    last_t = 0.0
-    for t in times:
-        # Along an eigenvector with eigenvalue λ, the logits move at the rate −λ r, so the residual
-        # r decays as exp(−slope λ t). Its integral over a step of length Δ is its initial value
-        # times (1 − exp(−slope λ Δ)) / (slope λ). `lengths` holds this factor for each λ, where
-        # Δ = (t − last_t) / steps.
-        lengths = -torch.expm1(-slope * eigenvalues * (t - last_t) / steps) / (slope * eigenvalues)
+    eigenvalues = eigenvalues.clamp(min=1e-12)[:, None]  # (N, 1), to broadcast over the classes
+    projected_integral = torch.zeros_like(outputs)  # Uᵀ ∫ r ds, up to the current time
+    start = 0.0
+    for end in interval_ends:
+        # Along an eigenvector with the eigenvalue λ, r' = slope · f' = −slope · λ r. The residual
+        # therefore decays as r(s) = r(0) exp(−slope λ s). Its integral over a step of length Δ is
+        #     r(0) · (1 − exp(−slope λ Δ)) / (slope λ).
+        # `step_factors` has the second factor for each λ, with Δ = (end − start) / steps.
+        exponents = -slope * eigenvalues * (end - start) / steps
+        step_factors = -torch.expm1(exponents) / (slope * eigenvalues)
         for _ in range(steps):
-            logits = outputs - eigenvectors @ (eigenvalues * total)
+            # Integrating f' = −H r gives the current logits, f = f(0) − U Λ Uᵀ ∫ r ds.
+            logits = outputs - eigenvectors @ (eigenvalues * projected_integral)
             residual = (logits.softmax(1) if loss == "cross_entropy" else logits) - targets
-            total = total + lengths * (eigenvectors.T @ residual)
-        yield eigenvectors @ total
-        last_t = t
+            projected_integral = projected_integral + step_factors * (eigenvectors.T @ residual)
+        yield eigenvectors @ projected_integral
+        start = end

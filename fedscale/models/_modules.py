@@ -1,11 +1,13 @@
 """Builds one client's model as an ordinary `torch.nn.Module`, for methods in plain PyTorch.
 
-Each `Learner` has a `ModuleFactory`. With the same weights, its modules compute the same outputs
-and gradients as the learner, which runs many clients at once.
+A `Learner` trains many clients at once, and keeps their tensors in a dictionary called the payload.
+Its `ModuleFactory` builds modules that compute the same outputs and gradients for a single client.
+The factory also translates between the names of payload entries, such as `body.fc.weight`, and the
+keys of a module's state dict, such as `fc.weight`.
 
-A learner keeps the clients' tensors in a dictionary, the payload, whose entries have names such as
-`body.fc.weight`. A module's state dict has the same tensors under keys such as `fc.weight`. This
-file also has helpers for such modules: hooks, weight sharing and finding the output layer.
+The rest of this file has helpers for such modules. Those from `FrozenParameter` to
+`keep_in_eval_mode` serve the factories that build a module. `features`, `output_layer` and
+`body_and_head` let a method find the output layer of any module.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ OUTPUT_LAYER = "_is_output_layer"
 """The name of an attribute with which a factory marks the modules that it builds.
 
 The factory sets it to True on the output layer. If there is no output layer, it sets it to False on
-the whole model.
+the whole model. A model that no factory has built lacks the attribute.
 """
 _SAMPLED_VALUES = 8
 """How many values of each frozen tensor `check_frozen` compares. All would take too long."""
@@ -52,20 +54,20 @@ class ModuleFactory:
             state = self.build().state_dict(keep_vars=True)
         state = {key: value for key, value in state.items() if isinstance(value, Tensor)}
 
-        # `_names` is the inverse of `keys`: it maps a state dict key to its payload name. Tensors
-        # are matched by identity, so that every key of a tied weight maps to the same name.
+        # `self.keys` maps "body.fc.weight" to "fc.weight", and `self._names` maps back. Tensors are
+        # matched by identity, so that every key of a tied weight maps to the same payload name.
         name_by_id = {id(state[key]): name for name, key in self.keys.items()}
         self._names = {
             key: name_by_id[id(value)] for key, value in state.items() if id(value) in name_by_id
         }
         self._dtypes = {key: state[key].dtype for key in self._names}
 
-        # The remaining tensors are frozen. `check_frozen` compares them with this fingerprint.
-        self._shared = {
+        # The tensors without a payload name are frozen.
+        self._frozen_tensors = {
             key: value.detach() for key, value in state.items() if key not in self._names
         }
-        self.frozen = frozenset(self._shared)
-        self._fingerprint = self._sample_frozen()
+        self.frozen = frozenset(self._frozen_tensors)
+        self._fingerprint = self._sample_frozen()  # `check_frozen` compares with these values.
 
     def build(self, **factory_arguments: Any) -> nn.Module:
         """Return a model in training mode, newly initialized from PyTorch's global generator.
@@ -76,12 +78,16 @@ class ModuleFactory:
         raise NotImplementedError
 
     def template(self) -> nn.Module:
-        """Return a model whose weights will be replaced by those of the run."""
+        """Return a model into which a client's weights will be loaded.
+
+        A subclass may override this to give it the random constants of the run's own model, which
+        `build` would draw anew.
+        """
         return self.build()
 
     @property
     def copyable(self) -> bool:
-        """Whether a deep copy of `template()` is as good as another call of that method."""
+        """Whether further models may be deep copies of `template()` instead of being built anew."""
         return True
 
     def to_state(self, entries: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -97,18 +103,19 @@ class ModuleFactory:
         if PROMPT_COUNTS in entries and "prompts" in state:
             state["prompts"] = state["prompts"][: int(entries[PROMPT_COUNTS])]
 
-        # With `merge.name=products`, aggregation adds a full-size weight update, the residual, to
-        # each LoRA layer. Residuals are not in `keys`, so the loop finds a residual's key through
-        # the matrix B of the same layer. For a layer `fc`, the names and keys are:
-        #                 payload name                   state dict key
-        #     matrix B    lora.fc.weight.b               fc.lora_B
-        #     residual    sent.buffers.lora.fc.weight    fc.lora_residual
-        # A residual that is equal for all clients is named `sent.buffers.alike.lora.fc.weight`.
+        # With `merge.name=products`, aggregation gives each LoRA layer a residual, which is a
+        # full-size update of its weight. Residuals are not in `self.keys`, so the loop derives a
+        # residual's key from that of the layer's matrix B. The example is a layer `fc`.
         for name, value in entries.items():
-            lora_name = name.removeprefix(f"{BUFFERS}.").removeprefix("alike.")
-            key_of_b = self.keys.get(f"{lora_name}.b")  # None if the entry is not a residual
+            # The residual is named "sent.buffers.lora.fc.weight", or
+            # "sent.buffers.alike.lora.fc.weight" if it is equal for all clients.
+            adapter_name = name.removeprefix(f"{BUFFERS}.").removeprefix("alike.")
+            # B is named "lora.fc.weight.b", and has the key "fc.lora_B". For an entry that is not a
+            # residual, the lookup finds nothing.
+            key_of_b = self.keys.get(f"{adapter_name}.b")
             if key_of_b:
-                state[key_of_b.removesuffix("B") + "residual"] = value
+                residual_key = key_of_b.removesuffix("B") + "residual"  # "fc.lora_residual"
+                state[residual_key] = value
         return state
 
     def to_entries(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -138,7 +145,7 @@ class ModuleFactory:
 
     def check_frozen(self) -> None:
         """Raise a ValueError if the first values of a frozen tensor have been overwritten."""
-        if self._shared and not torch.equal(self._sample_frozen(), self._fingerprint):
+        if self._frozen_tensors and not torch.equal(self._sample_frozen(), self._fingerprint):
             raise ValueError(
                 "the model's frozen weights were modified, but all clients share them; change "
                 "only the parameters with requires_grad=True, or set backbone.train=all"
@@ -147,7 +154,7 @@ class ModuleFactory:
     def _sample_frozen(self) -> Tensor:
         """Return the first few values of every frozen tensor as one vector."""
         samples = []
-        for value in self._shared.values():
+        for value in self._frozen_tensors.values():
             if value.numel():
                 # The index (0, …, 0) selects the first element of every axis except the last.
                 first_row = value[(0,) * (value.ndim - 1)].reshape(-1)
@@ -161,8 +168,8 @@ class FrozenParameter(nn.Parameter):
     Methods that freeze layers and later unfreeze every parameter therefore leave it unchanged.
     """
 
-    # Reading gives False, and assignments are ignored.
-    requires_grad = property(lambda _: False, lambda *_: None)
+    # The getter always returns False, and the setter ignores the assigned value.
+    requires_grad = property(fget=lambda _self: False, fset=lambda _self, _value: None)
 
     def requires_grad_(self, mode: bool = True) -> FrozenParameter:
         """Return this parameter, which stays frozen."""
@@ -181,8 +188,8 @@ def share_tensors(
         module: the module to change. Each parameter that it shares becomes a `FrozenParameter`.
         source: the module that owns the memory.
         trainable: the names of the parameters and buffers that `module` keeps for itself.
-        copy: whether to copy, instead of share, the tensors that are neither parameters nor
-            buffers but plain attributes. This is needed if the model may change them.
+        copy: whether `module` gets copies of the tensors that are plain attributes, which a model
+            may change. Parameters and buffers are shared in either case.
     """
     source_layers = dict(source.named_modules())
     own_tensors = dict(module.named_parameters()) | dict(module.named_buffers())
@@ -193,6 +200,7 @@ def share_tensors(
         for name, value in members.items():
             if not isinstance(value, Tensor) or id(value) in trainable_ids:
                 continue
+            # This is the attribute of the same name in the same layer of `source`, or None.
             counterpart = getattr(source_layers.get(path), name, None)
             if not isinstance(counterpart, Tensor) or counterpart.shape != value.shape:
                 continue

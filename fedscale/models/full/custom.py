@@ -4,9 +4,10 @@ A backbone is the component that describes the model, and its fields are the set
 `ModuleBackbone` is the base class. `FactoryBackbone` builds its model by calling a function or a
 class, and `InstanceBackbone` copies a given module.
 
-A backbone also creates the learner, which trains many clients' copies of the model. The learner
-takes the plain path, one client at a time on an ordinary module, unless a faster path is known to
-give the same result.
+A backbone also creates the learner, which trains many clients' copies of the model. The learner's
+plain path runs an ordinary module for one client at a time, and works for every model. Its fast
+paths, such as running several clients under `torch.func.vmap`, give the same results, and are used
+if the model has only known layers and operations.
 """
 
 from __future__ import annotations
@@ -42,8 +43,12 @@ class ModuleBackbone(Backbone):
     The module may define a custom batch loss as a method or attribute `loss(logits, labels)`.
     """
 
+    # The tuple keeps Python from binding a function as a method when `self.source` is read.
     source: ClassVar[tuple[Any, ...]] = ()
-    """The user's function, class or module. The tuple keeps a function from becoming a method."""
+    """A one-element tuple with the user's function, class or module; empty for a built-in model.
+
+    `backbone_class_for`, at the end of this file, creates a subclass that sets it.
+    """
     coloured: ClassVar[bool] = False
     """Whether grayscale images are expanded to three channels."""
     pure: ClassVar[bool] = False
@@ -52,7 +57,7 @@ class ModuleBackbone(Backbone):
     Its batches may then be split, and the features of its frozen layers cached.
     """
     alone: ClassVar[bool] = False
-    """Whether to run one client at a time on the plain path."""
+    """Whether the learner must take the plain path, even if a fast path could run the model."""
 
     train: Literal["all", "head", "lora"] = "all"
     """Which parameters to train: all of them, the output layer, or that layer and LoRA adapters."""
@@ -99,12 +104,15 @@ class ModuleBackbone(Backbone):
             weights: the pretrained weights that the method `arrays` has loaded; empty if only the
                 architecture is needed.
         """
+        # Every backbone has the method `arrays`, which loads pretrained weights as a dict of NumPy
+        # arrays. The engine calls it, and passes the result to this method as `weights`.
         raise NotImplementedError
 
     def drawn(
         self, x: Any, classes: int, weights: Weights, rng: np.random.Generator
     ) -> torch.nn.Module:
         """Build a newly initialized model for inputs like the batch `x`, with a seed from `rng`."""
+        # The initial weights are drawn from the CPU's global generator, which `fork_rng` restores.
         with torch.random.fork_rng(devices=[]):
             torch.default_generator.manual_seed(int(rng.integers(2**63)))
             return self.new_module(x, classes, weights)
@@ -120,6 +128,7 @@ class ModuleBackbone(Backbone):
 
         from fedscale.models.full.unwrapping import initialize_lazy_layers, unwrap_module
 
+        # `x` is a tensor, or a tuple or dict of tensors. `shape` has the same structure.
         shape = tree_map(lambda batch: tuple(batch.shape[1:]), x)
         module = self.build(shape, classes, weights)
         if not isinstance(module, torch.nn.Module):
@@ -151,6 +160,7 @@ class ModuleBackbone(Backbone):
 
         The default is empty, which keeps the standard image preprocessing.
         """
+        # The learner overrides the fields of its input transform with these values.
         return {}
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
@@ -160,26 +170,23 @@ class ModuleBackbone(Backbone):
         """
         # Runs share a learner only if they agree on everything that it was built from.
         settings = tuple(self.model_dump().items())
-        algorithm = getattr(run, "algorithm", None)
-        # The learner differs between three kinds of run. One without an `Algorithm` (None) may
-        # cache the features of frozen layers. An algorithm either keeps the default `client_update`
-        # (False) or defines its own (True), whose loss may train otherwise unused layers.
-        has_own_update = None if algorithm is None else overrides_hook(algorithm, "client_update")
+        training_mode = _training_mode(run)  # whether and how an `Algorithm` trains the model
         return (
-            self.origin,  # where a custom model was loaded from
+            self.origin,  # where a custom class was loaded from, or None for a built-in one
             settings,
             run.seed,
             run.merge.head,  # whether classifier heads are aggregated or personal
             run.head.from_statistics,  # whether the classifier is fitted in closed form
             run.lora,
-            has_own_update,
-            _plain_reason(run),  # why the run must take the plain path, or ""
+            training_mode,
+            _plain_reason(run),  # why the plain path is forced, such as "fast_paths=false", or ""
         )
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Learner:
         """Build the `Stacked` learner, which chooses between the plain path and the fast ones."""
         from fedscale.models.full.stacked import Stacked
 
+        # `Stacked` keeps the clients' parameters stacked along a leading client axis.
         return Stacked(
             part=self,
             run=run,
@@ -200,7 +207,9 @@ class ModuleBackbone(Backbone):
             with explain_out_of_memory(self, problem):
                 # A learner tests its model while it is being constructed.
                 learner = self.learner(run, problem, run.precision, "cpu")
-            # Check that the LoRA settings fit the layers of the learner's model, its `network`.
+            # A `Stacked` learner describes its model in `network`, which a subclass's own learner
+            # may lack. The check raises an error if a layer that `lora.target_modules` names is
+            # neither adapted nor trained.
             if run.lora is not None and hasattr(learner, "network"):
                 learner.network._check_lora_targets()
             return learner
@@ -209,17 +218,35 @@ class ModuleBackbone(Backbone):
 
     def initial(self, clients: Clients) -> Payload:
         """Return the clients' initial weights."""
-        # Only some subclasses, such as `FactoryBackbone`, have the setting `init`.
+        # `FactoryBackbone` adds the setting `init`. Without it, all clients start from one model.
         init: Literal["shared", "per_client"] = getattr(self, "init", "shared")
         learner = clients.model
         return Payload(learner.initial(list(clients.ids), init=init))
 
 
+def _training_mode(run: RunSettings) -> bool | None:
+    """Return which of three ways of training a run uses, because each needs its own learner.
+
+    - None: the run has no `Algorithm`, so the learner may cache the features of frozen layers.
+    - False: the run's algorithm keeps the default `client_update`.
+    - True: the algorithm has its own `client_update`, whose loss may train otherwise unused layers.
+    """
+    algorithm = getattr(run, "algorithm", None)
+    if algorithm is None:
+        return None
+    return overrides_hook(algorithm, "client_update")
+
+
 class FactoryBackbone(CallableComponent, ModuleBackbone):
     """A model built by calling a factory function or a torch.nn.Module subclass."""
 
-    # For a user's model, `source[0]` is the factory. Built-in models such as `MLP` also derive from
-    # this class, but they have an empty `source` and override `build` instead.
+    # This class has two uses:
+    #
+    # - For a user's factory, a subclass is created at run time, and `source[0]` is the factory. For
+    #   `def make(num_classes, width=16)`, that subclass gets the setting `backbone.width`. The base
+    #   class `CallableComponent` keeps track of which settings are arguments of the factory.
+    # - Built-in models such as `MLP` are ordinary subclasses. They have an empty `source`, declare
+    #   their own settings, and override `build`.
 
     _centers_images: ClassVar[bool] = True  # It supports `data.scale=center`.
 
@@ -239,7 +266,8 @@ class FactoryBackbone(CallableComponent, ModuleBackbone):
         """Refuse a built-in model that cannot fit into memory, then test it on a few samples."""
         from fedscale.models.full._sizing import check_weights
 
-        # A user's model is a factory (`source`) or a backbone class from their code (`origin`).
+        # A user supplies either a factory, which is in `source`, or a whole subclass, whose
+        # `origin` records where it was loaded from. A built-in model has neither.
         is_built_in = not (self.source or self.origin)
         # `check_weights` builds the model on the meta device, which a user's code may not support.
         if is_built_in:
@@ -250,18 +278,22 @@ class FactoryBackbone(CallableComponent, ModuleBackbone):
         """Return this backbone with other arguments for its factory, or with other settings."""
         from fedscale.models._modules import check_arguments
 
-        if not self.source:  # A built-in model's arguments are the settings that its class adds.
+        # An `Algorithm` reaches this method through a call such as `new_model(width=8)`.
+        if not self.source:
+            # There is no factory, so the arguments must be settings that the model's class adds.
             inherited = FactoryBackbone.model_fields
             known = [name for name in type(self).model_fields if name not in inherited]
             check_arguments(arguments, known, f"the model {self.display_name}")
             return self.model_copy(update=arguments)
+
+        # The arguments must be parameters of the factory, unless it accepts any through `**kwargs`.
         declared = parameters(self.source[0])  # the factory's `inspect.Parameter`s, by name
         takes_kwargs = any(each.kind is each.VAR_KEYWORD for each in declared.values())
         if not takes_kwargs:
             check_arguments(arguments, declared, self.display_name)
         backbone = self.model_copy()
-        # `build` passes `_arguments` to the factory. The attribute is not a setting, so it is
-        # written to `vars` directly, which bypasses pydantic.
+        # Not every parameter of a factory is a setting, so the copy stores the arguments in a
+        # separate attribute, which `build` reads. Writing to `vars` bypasses pydantic's validation.
         vars(backbone)["_arguments"] = arguments
         return backbone
 
@@ -274,7 +306,8 @@ class FactoryBackbone(CallableComponent, ModuleBackbone):
             UnsupportedModelError: the factory has another required argument.
         """
         factory = self.source[0]
-        # The factory's optional parameters are settings. `options` is a new dict of their values.
+        # `options` is a new dict with the settings that are parameters of the factory, such as
+        # {"width": 16}.
         arguments = self.options
         supplied = {"shape": shape, "num_classes": classes}
         for name, parameter in parameters(factory).items():
@@ -317,10 +350,10 @@ def backbone_class_for(found: object) -> type[ModuleBackbone] | None:
         # The module is copied so that later changes by the user do not affect this run.
         # `make_portable` lets the hooks of its parameters survive pickling.
         module = make_portable(unwrap_module(copy_module(found)))
-        # The result is a new subclass of `InstanceBackbone` whose `source[0]` is the module.
-        return make_component_class(
-            InstanceBackbone, module, type(module).__qualname__, type(module).__module__
-        )
+        # The result is a new subclass of `InstanceBackbone` whose `source[0]` is the module. It has
+        # the name and the Python module of the user's class.
+        cls = type(module)
+        return make_component_class(InstanceBackbone, module, cls.__qualname__, cls.__module__)
     return None
 
 
@@ -332,9 +365,9 @@ def _factory_component(factory: Any) -> type[ModuleBackbone] | None:
         "torch" in sys.modules and isinstance(inner, type) and issubclass(inner, torch.nn.Module)
     )
     if isinstance(inner, FunctionType) or is_module_class:
-        # The result is a new subclass of `FactoryBackbone`. The factory's optional parameters
-        # become its settings, except for these two, which `build` supplies.
-        return component_from_callable(FactoryBackbone, factory, ("num_classes", "shape"))
+        # The result is a new subclass of `FactoryBackbone` whose `source[0]` is the factory. The
+        # factory's optional parameters become its settings, except for those that `build` fills in.
+        return component_from_callable(FactoryBackbone, factory, filled=("num_classes", "shape"))
     return None
 
 
