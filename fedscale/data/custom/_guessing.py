@@ -75,10 +75,11 @@ def guess_tables(files: Sequence[File]) -> Assignment:
         LayoutError: some files belong to no split although others do, or none is for training.
     """
     entries = [_locate_table(file) for file in files]
-    # `TRAINS` lists the names of the training split, and `TRAINS[0]` is "train". A single file is
-    # the training set, unless its name starts with a split; its pattern then ends with {split}*.
+    # A single file is the training set, unless its name starts with a split, as test-0.csv does.
+    # `_locate_table` gives exactly such files a pattern that ends with {split}*.
     if len(entries) == 1 and not entries[0].pattern.endswith(f"{SPLIT}*"):
         pattern = literal(files[0].name)  # This pattern matches the file's own name.
+        # `TRAINS` lists the names of the training split, and `TRAINS[0]` is "train".
         return Assignment([Entry(files[0], TRAINS[0], client="", label="", pattern=pattern)])
     no_split = [entry.file.name for entry in entries if not entry.split]
     has_training_split = any(entry.split in TRAINS for entry in entries)
@@ -87,11 +88,13 @@ def guess_tables(files: Sequence[File]) -> Assignment:
             f"the file {join_first(no_split)} belongs to neither the training nor the test set; "
             "start its name with 'train' or 'test', or remove it from the folder"
         )
-    if not has_training_split and not no_split:  # Every file names a test or validation split.
+    all_have_a_split = not no_split
+    if all_have_a_split and not has_training_split:  # All files are test or validation files.
         raise LayoutError(
             f"the folder has no training table, only {join_first([file.name for file in files])}; "
             "add a file whose name starts with 'train', such as train.csv"
         )
+    # The files that name no split are the training set.
     entries = [entry._replace(split=entry.split or TRAINS[0]) for entry in entries]
     guess = Assignment(entries, doubt=_doubtful_tables(entries, has_training_split))
     clients = {entry.client for entry in entries if entry.split in TRAINS}
@@ -147,35 +150,43 @@ def _doubtful_tables(entries: Sequence[Entry], has_training_split: bool) -> str:
     For example, val_thorens.csv is read as validation data, but Val Thorens may be a client.
     `has_training_split` says whether the path of any file names the training split.
     """
-    clients = {entry.client for entry in entries if entry.split in TRAINS}
-    doubtful = []
-    for entry in entries:
-        *folders, name = entry.file.name.split("/")
-        is_training = entry.split in TRAINS
-        folder_splits = [whole_split(folder) for folder in folders if whole_split(folder)]
-        # A folder may contradict the file's name, as in train/val_thorens.csv.
-        contradicted = any((split in TRAINS) != is_training for split in folder_splits)
-        # Otherwise, the split is credible if the dataset names its training files, the file lies in
-        # a split's folder, its whole stem is a split (val.csv), or its client has training data.
-        confirmed = has_training_split or folder_splits or whole_split(name.partition(".")[0])
-        if contradicted or not (confirmed or entry.client in clients):
-            doubtful.append(f"{entry.file.name} is read as a {entry.split} file")
+    training_clients = {entry.client for entry in entries if entry.split in TRAINS}
+    doubtful = [
+        f"{entry.file.name} is read as a {entry.split} file"
+        for entry in entries
+        if not _is_split_credible(entry, has_training_split, training_clients)
+    ]
     return join_first(doubtful)
+
+
+def _is_split_credible(entry: Entry, has_training_split: bool, training_clients: set[str]) -> bool:
+    """Return whether something confirms the split of a table, and no folder contradicts it."""
+    *folders, name = entry.file.name.split("/")
+    folder_splits = [whole_split(folder) for folder in folders if whole_split(folder)]
+    if folder_splits:
+        # The folders must agree on whether the file is for training. In train/val_thorens.csv, for
+        # example, the folder contradicts the file's name.
+        is_training = entry.split in TRAINS
+        return all((split in TRAINS) == is_training for split in folder_splits)
+    if has_training_split:  # The dataset names its training files, and so uses splits in its names.
+        return True
+    if whole_split(name.partition(".")[0]):  # The whole stem is a split, as in val.csv.
+        return True
+    return entry.client in training_clients  # For example, north.csv confirms north_test.csv.
 
 
 class _Path(NamedTuple):
     """What the folders above a file say before its client and its class are known.
 
-    For north/train/cat/1.png, the split is "train", `folders` is ("north", "cat"), `split_depth` is
-    1, and `parts` is ("", "{split}", "", "*"). The images of one folder have equal paths.
+    The images of one folder have equal paths. The examples below are for north/train/cat/1.png.
 
     Attributes:
-        split: the split that the path names, or "".
-        folders: the folders that may be clients or classes. Level 1 is `folders[0]`.
-        split_depth: how many of those lie above the split's folder.
+        split: the split that the path names, or "". In the example, it is "train".
+        folders: the folders that may be clients or classes, which are ("north", "cat").
+        split_depth: how many of those lie above the split's folder. Only north does, so it is 1.
         in_clients: whether the file lies below the folder clients/.
-        parts: the pattern of each folder and of the file's name. Each of `folders` leaves a gap
-            (""), which `_pattern` fills once the folder's role is known.
+        parts: the pattern of each folder and of the file's name, ("", "{split}", "", "*"). The
+            roles of north and cat are still unknown, so each leaves a gap that `_pattern` fills.
     """
 
     split: str
@@ -220,7 +231,8 @@ def _parse(file: File) -> _Path:
     """Parse a file's folders. A text may also have its split as its name, as test.txt has."""
     folder, _, name = file.name.rpartition("/")
     path = _parse_folder(folder)
-    stem = name[:-4]  # Only the four characters of ".txt" matter as an extension.
+    # The last four characters are split off to see whether they are ".txt".
+    stem = name[:-4]
     extension = name[-4:]
     if path.split or extension.lower() != ".txt":
         return path
@@ -242,15 +254,27 @@ def enclosing_pattern(files: Sequence[File], inside: Sequence[File]) -> str:
     return literal(files[0].name.removesuffix(inside[0].name)) if files else ""
 
 
+# These are the values of `_Reading.client_level`.
+_NO_LEVEL = 0
+"""Neither OUTER nor INNER is chosen as the client. The outer folders are then the classes.
+
+The layout clients/CLIENT/CLASS/FILE also needs no choice, because it marks its clients itself.
+"""
+_OUTER = 1
+"""The outer folders are the clients, as in north/cat/1.png. This is `data.client=1`."""
+_INNER = 2
+"""The inner folders are the clients, as in cat/north/1.png. This is `data.client=2`."""
+
+
 class _Reading(NamedTuple):
     """An interpretation of OUTER/INNER/FILE, which says which folders are clients.
 
     Attributes:
-        client_level: 1 if the outer folders are clients, and 2 if the inner ones are. With 0, the
-            outer folders are classes, or the layout is clients/CLIENT/CLASS/FILE.
-        two_readings: whether the outer folders are clients in a run that asks for natural clients,
-            and classes in any other run.
-        disputed: whether some releases took the outer folders for classes, and others for sites.
+        client_level: `_NO_LEVEL`, `_OUTER` or `_INNER`.
+        two_readings: whether the folders are ambiguous, so that the level depends on the run. It is
+            `_OUTER` if the run asks for natural clients, and `_NO_LEVEL` otherwise.
+        disputed: whether the level is `_OUTER` in every run, although the outer folders are not
+            named like sites. Some releases took them for classes, so the user is warned.
     """
 
     client_level: int
@@ -296,27 +320,32 @@ def guess_samples(
     if client in LEVELS:
         reading = _Reading(client_level=int(client))
     elif client == NO_CLIENTS:
-        reading = _Reading(client_level=0)
+        reading = _Reading(client_level=_NO_LEVEL)
     elif list_paths:  # The lists name the outer folders as domains.
-        reading = _Reading(client_level=1)
+        reading = _Reading(client_level=_OUTER)
     else:
         reading = _choose_reading(located, training, natural)
 
     level = reading.client_level
-    is_plain = level == 0 and not _have_inner_splits({path for _, path in located})
+    is_plain = level == _NO_LEVEL and not _have_inner_splits({path for _, path in located})
     if is_plain:
         guess = Assignment(_plain_entries(inside, prefix, texts))
     else:
         guess = Assignment(
             _site_entries(located, prefix, level, texts),
             revision=_revision(reading),
-            level=str(level) if level else "",  # the value of `data.client` for this reading
+            level="" if level == _NO_LEVEL else str(level),  # the matching value of `data.client`
             numeric_clients=True,  # Clients that are named by numbers are sorted as numbers.
             lists=list_paths,
         )
     if not client:  # The user has not chosen the reading, so it may be wrong.
         warning, error = _doubts(training, reading)
-        guess = replace(guess, doubt=warning, unclear=error, two_readings=reading.two_readings)
+        guess = replace(
+            guess,
+            doubt=warning,  # It becomes a part of the note on how the files were read.
+            unclear=error,  # It is raised later, unless the run asks for natural clients.
+            two_readings=reading.two_readings,  # The dataset cache then keeps both readings apart.
+        )
     return guess, is_plain
 
 
@@ -325,7 +354,7 @@ def _revision(reading: _Reading) -> int:
 
     Earlier releases misread such layouts. The number keeps their stored runs from being reused.
     """
-    if reading.two_readings and reading.client_level == 0:
+    if reading.two_readings and reading.client_level == _NO_LEVEL:
         # Some releases read these outer folders only as clients, and stored those runs under
         # `LAYOUT_REVISION`. Reading them as classes therefore needs another number.
         return LAYOUT_REVISION + 1
@@ -377,47 +406,68 @@ def _choose_reading(
 ) -> _Reading:
     """Decide whether the outer folders are sites. `training` counts the files of each path."""
     if all(path.in_clients for path in training):
-        # The clients are known. A plain layout has the level 0, because `_plain_entries` finds its
-        # clients itself.
-        return _Reading(client_level=0 if _are_plain_clients(located) else 1)
+        if _are_plain_clients(located):  # `_plain_entries` finds these clients itself.
+            return _Reading(client_level=_NO_LEVEL)
+        return _Reading(client_level=_OUTER)  # The outer folders below clients/ are the clients.
 
-    # Sites need most files to lie in OUTER/INNER/, with several names at both levels.
+    # `nested` counts only the training files that lie at least two folders deep, in OUTER/INNER/.
     nested = Counter({path: count for path, count in training.items() if len(path.folders) > 1})
+    are_most_nested = 2 * nested.total() > training.total()
+    if not (are_most_nested and _may_be_sites_with_classes(nested)):
+        return _Reading(client_level=_NO_LEVEL)
+
+    # Three signs suggest that the outer folders are sites.
+    inner_names_recur = _do_inner_names_recur(nested)  # as in north/cat/ and south/cat/
+    named_like_sites = all(map(_SITE.fullmatch, _folder_names(nested, 0)))  # as in site1/cat/
+    above_splits = all(path.split_depth == 1 for path in nested)  # as in north/train/cat/
+
+    # The first sign together with another one settles the question.
+    if inner_names_recur and named_like_sites:
+        return _Reading(client_level=_OUTER)
+    if inner_names_recur and above_splits:
+        return _Reading(client_level=_OUTER, disputed=True)
+    # With weaker evidence, the outer folders are sites only if the run asks for natural clients.
+    if inner_names_recur or named_like_sites or above_splits:
+        return _Reading(client_level=_OUTER if natural else _NO_LEVEL, two_readings=True)
+    return _Reading(client_level=_NO_LEVEL)
+
+
+def _folder_names(paths: Iterable[_Path], index: int) -> list[str]:
+    """Return the sorted, distinct names of the outer (index 0), inner (1) or deeper folders."""
+    return sorted({path.folders[index] for path in paths if len(path.folders) > index})
+
+
+def _may_be_sites_with_classes(nested: Counter[_Path]) -> bool:
+    """Return whether paths of the form OUTER/INNER/ can mean SITE/CLASS/ at all."""
+    outer_names = _folder_names(nested, 0)
+    inner_names = _folder_names(nested, 1)
+    if len(outer_names) < 2 or len(inner_names) < 2:  # There must be several sites and classes.
+        return False
+    # If the inner folders are named like sites, as in cat/site1/, the outer ones are the classes.
+    return not all(map(_SITE.fullmatch, inner_names))
+
+
+def _do_inner_names_recur(nested: Counter[_Path]) -> bool:
+    """Return whether at least half of the files have an inner name that several outer folders use.
+
+    The name of a class recurs in this way, because several sites have samples of that class.
+    """
     pairs = {path.folders[:2] for path in nested}
-    outer = {outer_name for outer_name, _ in pairs}
     # For each inner name, this is the number of outer folders that contain it.
-    inner = Counter(inner_name for _, inner_name in pairs)
-    if 2 * nested.total() <= training.total() or len(outer) < 2 or len(inner) < 2:
-        return _Reading(client_level=0)
-    if all(_SITE.fullmatch(name) for name in inner):  # In cat/site1/, the outer folder is a class.
-        return _Reading(client_level=0)
-
-    # Three signs suggest that the outer folders are sites. First, at least half of the nested files
-    # have an inner name that recurs in several outer folders, as a class does.
-    num_recurring = sum(count for path, count in nested.items() if inner[path.folders[1]] > 1)
-    recurring = 2 * num_recurring >= nested.total()
-    # Second, the outer folders are named like sites.
-    named_sites = all(_SITE.fullmatch(name) for name in outer)
-    # Third, they lie above the splits' folders, as in north/train/cat/.
-    above_splits = all(path.split_depth == 1 for path in nested)
-
-    # The first sign and another one settle the question. With weaker evidence, the run decides.
-    if recurring and (named_sites or above_splits):
-        return _Reading(client_level=1, disputed=not named_sites)
-    if recurring or named_sites or above_splits:
-        return _Reading(client_level=1 if natural else 0, two_readings=True)
-    return _Reading(client_level=0)
+    occurrences = Counter(inner_name for _, inner_name in pairs)
+    num_recurring = sum(count for path, count in nested.items() if occurrences[path.folders[1]] > 1)
+    return 2 * num_recurring >= nested.total()
 
 
 def _doubts(training: Counter[_Path], reading: _Reading) -> tuple[str, str]:
-    """Return the texts of a warning and of an error that say why the reading may be wrong.
+    """Return the texts of a warning and of an error that say why a guessed reading may be wrong.
 
-    Either may be "". The error is raised later, and only for a run that does not ask for natural
-    clients.
+    Either may be "". A guess never has the level `_INNER`, which only the user can choose.
     """
-    has_uncertain_clients = reading.client_level and (reading.two_readings or reading.disputed)
+    has_outer_clients = reading.client_level == _OUTER
+    has_uncertain_clients = has_outer_clients and (reading.two_readings or reading.disputed)
     if not has_uncertain_clients:
-        return _doubtful_classes(training, reading.client_level), ""
+        return _doubtful_classes(training, has_outer_clients), ""
 
     inner_names = _folder_names(training, 1)
     # `join_first` lists the first four names, as in "a, b, c, d and 2 more".
@@ -435,13 +485,12 @@ def _doubts(training: Counter[_Path], reading: _Reading) -> tuple[str, str]:
     return warning, error
 
 
-def _doubtful_classes(training: Counter[_Path], client_level: int) -> str:
+def _doubtful_classes(training: Counter[_Path], has_outer_clients: bool) -> str:
     """Return a warning if most files lie in several folders below their classes, or else ""."""
-    # This is the position of the class in `_Path.folders`. It is 0 without clients, and 1 if the
-    # clients come first.
-    class_index = client_level
-    if not client_level and all(path.in_clients for path in training):  # clients/CLIENT/CLASS/
-        class_index = 1
+    # `_Path.folders` starts with the client in CLIENT/CLASS/ and in clients/CLIENT/CLASS/, so the
+    # class comes second. In any other layout, it comes first.
+    starts_with_client = has_outer_clients or all(path.in_clients for path in training)
+    class_index = 1 if starts_with_client else 0
     deeper = sum(count for path, count in training.items() if len(path.folders) > class_index + 1)
     subfolder_names = _folder_names(training, class_index + 1)
     if 2 * deeper <= training.total() or len(subfolder_names) < 2:
@@ -451,24 +500,29 @@ def _doubtful_classes(training: Counter[_Path], client_level: int) -> str:
     return f"the folders {classes} are read as classes, although they contain {subfolders}"
 
 
-def _folder_names(paths: Iterable[_Path], index: int) -> list[str]:
-    """Return the distinct names at one index of the paths' `folders`, in sorted order."""
-    return sorted({path.folders[index] for path in paths if len(path.folders) > index})
-
-
 def _are_plain_clients(located: Sequence[_Located]) -> bool:
     """Return whether the layout is clients/CLIENT/CLASS/FILE, optionally inside split folders."""
     paths = {path for _, path in located}
     # These are the texts that precede "clients/" in the files' names, such as "" or "train/".
     prefixes = {file.name.partition(CLIENTS_FOLDER)[0] for file, _ in located}
-    if prefixes != {""}:  # Only a split's folder may lie above clients/.
-        in_splits = all(prefix.endswith("/") and whole_split(prefix[:-1]) for prefix in prefixes)
-        return in_splits and all(path.in_clients for path in paths)
-    # The folder clients/ is at the top. A real split below it, as in clients/a/test/cat/1.png, is
-    # not plain. In clients/a/test/1.png, however, "test" may be a class. It is taken for one if
-    # some other paths have no split, and those with a split have no class in `folders`.
+    is_clients_at_top = prefixes == {""}
+    if is_clients_at_top:
+        return not _have_splits_below_clients(paths)
+    # Only a split's folder may lie above clients/, as in train/clients/a/cat/1.png.
+    in_splits = all(prefix.endswith("/") and whole_split(prefix[:-1]) for prefix in prefixes)
+    return in_splits and all(path.in_clients for path in paths)
+
+
+def _have_splits_below_clients(paths: set[_Path]) -> bool:
+    """Return whether folders such as test/ below a top-level clients/ are really splits.
+
+    They may be classes instead, as in clients/a/test/1.png beside clients/a/cat/2.png.
+    """
     with_split = [path for path in paths if path.split]
-    return len(with_split) < len(paths) and all(len(path.folders) < 2 for path in with_split)
+    if len(with_split) == len(paths):  # Every file lies in such a folder.
+        return True
+    # In clients/a/test/cat/1.png, `folders` has a client and a class, so test/ must be a split.
+    return any(len(path.folders) >= 2 for path in with_split)
 
 
 def _have_inner_splits(paths: set[_Path]) -> bool:
@@ -483,9 +537,11 @@ def _plain_entries(files: Sequence[File], prefix: str, texts: bool) -> list[Entr
 
     `prefix` is the pattern of the enclosing folders, with which each entry's pattern starts.
     """
-    # `split_files` removes any train/ and test/ from the names. `test` is None without a test set.
+    # `split_files` returns the training files, and the test files or None. If there are split
+    # folders, it removes them from the names, so that train/cat/1.png becomes cat/1.png. The
+    # renamed files are then no longer equal to those in `files`.
     train, test = split_files(files)
-    has_split_folders = train and train[0] not in files  # The first file has been renamed.
+    has_split_folders = train and train[0] not in files
     if has_split_folders:
         prefix += f"{SPLIT}/"
     # Among images, clients/ is an ordinary class folder unless it holds all training files.
@@ -519,7 +575,7 @@ def _plain_entries(files: Sequence[File], prefix: str, texts: bool) -> list[Entr
 def _site_entries(located: Sequence[_Located], prefix: str, level: int, texts: bool) -> list[Entry]:
     """Assign the files of a layout with clients at `level`, or with splits inside its classes."""
     # If texts have no folders that could be clients, their names are the clients: CLIENT.txt.
-    if texts and level == 1 and not any(path.folders for _, path in located):
+    if texts and level == _OUTER and not any(path.folders for _, path in located):
         located = [(file, _named_after(file, path)) for file, path in located]
     paths = {path for _, path in located}
     no_split = [file.name for file, path in located if not path.split]
@@ -530,10 +586,12 @@ def _site_entries(located: Sequence[_Located], prefix: str, level: int, texts: b
         )
     assigned = _assign_paths(paths, prefix, level, texts)
 
-    # Of several evaluation splits, such as test and val, only the first in `TESTS` is read. A file
-    # with too few folders is an error, unless it belongs to one of the unused splits.
+    # Only one evaluation split is read. If there are both test/ and val/, for example, test/ is
+    # read because it comes first in `TESTS`, and val/ is unused.
     splits = {path.split for path in paths}
-    unused = [split for split in TESTS if split in splits][1:]
+    evaluation_splits = [split for split in TESTS if split in splits]
+    unused = evaluation_splits[1:]
+    # A file with too few folders is an error, unless it belongs to an unused split.
     strays = [
         file.name for file, path in located if assigned[path] is None and path.split not in unused
     ]
@@ -551,23 +609,21 @@ def _assign_paths(
     """Return each path's (split, client, class, pattern), or None if it has too few folders."""
     training = (path for path in paths if path.split not in TESTS)
     # Texts have no classes if no training path has a folder below its client.
-    unlabelled = texts and client_level == 1 and all(len(path.folders) < 2 for path in training)
+    unlabelled = (
+        texts and client_level == _OUTER and all(len(path.folders) < 2 for path in training)
+    )
     label_roles = () if unlabelled else (LABEL,)
     # The roles are the placeholders of a path's `folders`, from the outermost to the innermost.
-    roles_by_level = {0: label_roles, 1: (CLIENT, *label_roles), 2: (*label_roles, CLIENT)}
-    all_roles = roles_by_level[client_level]
-    # A test set may be shared by all clients, as test/cat/1.png is beside north/train/cat/2.png.
-    # A split is divided among clients instead if any of its paths has folders other than just the
-    # class, has a folder above the split, or lies in clients/.
-    splits_with_clients = {
-        path.split
-        for path in paths
-        if len(path.folders) != len(label_roles) or path.split_depth or path.in_clients
+    roles_by_level = {
+        _NO_LEVEL: label_roles,
+        _OUTER: (CLIENT, *label_roles),
+        _INNER: (*label_roles, CLIENT),
     }
+    all_roles = roles_by_level[client_level]
+    shared_splits = _shared_test_splits(paths, num_class_folders=len(label_roles))
     assigned: dict[_Path, tuple[str, str, str, str] | None] = {}
     for path in paths:
-        is_shared_test = path.split in TESTS and path.split not in splits_with_clients
-        roles = label_roles if is_shared_test else all_roles
+        roles = label_roles if path.split in shared_splits else all_roles
         # An example is {CLIENT: "north", LABEL: "cat"}. Any deeper folders get no role.
         names = dict(zip(roles, path.folders, strict=False))
         if len(names) < len(roles):
@@ -577,6 +633,23 @@ def _assign_paths(
         pattern = _pattern(prefix, path.parts, roles)
         assigned[path] = (split, names.get(CLIENT, ""), names.get(LABEL, ""), pattern)
     return assigned
+
+
+def _shared_test_splits(paths: set[_Path], num_class_folders: int) -> set[str]:
+    """Return the test and validation splits whose paths have no folder for a client.
+
+    For example, all clients share test/cat/1.png, although they train on north/train/cat/2.png.
+    `num_class_folders` is 1, or 0 for texts without classes.
+    """
+    shared = set(TESTS)
+    for path in paths:
+        # A single path such as test/north/cat/, north/test/ or clients/north/test/ shows that its
+        # split is divided among the clients.
+        has_only_class = len(path.folders) == num_class_folders
+        has_folder_above_split = path.split_depth > 0
+        if not has_only_class or has_folder_above_split or path.in_clients:
+            shared.discard(path.split)
+    return shared
 
 
 @lru_cache(maxsize=256)

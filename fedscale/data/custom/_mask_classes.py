@@ -36,6 +36,8 @@ _WHITE_FROM = 240
 """JPEG noise keeps black and white pixels within these bounds; the values between are grey."""
 _BRIGHT_FROM = 208
 """Blurring may dim a small white object down to this value."""
+_DARK_BELOW = 48
+"""The values from this one up to `_BRIGHT_FROM` are clearly neither black nor white."""
 _MAX_SPELLED = 9
 """Messages spell out a value of `data.mask_classes` only up to this number of classes."""
 _REMEDY = (
@@ -81,9 +83,12 @@ class Mask:
 class Reading(NamedTuple):
     """The class of each of the sorted mask `values`, with a note for the user.
 
-    Ignored values have the class `NO_LABEL`. A `note` of the type `Info` only informs, and a plain
-    string is a warning. `corrected` says whether earlier releases read these masks differently,
-    which changes the dataset's hash.
+    For example, the `values` [0, 128, 255] may have the `classes` [0, 1, 2]. Ignored values have
+    the negative class `NO_LABEL`.
+
+    A `note` of the type `Info` only informs, and a plain string is a warning. `corrected` says
+    whether earlier releases read these masks differently. It changes the dataset's hash, so that
+    the runs that those releases stored are not reused.
     """
 
     values: np.ndarray
@@ -138,9 +143,11 @@ def find_classes(masks: Sequence[Mask], encoding: MaskEncoding) -> Reading:
             f"{format_values(unlisted)} (first in {name}); add them to it or to data.mask_ignore"
         )
     # The user has stated no classes, so the values that are not ignored are read by convention.
-    reading = _by_convention(masks, unlisted)
-    classes[classes == UNLISTED] = reading.classes
-    return reading._replace(values=values, classes=classes)
+    conventional = _by_convention(masks, unlisted)
+    # That reading covers only the unlisted values. Its classes fill the gaps between the ignored
+    # values, so that the result covers all values.
+    classes[classes == UNLISTED] = conventional.classes
+    return Reading(values, classes, conventional.note, conventional.corrected)
 
 
 def _by_convention(masks: Sequence[Mask], values: list[int]) -> Reading:
@@ -164,7 +171,8 @@ def _by_convention(masks: Sequence[Mask], values: list[int]) -> Reading:
     looks_blurred = sum(_BRIGHT_FROM <= value < VOID for value in values) > 2
     if looks_blurred:
         return _read_as_black_and_white(mask_values, values, corrected=False)
-    # JPEG compression blurs a mask even if it leaves few such values.
+    # JPEG compression blurs a mask even if it leaves few such values. Earlier releases read these
+    # masks differently, unlike those above, so this reading counts as corrected.
     if any(mask.lossy for mask in masks) and len(values) > 1:
         return _read_as_black_and_white(mask_values, values, corrected=True)
     return _read_as_indices(mask_values, values)
@@ -238,15 +246,25 @@ def _check_levels(mask_values: dict[Mask, set[int]], background: int) -> None:
     # One mask is kept as an example of each non-empty combination of foreground levels.
     examples = {frozenset(values - {background}): mask for mask, values in mask_values.items()}
     examples.pop(frozenset(), None)
-    # `group` starts with the levels of the first example. Each pass adds the combinations that
-    # overlap with it, so the group is complete after as many passes as there are combinations.
-    group, first_mask = next(iter(examples.items()))
-    for _ in range(len(examples)):
-        overlapping = [levels for levels in examples if levels & group]
-        group = group.union(*overlapping)
+    first_levels, first_mask = next(iter(examples.items()))
+    group = _linked_levels(first_levels, list(examples))
     for levels, mask in examples.items():
         if levels.isdisjoint(group):
             raise _encoding_error(mask_values, first_mask, mask)
+
+
+def _linked_levels(start: frozenset[int], combinations: list[frozenset[int]]) -> frozenset[int]:
+    """Return the levels that a chain of overlapping `combinations` links to those in `start`.
+
+    From {64}, the combinations {64, 128} and {128, 192} lead to {64, 128, 192}. A further
+    combination {255} overlaps with none of these, and so stays outside.
+    """
+    linked = start
+    # Each pass follows the chains by one more link, and no chain is longer than the list.
+    for _ in range(len(combinations)):
+        overlapping = [levels for levels in combinations if levels & linked]
+        linked = linked.union(*overlapping)
+    return linked
 
 
 def _check_indices(mask_values: dict[Mask, set[int]]) -> None:
@@ -264,23 +282,39 @@ def _check_indices(mask_values: dict[Mask, set[int]]) -> None:
 
 def _masks_with_grey_levels(mask_values: dict[Mask, set[int]]) -> set[Mask]:
     """Return the masks that seem to hold grey levels, in a dataset of class indices."""
-    # A mask is a candidate if its values are far from each other and from 0, as in {0, 255}.
+    # A mask is a candidate if its values are far from each other and from 0, as in {0, 255}. That
+    # is not yet proof, because a mask with only the classes 0 and 40 is a candidate too.
     candidates = {
         mask
         for mask, values in mask_values.items()
         if len(values) > 1 and _are_levels({0, *values})
     }
+    if _have_levels_of_their_own(candidates, mask_values):
+        return candidates
+    return _in_black_and_white_sites(candidates, mask_values)
+
+
+def _have_levels_of_their_own(candidates: set[Mask], mask_values: dict[Mask, set[int]]) -> bool:
+    """Return whether the candidates have only a few non-zero values, which no other mask has.
+
+    If 40 is a class index, it is likely to occur in other masks too, as in {0, 3, 7, 40}. If it
+    occurs only in the candidates, it is taken for a grey level.
+    """
     candidate_values = {value for mask in candidates for value in mask_values[mask]} - {0}
     other_values = {
         value for mask in mask_values if mask not in candidates for value in mask_values[mask]
     }
-    # Class indices such as {0, 40} can be far apart by chance. That is ruled out if no other mask
-    # has the candidates' values, and if they are few enough to be distant levels within one byte.
-    max_levels = VOID // _MIN_LEVEL_GAP + 1
-    if candidate_values.isdisjoint(other_values) and len(candidate_values) <= max_levels:
-        return candidates
+    max_levels = VOID // _MIN_LEVEL_GAP + 1  # One byte has room for eight distant levels.
+    return candidate_values.isdisjoint(other_values) and len(candidate_values) <= max_levels
 
-    # Otherwise, a candidate counts only if its whole site has just the values 0 and 255.
+
+def _in_black_and_white_sites(
+    candidates: set[Mask], mask_values: dict[Mask, set[int]]
+) -> set[Mask]:
+    """Return the candidates whose whole site has only the values 0 and 255.
+
+    Read as class indices, such a site would have nothing but background and ignored pixels.
+    """
     site_values: dict[str, set[int]] = {}
     for mask, values in mask_values.items():
         site_values.setdefault(mask.site, set()).update(values)
@@ -297,12 +331,7 @@ def _check_black_and_white(mask_values: dict[Mask, set[int]]) -> None:
         # Even a small white object leaves values of 16 or more. A mask that is darker, but not all
         # black, therefore holds class indices.
         if 0 < max(values, default=0) < _BLACK_BELOW:
-            if max(mask_values[brightest]) >= 128:
-                raise _encoding_error(mask_values, mask, brightest)
-            raise AmbiguousMasksError(
-                f"JPEG compression has changed the class indices of masks such as {mask.name}; "
-                "save the original masks as PNG files, or state data.mask_classes=0+1-255"
-            )
+            raise _dark_mask_error(mask_values, mask, brightest)
         grey_values = [value for value in values if _BLACK_BELOW <= value < _WHITE_FROM]
         grey_pixels += sum(mask.counts[value] for value in grey_values)
         total_pixels += mask.pixels.size
@@ -318,11 +347,24 @@ def _check_black_and_white(mask_values: dict[Mask, set[int]]) -> None:
         )
 
 
+def _dark_mask_error(
+    mask_values: dict[Mask, set[int]], dark: Mask, brightest: Mask
+) -> AmbiguousMasksError:
+    """Return the error for the mask `dark`, which holds class indices among blurred masks."""
+    if max(mask_values[brightest]) >= 128:  # Another mask has white, so there are two encodings.
+        return _encoding_error(mask_values, dark, brightest)
+    # No mask has white, so all of them seem to hold class indices that were saved as JPEG files.
+    return AmbiguousMasksError(
+        f"JPEG compression has changed the class indices of masks such as {dark.name}; "
+        "save the original masks as PNG files, or state data.mask_classes=0+1-255"
+    )
+
+
 def _flat_grey_pixels(pixels: np.ndarray) -> int:
     """Count the grey pixels that lie inside a flat area, and so not on a blurred edge."""
     pixels = pixels.astype(np.int16)
     centre = pixels[2:-2, 2:-2]
-    flat = (centre >= 48) & (centre < _BRIGHT_FROM)  # clearly neither black nor white
+    flat = (centre >= _DARK_BELOW) & (centre < _BRIGHT_FROM)
     # A pixel is flat if it differs by at most 6 from the four pixels that lie two steps up, down,
     # left and right. The tolerance allows for JPEG noise.
     for shifted in (pixels[:-4, 2:-2], pixels[4:, 2:-2], pixels[2:-2, :-4], pixels[2:-2, 4:]):
@@ -352,19 +394,11 @@ def check_background(
     border_counts = np.stack(
         [np.bincount(edge[edge >= 0], minlength=num_classes) for edge in borders]
     )
-    border_class = int(border_counts.sum(0).argmax())
+    border_class = int(border_counts.sum(0).argmax())  # the most common class on the borders
     class_areas = areas.sum(0)
     present = np.flatnonzero(class_areas).tolist()  # the classes that occur in the masks
 
-    def setting(background: int) -> str:
-        """Return the `data.mask_classes` that lists this class first, as the background."""
-        order = [background, *(label for label in present if label != background)]
-        spelled = [reading.spelled(label) for label in order[:_MAX_SPELLED]]
-        if len(order) > _MAX_SPELLED:
-            spelled.append("…")
-        return f"data.mask_classes={'+'.join(spelled)}"
-
-    # If different classes surround the objects in different masks, some masks may be inverted.
+    # 1. If different classes surround the objects in different masks, some masks may be inverted.
     # Scenes with more than three classes are not checked, because they have no common background.
     if len(present) <= 3:
         surrounding_class = _surrounding_classes(masks, targets, areas, border_counts)
@@ -373,33 +407,63 @@ def check_background(
                 f"{mask.name} is bordered by {reading.spelled(surrounding_class[mask])}"
                 for mask in pair
             )
+            setting = _setting_with_background(border_class, present, reading)
             raise AmbiguousMasksError(
                 f"the masks seem to differ in their background: {contrast}; invert the masks of "
-                f"one kind, or set {setting(border_class)} if all are right"
+                f"one kind, or set {setting} if all are right"
             )
 
-    # If the convention for class indices ignores most pixels, 255 is probably a white background.
+    # 2. If the convention for class indices ignores most pixels, 255 is probably the background.
     void_share = sum(mask.counts.get(VOID, 0) for mask in masks) / targets.size
-    is_ignored_by_convention = reading.spelled(NO_LABEL) == str(VOID) and not encoding.ignore
-    if void_share > 0.5 and is_ignored_by_convention:
+    if _is_void_by_convention(reading, encoding) and void_share > 0.5:
+        setting = _setting_with_background(NO_LABEL, present, reading)
         return (
             f"{void_share:.0%} of the pixels have the value {VOID} and are ignored; if they are "
-            f"the background, set {setting(NO_LABEL)}, and otherwise data.mask_ignore={VOID}"
+            f"the background, set {setting}, and otherwise data.mask_ignore={VOID}"
         )
 
-    # Another class looks like the background if it covers more than two thirds of the borders, and
-    # has a larger area than class 0.
-    covers_borders = border_counts[:, border_class].sum() > 2 / 3 * border_counts.sum()
-    has_other_background = covers_borders and class_areas[border_class] > class_areas[0]
-    lacks_class_0 = class_areas[0] == 0
-    if len(present) > 1 and (lacks_class_0 or has_other_background):
+    # 3. Class 0 is not the background if it is absent, or if another class looks more like it.
+    if len(present) > 1 and _has_other_background(border_class, border_counts, class_areas):
+        setting = _setting_with_background(border_class, present, reading)
         return (
             f"class 0 is taken as the background, which Dice leaves out, but the value "
             f"{reading.spelled(border_class)} covers most of the masks' border; if it is the "
-            f"background, set {setting(border_class)}, and otherwise list the values there in the "
-            "right order"
+            f"background, set {setting}, and otherwise list the values there in the right order"
         )
     return ""
+
+
+def _setting_with_background(background: int, present: list[int], reading: Reading) -> str:
+    """Return the setting that lists the class `background` first, and then the others `present`.
+
+    If the classes 0 and 1 have the values 0 and 255, the background 1 gives
+    "data.mask_classes=255+0". The background `NO_LABEL` stands for the ignored values.
+    """
+    order = [background, *(label for label in present if label != background)]
+    spelled = [reading.spelled(label) for label in order[:_MAX_SPELLED]]
+    if len(order) > _MAX_SPELLED:
+        spelled.append("…")
+    return f"data.mask_classes={'+'.join(spelled)}"
+
+
+def _is_void_by_convention(reading: Reading, encoding: MaskEncoding) -> bool:
+    """Return whether just the value 255 is ignored, although the user has not asked for that."""
+    ignored_range = reading.spelled(NO_LABEL)  # This is a text such as "255", "250-255" or "".
+    return ignored_range == str(VOID) and not encoding.ignore
+
+
+def _has_other_background(
+    border_class: int, border_counts: np.ndarray, class_areas: np.ndarray
+) -> bool:
+    """Return whether class 0 is absent, or `border_class` looks more like the background.
+
+    For that, `border_class` must cover more than two thirds of the masks' borders, and have a
+    larger total area than class 0.
+    """
+    if class_areas[0] == 0:
+        return True
+    covers_borders = border_counts[:, border_class].sum() > 2 / 3 * border_counts.sum()
+    return bool(covers_borders and class_areas[border_class] > class_areas[0])
 
 
 def _surrounding_classes(

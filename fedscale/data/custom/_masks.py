@@ -64,6 +64,8 @@ log = logging.getLogger(__name__)
 
 _MANY_MASKS = 500
 """Decoding more masks than this takes long enough to deserve a message."""
+_BLACK = 0
+"""The grey level of black."""
 _WHITE = 255
 """The grey level of white. It equals `VOID`, the conventional value of ignored pixels."""
 _IMAGE_FOLDERS = {"images", "image", "imgs", "img"}
@@ -104,28 +106,31 @@ def read_pairs(
     # Each key now has exactly one image and one mask.
     mask_of_image = {image.path: masks[key][0] for key, (image,) in images.items()}
     image_files = [image for (image,) in images.values()]
-    # The assignment has an `Entry` with the split and the client of each image. They come from
-    # `layout` if there is one, and otherwise from the guess. "unlabelled" means that the paths name
-    # no classes.
+    # `assign_roles` matches the images' paths against `layout`. Without a layout, it calls `_guess`
+    # instead. Its result has an `Entry` with the split and the client of each image. The argument
+    # "unlabelled" says that the paths name no classes.
     assignment = assign_roles(
         image_files, "unlabelled", layout, lambda: _guess(image_files, client)
     )
-
-    def undecoded(members: Sequence[File]) -> Any:
-        """Return the files as a sequence of images that are decoded later."""
-        return EncodedImages(
-            count=len(members), get=lambda n: members[n].path, name=lambda n: members[n].name
-        )
 
     def read_split(entries: Sequence[Entry]) -> tuple[RawSplit, Sequence[int]]:
         """Return the split of the given images, and the index in `entries` of each sample."""
         inputs = [entry.file for entry in entries]
         labels = [mask_of_image[file.path] for file in inputs]
-        split = RawSplit(undecoded(inputs), undecoded(labels), files=paths_of([*inputs, *labels]))
-        return split, range(len(inputs))
+        split = RawSplit(_undecoded(inputs), _undecoded(labels), files=paths_of([*inputs, *labels]))
+        entry_of_sample = range(len(inputs))  # Each image file gives exactly one sample.
+        return split, entry_of_sample
 
-    # `read_samples` calls `read_split` for the training and test entries, and adds their clients.
+    # `read_samples` calls `read_split` once for the training entries and once for any test entries.
+    # It then gives each sample the client of its entry, and returns the two splits.
     return read_samples(assignment, read_split)
+
+
+def _undecoded(files: Sequence[File]) -> Any:
+    """Return the files as `EncodedImages`, a sequence of images that are decoded later."""
+    return EncodedImages(
+        count=len(files), get=lambda n: files[n].path, name=lambda n: files[n].name
+    )
 
 
 def _group_by_sample(files: Sequence[File]) -> tuple[_FilesBySample, _FilesBySample]:
@@ -180,25 +185,31 @@ def _guess(images: Sequence[File], client: str) -> Assignment:
     num_enclosing = enclosing_pattern(images, strip_enclosing_folders(images)).count("/")
     entries = []
     for file in images:
+        # A folder's depth is its index in `folders`. The comments follow the file
+        # a/Test/images/1.png with `client="1"`, whose normalized `keys` are a, test and images.
         *folders, _ = file.name.split("/")
         keys = [name_key(folder) for folder in folders]
-        # `whole_split` is "" unless the whole name denotes a split, such as "test".
+
+        # 1. A folder is free unless it is an image folder, clients/ or a split. `whole_split` is ""
+        # unless the whole name denotes a split. In the example, only the folder a is free.
         has_role = [
             key in (*_IMAGE_FOLDERS, clients_folder) or bool(whole_split(key)) for key in keys
         ]
         free_depths = [depth for depth in range(num_enclosing, len(folders)) if not has_role[depth]]
-        # A folder without a role starts as * in the pattern, and any other as its own name. The
-        # placeholders `SPLIT` and `CLIENT` then replace up to two of them.
+        # A free folder starts as * in the pattern, and any other as its own name: */Test/images.
         pattern = [
             "*" if depth in free_depths else literal(name) for depth, name in enumerate(folders)
         ]
 
+        # 2. The outermost folder that names a split decides it, which gives */{split}/images.
         split = TRAINS[0]  # An image outside any split folder belongs to "train".
         split_depths = [depth for depth, key in enumerate(keys) if whole_split(key)]
         if split_depths:
             split = keys[split_depths[0]]
             pattern[split_depths[0]] = SPLIT
 
+        # 3. With `client="1"`, the first free folder is the client: {client}/{split}/images.
+        # Otherwise, the client is the folder directly below clients/, if there is one.
         client_depth = None
         if client == "1":
             client_depth = free_depths[0] if free_depths else None
@@ -242,8 +253,12 @@ def _decode(splits: Sequence[RawSplit], side: int) -> tuple[list[Mask], dict[int
     if `side` is 0. In the second result, `palettes[n][i]` is the colour of the index i in mask n.
     Masks without a palette have no entry.
     """
-    parts = [part for split in splits for part in (split.items, split.labels)]
-    if not all(isinstance(part, EncodedImages) for part in parts):
+    # A split has its images in `items` and its masks in `labels`. Both must be image files.
+    are_all_files = all(
+        isinstance(split.items, EncodedImages) and isinstance(split.labels, EncodedImages)
+        for split in splits
+    )
+    if not are_all_files:
         raise BadDataError(
             "some masks are image files but their samples or other masks are not; store all "
             "images and masks in the same way"
@@ -266,10 +281,9 @@ def _count_sizes(pairs: Sequence[_Pair]) -> Counter[tuple[int, int]]:
     sizes: Counter[tuple[int, int]] = Counter()
     for images, masks, n in pairs:
         try:
-            # `get` returns a file's path or bytes. If either file has neither, the handler below
-            # reports the pair as unreadable.
+            # `get` returns a file's path or bytes, or None if it has neither.
             if images.get(n) is None or masks.get(n) is None:
-                raise OSError
+                raise _unreadable(images.name(n), masks.name(n)) from None
             size = inspect_image(images.get(n))[0]
             mask_size = inspect_image(masks.get(n))[0]
         except (OSError, SyntaxError):  # Pillow raises SyntaxError for some damaged files.
@@ -326,11 +340,11 @@ def _resolve_palettes(
 ) -> bool:
     """Decide whether the indices or the colours of masks with a palette determine the classes.
 
-    The entries of `masks` are replaced in two cases. If `encoding` lists the colours, the pixels
-    become those colours. If the masks show a white foreground on black, they become 1-bit masks.
-    Otherwise, the pixels remain palette indices.
+    A pixel of such a mask holds an index into the mask's palette of colours. The pixels normally
+    remain indices. In the cases 1 and 2 below, the entries of the list `masks` are replaced.
 
-    Return whether earlier releases read the masks differently.
+    Return whether earlier releases, which took the indices for the classes, read the masks
+    differently. The caller then changes the dataset's hash.
     """
     # `used_palettes[n][i]` is the colour of the index i in mask n, for the indices that occur in
     # that mask. Those are the keys of `Mask.counts`, which counts the pixels of each value.
@@ -339,29 +353,25 @@ def _resolve_palettes(
         for position, palette in palettes.items()
     }
     colours = {colour for palette in used_palettes.values() for colour in palette.values()}
-    first_colours, conflicting = _compare_palettes(used_palettes)
+    colour_of_index, conflicting = _compare_palettes(used_palettes)
 
-    # The user's classes refer to colours if the settings list all of them. They must also do so if
-    # the palettes conflict, because an index then has no fixed meaning.
+    # 1. The user's classes refer to colours if the settings list all of them. They must also do so
+    # if the palettes conflict, because an index then has no fixed meaning.
     if encoding.classes and (conflicting or encoding.lists(colours)):
-        for position, palette in palettes.items():
-            pixels = np.array(palette, np.int32)[masks[position].pixels]
-            masks[position] = replace(masks[position], pixels=pixels)
+        _convert_to_colours(masks, palettes)
         return False
 
-    is_black_and_white = colours <= {0, _WHITE}
+    # 2. Without stated classes, masks that show a white foreground on black become 1-bit masks.
+    is_black_and_white = colours <= {_BLACK, _WHITE}
     if not encoding.classes and is_black_and_white:
         is_white_foreground = _is_white_foreground(
-            [masks[position] for position in palettes], first_colours, bool(conflicting)
+            [masks[position] for position in palettes], colour_of_index, bool(conflicting)
         )
         if is_white_foreground:
-            for position, palette in palettes.items():
-                pixels = np.array(palette, np.int32)[masks[position].pixels]
-                masks[position] = replace(masks[position], pixels=pixels > 0)
-            # Earlier releases took the indices for the classes. That gave the same result only if
-            # the index 0 is black and the index 1 is white.
-            return any(colour != index * _WHITE for index, colour in first_colours.items())
+            _convert_to_bits(masks, palettes)
+            return not _indices_equal_bits(colour_of_index)
 
+    # 3. The indices remain, so each one must have the same colour in all masks.
     if conflicting:
         raise AmbiguousMasksError(
             f"{masks[conflicting[0]].name} has a different palette, so its classes are unknown; "
@@ -370,6 +380,25 @@ def _resolve_palettes(
             "palette"
         )
     return False
+
+
+def _convert_to_colours(masks: list[Mask], palettes: dict[int, list[int]]) -> None:
+    """Replace each mask that has a palette by one whose pixels are colours instead of indices."""
+    for position, palette in palettes.items():
+        pixels = np.array(palette, np.int32)[masks[position].pixels]
+        masks[position] = replace(masks[position], pixels=pixels)
+
+
+def _convert_to_bits(masks: list[Mask], palettes: dict[int, list[int]]) -> None:
+    """Replace each mask that has a palette by a 1-bit mask, which is True where it shows white."""
+    for position, palette in palettes.items():
+        pixels = np.array(palette, np.int32)[masks[position].pixels]
+        masks[position] = replace(masks[position], pixels=pixels > _BLACK)
+
+
+def _indices_equal_bits(colour_of_index: dict[int, int]) -> bool:
+    """Return whether the masks use only the index 0 for black and the index 1 for white."""
+    return colour_of_index.items() <= {(0, _BLACK), (1, _WHITE)}
 
 
 def _compare_palettes(palettes: dict[int, dict[int, int]]) -> tuple[dict[int, int], list[int]]:
@@ -392,12 +421,17 @@ def _is_white_foreground(
     masks: Sequence[Mask], colour_of_index: dict[int, int], palettes_conflict: bool
 ) -> bool:
     """Return whether white is the foreground of masks whose palettes show only black and white."""
-    if colour_of_index.get(VOID) == _WHITE:  # The index 255 may mark ignored pixels.
+    # If white has the index 255, it may mark ignored pixels, as that index does by convention.
+    if colour_of_index.get(VOID) == _WHITE:
         return False
-    if palettes_conflict or colour_of_index.get(0) != _WHITE:
+    # If the palettes conflict, the indices have no fixed meaning, and only the colours can decide.
+    if palettes_conflict:
         return True
-    # The index 0 is white. If it covers most of the masks' borders, white is the background, and
-    # the indices are already the classes.
+    # The index 0 is the background by convention. If it is not white, white is the foreground.
+    if colour_of_index.get(0) != _WHITE:
+        return True
+    # White has the index 0. It is indeed the background if it covers most of the masks' borders.
+    # `border` returns the outermost pixels of a mask, which are still indices here.
     white_border_share = np.mean([border(mask.pixels) == 0 for mask in masks])
     return bool(white_border_share <= 0.5)
 
@@ -405,8 +439,10 @@ def _is_white_foreground(
 def _resolve_bits(masks: list[Mask], encoding: MaskEncoding) -> bool:
     """Replace the 1-bit masks in `masks` by integer masks that agree with the rest of the dataset.
 
-    Their white pixels become 255 if that value is a class in the dataset, and otherwise 1. Return
-    whether they became 255, in which case earlier releases read these masks differently.
+    Beside masks with the values {0, 255}, where 255 is a class, white pixels become 255. Beside
+    class indices such as {0, 1, 255}, where 255 marks ignored pixels, they become 1.
+
+    Return whether they became 255, in which case earlier releases read these masks differently.
     """
     one_bit = [position for position, mask in enumerate(masks) if mask.pixels.dtype == bool]
     if not one_bit:
@@ -468,7 +504,7 @@ def match_images(masks: np.ndarray, samples: np.ndarray, side: int) -> np.ndarra
 
 
 def _join(splits: Sequence[RawSplit]) -> list[Mask]:
-    """Return the masks of splits whose labels are arrays rather than image files."""
+    """Join the label arrays of all splits into one list of masks, if no split has mask files."""
     arrays = [_one_channel(np.asarray(split.labels)) for split in splits]
     shapes = {array.shape[1:] for array in arrays}
     are_valid = all(array.ndim == 3 and array.dtype.kind in "buif" for array in arrays)
@@ -538,7 +574,7 @@ def encode_masks(
     """
     if any(isinstance(split.labels, EncodedImages) for split in splits):
         masks, palettes = _decode(splits, side)
-    else:
+    else:  # The masks are arrays, which have no palettes.
         masks = _join(splits)
         palettes = {}
     # Both calls change `masks` in place, and return whether earlier releases read them differently.
@@ -546,7 +582,8 @@ def encode_masks(
     corrected_bits = _resolve_bits(masks, encoding)
     # `reading.classes` has the class of each distinct pixel value, and `apply` converts a mask.
     reading = find_classes(masks, encoding)
-    # `data.mask_classes` separates its classes with +, and may list some that no mask contains.
+    # `data.mask_classes` may list classes that no mask contains, and these count too. It separates
+    # its classes with +, so that "0+128+255" lists three.
     listed_count = encoding.classes.count("+") + 1
     num_classes = max(2, int(reading.classes.max()) + 1, listed_count)
     targets = np.empty((len(masks), *masks[0].pixels.shape), np.int16)
