@@ -84,23 +84,33 @@ class RunContext:
         # Transforms are the components that act on updates or data: privacy, compression and
         # attacks. An attack may be active in only some rounds; these are the transforms of round 1.
         self._active_transforms = active_transforms(self.run, 1)
-        # Apply the clients' distribution shifts, and any poisoning of round 1, to the training set.
+        # `shifted_problem` returns the problem with the training set that the clients see. It
+        # applies their distribution shifts, such as label noise, and any attack that poisons
+        # samples in round 1. An attack that only falsifies labels is applied later, in `_labels`.
         self.problem = shifted_problem(self.run, self.problem, self.partition)
 
     def _enter_round(self, round: int) -> None:
-        """Switch to the training data of `round`, which changes when an attack begins or ends."""
+        """Switch to the training data of `round`, which changes when an attack begins or ends.
+
+        The worker calls this method before it trains in that round.
+        """
         active = active_transforms(self.run, round)
         if active == self._active_transforms:
             return
         self._active_transforms = active
-        for name in ("cached_data", "_targets"):  # These cached properties are outdated now.
-            vars(self).pop(name, None)
+        # A `cached_property` stores its value in the instance's dictionary. Removing these two
+        # values makes the properties compute them again from the new training set.
+        vars(self).pop("cached_data", None)
+        vars(self).pop("_targets", None)
         self.problem = shifted_problem(self.run, self._unshifted_problem, self.partition, round)
         _ = self.cached_data  # Preprocess now, so that it does not count as training time.
 
     @cached_property
     def _start(self) -> StartingWeights | None:
-        """The saved weights that replace the initial model in a warm start; otherwise None."""
+        """The saved weights that replace the initial model in a warm start; otherwise None.
+
+        The module `initialization` reads this property when it creates the clients' models.
+        """
         return StartingWeights(self.run, self.problem) if self.run.warm_start else None
 
     @property
@@ -112,10 +122,12 @@ class RunContext:
         """Split clients into groups that fit in memory, given `row_bytes` of state per client."""
         # A learner may state how many clients a group should have at least, memory permitting.
         min_clients = getattr(self.learner, "min_clients", None)
-        # `memory_scale` is the GPU's memory relative to a reference GPU, and 1 on a CPU. With a
-        # scale of 0.5, each client counts as twice its size, which halves the groups. Groups do not
-        # grow on a large GPU, because their state also occupies main memory.
-        counted_bytes = int(row_bytes / min(1, devices.memory_scale(self.device)))
+        # `memory_scale` is the GPU's memory relative to a reference GPU, and 1 on a CPU. It is
+        # capped at 1, because a larger group would also need more main memory for its state.
+        memory_scale = min(1, devices.memory_scale(self.device))
+        # `chunk_size` returns how many clients fit into a fixed memory budget. On a GPU with half
+        # the reference memory, each client counts as twice its size, which halves the groups.
+        counted_bytes = int(row_bytes / memory_scale)
         group_size = scheduling.chunk_size(counted_bytes, self.device, min_clients)
         if self.dense:
             group_size = len(self.clients)
@@ -163,16 +175,20 @@ class RunContext:
     def cached_data(self) -> CohortData | None:
         """The preprocessed training samples of this worker's clients, or None if not cached."""
         run = self.run
-        # `rows` is the partition of this worker's clients; `rows.indices` lists all their samples.
-        rows = self.partition[self.clients.start : self.clients.stop]
-        # Data of any size is cached if the protocol (`regime`) uses all clients in every round, or
-        # if preprocessing is expensive because it extracts features with a frozen backbone.
-        cache_any_size = "all clients" in run.regime.offers or precomputes_features(run)
+        # Slicing a `Partition` gives the `Partition` of the selected clients. Its attribute
+        # `indices` concatenates their indices into the training set.
+        own_partition = self.partition[self.clients.start : self.clients.stop]
+        # `offers` is the set of the properties of the communication protocol, `regime`. The
+        # property "all clients" means that every client takes part in every round.
+        uses_all_clients = "all clients" in run.regime.offers
+        # Data of any size is cached if every round uses all of it, or if preprocessing is expensive
+        # because it extracts features with a frozen backbone.
+        cache_any_size = uses_all_clients or precomputes_features(run)
         # With client sampling, a round uses few of the samples, so only small data is cached. On a
         # CPU, even that pays off only if an average client is sampled more than once in the run.
         cache_if_small = self.device != "cpu" or cohort_size(run) * run.rounds > run.data.clients
-        if cache_any_size or (cache_if_small and len(rows.indices) <= CACHED_SAMPLES):
-            return self._load(self.ids, rows, preprocess=True)
+        if cache_any_size or (cache_if_small and len(own_partition.indices) <= CACHED_SAMPLES):
+            return self._load(self.ids, own_partition, preprocess=True)
         return None
 
     def inputs(self, split: Split, rows: np.ndarray) -> torch.Tensor | OnDemand:
@@ -194,56 +210,75 @@ class RunContext:
         """Select, from the tensor names in `entries`, those that clients send in this round."""
         return sent_entries(self.run, self.learner, step, entries)
 
-    def _labels(self, ids: np.ndarray, rows: Partition) -> torch.Tensor:
-        """Return the clients' training labels, which an attack may have changed."""
-        labels = torch.as_tensor(self._targets[rows.indices])
+    def _labels(self, ids: np.ndarray, group_partition: Partition) -> torch.Tensor:
+        """Return the training labels of the clients `ids`, which an attack may have changed.
+
+        `group_partition` has the indices into the training set for each of these clients.
+        """
+        labels = torch.as_tensor(self._targets[group_partition.indices])
         # The IDs from `data.clients` on belong to unseen clients, which never train and are only
-        # evaluated. Their labels are not attacked.
+        # evaluated. The IDs are sorted, so the last one tells whether the group has such a client.
+        # The labels of such a group are not attacked.
         if not len(ids) or ids[-1] >= self.run.data.clients:
             return labels
-        for transform in self._active_transforms:  # Each one may change `labels` in place.
-            owners = np.repeat(ids, rows.sizes)  # the client ID of each sample
+        for transform in self._active_transforms:
+            owners = np.repeat(ids, group_partition.sizes)  # the client ID of each sample
             num_classes = self.problem.dataset.num_classes
+            # An attack such as label flipping changes the attackers' `labels` in place. It uses the
+            # module `hooks` to add its own name to any error from custom code.
             transform._change_labels(self.run, labels, owners, num_classes, hooks)
         return labels
 
-    def _load(self, ids: np.ndarray, rows: Partition, preprocess: bool) -> CohortData:
-        """Return the samples `rows` of clients `ids`, with inputs computed now or on access."""
+    def _load(self, ids: np.ndarray, group_partition: Partition, preprocess: bool) -> CohortData:
+        """Load the training samples of the clients `ids`, one client after another.
+
+        `group_partition` has each client's indices into the training set, such as [7, 2] and [5].
+        The result holds the samples 7, 2 and 5 in `inputs` and `labels`. Its `rows` has each
+        client's positions in these two, which are [0, 1] and [2].
+
+        With `preprocess`, the inputs are computed now if they fit in memory. Otherwise, they are
+        computed on each access.
+        """
+        indices = group_partition.indices
         # If no client has data, one unused sample gives the inputs their shape.
-        samples = rows.indices if len(rows.indices) else np.zeros(1, dtype=np.int64)
+        samples = indices if len(indices) else np.zeros(1, dtype=np.int64)
         train = self.problem.dataset.train
         if preprocess:
             inputs = self.inputs(train, samples)
         else:
             inputs = OnDemand(train, samples, self.learner.inputs)
-        # `inputs` and `labels` hold the clients' samples one after another. The new partition keeps
-        # the boundaries between the clients (`offsets`), but numbers the samples from 0.
         return CohortData(
             inputs=inputs,
-            labels=self._labels(ids, rows).to(self.device),
-            rows=Partition(np.arange(len(rows.indices)), rows.offsets),
+            labels=self._labels(ids, group_partition).to(self.device),
+            # `offsets` holds the boundaries between the clients, which stay the same.
+            rows=Partition(np.arange(len(indices)), group_partition.offsets),
         )
 
-    def _rows_of(self, client: int) -> np.ndarray:
-        """Return the indices of a client's training samples, for an algorithm's `Client`."""
-        return self._partition_with(client)[client]
-
     def _partition_with(self, client: int) -> Partition:
-        """Return a partition that includes `client`, even if it is an unseen client."""
+        """Return a partition of the training set that has an entry for `client`."""
         if client < len(self.partition):
             return self.partition
-        # A run with unseen clients has a `ClientPartition`. Its attribute `training` is a longer
-        # partition, in which these clients follow those that train.
+        # The client is unseen, which means that it is evaluated but takes part in no round. In a
+        # run with such clients, `partition` is a `ClientPartition`. Its attribute `training` has
+        # the training samples of all clients, first of the ordinary and then of the unseen ones.
         return cast(ClientPartition, self.partition).training
 
-    def _cached_samples(self, client: int) -> tuple[Any, torch.Tensor, np.ndarray] | None:
-        """Return the cached inputs and labels and a client's rows in them, or None if not cached.
+    # The hooks of an `Algorithm` receive a single `Client`, which gets its data from the next two
+    # methods. The hooks of other components receive a group of clients, which `view` builds.
 
-        An algorithm's `Client` reads its samples from these if it can.
+    def _rows_of(self, client: int) -> np.ndarray:
+        """Return a client's indices into the training set."""
+        return self._partition_with(client)[client]
+
+    def _cached_samples(self, client: int) -> tuple[Any, torch.Tensor, np.ndarray] | None:
+        """Return the cached inputs, the cached labels, and a client's positions in these two.
+
+        Return None if the client's samples are not cached.
         """
         cached = self.cached_data
         if cached is None or client not in self.clients:
             return None
+        # The cache numbers this worker's clients from 0.
         return cached.inputs, cached.labels, cached.rows[client - self.clients.start]
 
     def view(
@@ -258,42 +293,50 @@ class RunContext:
         last = int(ids[-1])
         span = range(first, last + 1)
         is_consecutive = len(span) == len(ids)
-        # A partition can be indexed with an array, which copies the clients' sample indices, or
-        # with a slice, which shares them. Copying is too slow if a round is split into several
-        # exchanges of messages, such as one per mini-batch. Such runs use a slice, unless a custom
-        # hook could modify the shared indices.
+
+        # 1. Select the group's entries of the partition. Indexing it with `ids` copies the sample
+        # indices, whereas a slice shares their memory. Copying is too slow if a round is split into
+        # many exchanges of messages, such as one per mini-batch. Such a run uses a slice, unless a
+        # custom hook could modify the shared indices.
         has_several_exchanges = step._position.is_split
         is_sliced = has_several_exchanges and is_consecutive and not self._has_custom_hooks
-        index = slice(first, last + 1) if is_sliced else ids
-        rows = self._partition_with(last)[index]  # each client's indices into the training set
+        selection = slice(first, last + 1) if is_sliced else ids
+        group_partition = self._partition_with(last)[selection]
 
-        # Reading `cached_data` for the first time preprocesses the samples, so it is left alone
-        # unless they are needed or the property has been computed already.
+        # 2. Take the group's samples from the cache if it has them, and load them otherwise. The
+        # first read of `cached_data` fills the cache, which is expensive. The property is therefore
+        # read only if the samples are needed, or if its value is already stored in the instance.
         is_computed = "cached_data" in vars(self)
         cached = self.cached_data if uses_data or is_computed else None
         if cached is not None and first in self.clients and last in self.clients:
-            start = self.clients.start  # The cache numbers this worker's clients from 0.
-            local_index = slice(first - start, last + 1 - start) if is_sliced else ids - start
-            positions = Partition.of(cached.rows)[local_index]  # the clients' rows in the cache
+            # The cache numbers this worker's clients from 0. If the worker has the clients 10 to
+            # 19, for example, `cached.rows[2]` has the positions of the samples of client 12.
+            start = self.clients.start
+            cache_selection = slice(first - start, last + 1 - start) if is_sliced else ids - start
+            # `cached.rows` is already a `Partition`, so `of` only narrows its declared type.
+            positions = Partition.of(cached.rows)[cache_selection]
             data = CohortData(cached.inputs, cached.labels, positions)
         else:
-            data = self._load(ids, rows, preprocess=uses_data)
+            data = self._load(ids, group_partition, preprocess=uses_data)
 
+        # 3. Bundle the samples with everything else that a hook may read.
         is_whole_worker = is_consecutive and span == self.clients
         return Clients(
             run=self.run,
-            part=self.run.head,  # A placeholder for the component whose hook is being called
+            # `part` is the component whose hook is running, and the engine sets it before each
+            # hook. Until then, the run's classifier head serves as a placeholder.
+            part=self.run.head,
             step=step,
             ids=span if is_consecutive else ids.tolist(),
             payload=payload,
             client_stats=self.client_stats,
             model=self.learner,
-            data=data,
-            dataset=self.problem.dataset,
-            rows=rows,
-            partition=self.partition,
+            data=data,  # the model inputs and labels
+            dataset=self.problem.dataset,  # the whole dataset, without preprocessing
+            rows=group_partition,  # the indices into its training set for the group's clients
+            partition=self.partition,  # the same indices for all clients that train in the run
             max_samples=self._max_samples,
-            noticed=self.side_effects,
+            noticed=self.side_effects,  # It detects state that a hook keeps outside of checkpoints.
             # `chunked` tells the hooks that they see only a subset of the worker's clients.
             chunked=not (self.dense or is_whole_worker),
             _batch_orders=self._batch_orders,

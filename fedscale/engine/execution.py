@@ -7,13 +7,14 @@ One pass through the stages is called an exchange, because the clients send mess
 synchronous round usually has one exchange, but a method may ask for several. An asynchronous round
 instead makes one pass for each of its waves, which are successive batches of client updates.
 
-`StepExecutor.submit` takes a `Step`, the plan of a round, and starts all its calls.
-`StepExecutor.collect` later waits for them and turns their reports into a row of results.
+`StepExecutor.submit` takes the plan of a round, which is a `Step`, and starts all its calls. Each
+exchange or wave of that round is planned by a `Step` of its own. `StepExecutor.collect` later waits
+for the calls and turns their reports into a row of results.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -92,26 +93,20 @@ class StepExecutor(Workers):
         """Submit one round's training and aggregation to the workers, without waiting for them."""
         pending = PendingStep(step)
         self._enter_round(step.round)
-        before = []  # each worker's snapshot of its clients' parameters
+        snapshots_before = []
         if self.observer is not None:
-            before = self.call_all("snapshot")
+            # Each worker's snapshot holds the current parameters of its clients.
+            snapshots_before = self.call_all("snapshot")
             # `surveys` tells whether the diagnostics need the clients' losses before this round.
             if self.observer.surveys(step):
                 pending.client_stats = self.call_all("collect_client_stats")
         try:
             self._submit_exchanges(pending)
         except BaseException:
-            # Live nodes are gossip clients that stay on the device between exchanges. After an
-            # error they are discarded, so that a worker in this process restores what their hooks
-            # have changed.
-            if self.has_live_nodes:
-                self.has_live_nodes = None  # This means "undecided", so the next round checks anew.
-                self.call_all("discard_nodes")
+            self._discard_live_nodes()
             raise
         if self.observer is not None:
-            # Worker 0 joins the snapshots, and calls `observer.watch(step, before, after)` on them.
-            snapshots = before + self.call_all("snapshot")
-            pending.diagnostics = self.pool.call(0, "watch", self.observer.watch, step, *snapshots)
+            pending.diagnostics = self._submit_diagnostics(step, snapshots_before)
         return pending
 
     def _enter_round(self, round: int) -> None:
@@ -124,6 +119,27 @@ class StepExecutor(Workers):
                 self.pool.get(answer)
         self._active_transforms = active
 
+    def _discard_live_nodes(self) -> None:
+        """Make the workers drop their live nodes, if they have any, after a round has failed.
+
+        Live nodes are gossip clients that stay on the device for all exchanges of a round. Until
+        that round ends, their worker has global PyTorch hooks installed and has not restored the
+        random generators. Dropping the nodes undoes both, which matters if the worker runs in the
+        user's own process.
+        """
+        if self.has_live_nodes:
+            # None means "undecided", which makes the next round create the nodes again if it can.
+            self.has_live_nodes = None
+            self.call_all("discard_nodes")
+
+    def _submit_diagnostics(self, step: Step, snapshots_before: list[Future]) -> Future:
+        """Start to compare the clients' parameters from before a round with those after it."""
+        snapshots_after = self.call_all("snapshot")
+        measure = self.observer.watch
+        # The worker's method "watch" joins the first half of the snapshots into `before` and the
+        # second half into `after`. It then returns `measure(step, before, after)`.
+        return self.pool.call(0, "watch", measure, step, *snapshots_before, *snapshots_after)
+
     def _submit_exchanges(self, pending: PendingStep) -> None:
         """Submit each exchange of a round, and record it and its reports in `pending`."""
         for exchange in self._exchanges(pending.step):
@@ -131,10 +147,10 @@ class StepExecutor(Workers):
             starts_run = pending.step.round == 1 and not pending.exchanges
             if starts_run and self.run.algorithm is not None:
                 pending.reports.append(self.pool.call(0, _initial_effort))
-            if exchange.waves:  # The round is asynchronous.
+            if exchange.waves:  # Only an asynchronous round has waves.
                 for stages in self._wave_stages(exchange, pending.reports):
                     _run_round(stages)
-                executed = pending.step
+                executed = pending.step  # The round's own plan summarizes all its waves.
             else:
                 stages = self._stages(exchange, pending.reports)
                 _run_round(stages)
@@ -145,35 +161,46 @@ class StepExecutor(Workers):
     @cached_property
     def _batches(self) -> int:
         """The number of mini-batches per round if clients mix after each one; otherwise 0."""
+        # `samples` has each client's number of training samples, and `regime` is the protocol.
         largest_client_size = int(self.samples.max(initial=0))
         return self.run.regime._batches_per_round(self.run, largest_client_size)
 
-    def _exchanges(self, step: Step) -> Iterator[Step]:
-        """Yield the step of each exchange of a round.
-
-        An algorithm may need several exchanges per update, and these are repeated for every
-        mini-batch if clients mix after each one. Two exchanges and three mini-batches give six.
-        """
-        exchanges_per_update = exchanges(self.run.algorithm)  # The default is 1.
+    def _exchanges(self, step: Step) -> Iterable[Step]:
+        """Return the plan of each exchange, given the plan `step` of the whole round."""
+        # This is the number of exchanges that the algorithm declares for one update, by default 1.
+        # An update is the round's training, or one mini-batch if clients mix after each one.
+        exchanges_per_update = exchanges(self.run.algorithm)
         mixes_every_batch = self._batches > 0
-        is_divided = step.train and (exchanges_per_update != 1 or mixes_every_batch)
-        if not is_divided:
-            # With `remember`, clients keep their optimizer state for the next step. They always
-            # keep it if they mix after every mini-batch.
-            yield step.replace(remember=True) if mixes_every_batch else step
-            return
-        total = exchanges_per_update * max(1, self._batches)
-        for index in range(total):
-            is_last = index == total - 1
-            # Exchanges and mini-batches count from 1, and batch 0 stands for the whole round.
+        if step.train and (exchanges_per_update != 1 or mixes_every_batch):
+            return self._divide_round(step, exchanges_per_update)
+        if mixes_every_batch:
+            # This round does not train. With `remember`, clients still keep their optimizer state,
+            # as they do in every round of a run that mixes after each mini-batch.
+            return [step.replace(remember=True)]
+        return [step]
+
+    def _divide_round(self, step: Step, exchanges_per_update: int) -> Iterator[Step]:
+        """Yield the plan of each exchange of a training round that is divided into exchanges.
+
+        With two exchanges per update and three mini-batches, the pair (batch, exchange) runs
+        through (1, 1), (1, 2), (2, 1), (2, 2), (3, 1) and (3, 2). If clients do not mix after each
+        mini-batch, the pairs are only (0, 1) and (0, 2), where batch 0 stands for the whole round.
+        """
+        mixes_every_batch = self._batches > 0
+        num_updates = self._batches if mixes_every_batch else 1
+        num_exchanges = num_updates * exchanges_per_update
+        for index in range(num_exchanges):
+            is_last = index == num_exchanges - 1
             position = Position(
                 exchange=index % exchanges_per_update + 1,
                 exchanges=exchanges_per_update,
                 batch=index // exchanges_per_update + 1 if mixes_every_batch else 0,
                 is_last=is_last,
             )
+            # Clients always keep their optimizer state between the exchanges of a round. They keep
+            # it beyond the last one if the round's plan says so or if they mix after every batch.
             keeps_optimizer_state = step.remember or mixes_every_batch or not is_last
-            # Despite its name, the field `wave` also holds the index of an exchange in its round.
+            # The field `wave` numbers the parts of any divided round, which here are exchanges.
             yield step.replace(wave=index, remember=keeps_optimizer_state, _position=position)
 
     def _stages(self, step: Step, reports: list[Future]) -> Stages[Any]:
@@ -245,13 +272,16 @@ class StepExecutor(Workers):
         return {key: np.concatenate([chunk[key] for chunk in chunks]) for key in chunks[0]}
 
     def _validate(self, round: int, ids: np.ndarray) -> float:
-        """Return the mean of the value that early stopping monitors, or NaN if it is undefined."""
+        """Evaluate the clients `ids` on their validation samples, for early stopping.
+
+        Return the weighted mean of the monitored metric, or NaN if that mean is undefined.
+        """
         # `by_owner` splits the client IDs `ids` into one array per worker.
         answers = [
             self.pool.call(index, "_validate", round, owned)
             for index, owned in enumerate(self.by_owner(ids))
         ]
-        # Each worker returns a row of values and a row of weights.
+        # Each worker returns an array (2, clients) with its clients' values and their weights.
         values, weights = np.concatenate([self.pool.get(answer) for answer in answers], axis=1)
         mean = rows.weighted_mean(values, weights)
         return np.nan if mean is None else mean

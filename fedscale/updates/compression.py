@@ -1,13 +1,16 @@
 """Lossy compression of the parameters that clients send.
 
 `Compression` implements the communication, and its subclasses at the end of the file compress a
-single vector. The engine calls `_on_send` after local training, and `_after_merge` after
-aggregation. There are two cases:
+single vector. There are two cases:
 
 - With a server, each client compresses its update (`_compress_upload`).
 - In gossip, the clients run CHOCO-SGD. The neighbours of a client know only an estimate x̂ of its
-  model x. The client sends a compressed correction to x̂ (`_update_estimates`), the neighbours
-  aggregate the estimates, and each client moves its model towards the aggregate (`_after_merge`).
+  model x. The client sends a compressed correction to x̂, the neighbours aggregate the estimates,
+  and each client moves its model towards the aggregate, which is called the consensus step.
+
+In each round, the engine calls `_on_send` after local training, `_stand_ins` when it assembles the
+gossip messages, and `_after_merge` after aggregation ("merge"). If a method has its own `aggregate`
+hook, the engine also calls `_before_custom_merge` just before that hook.
 
 Tensors are passed as a `Payload`, which is a dict of tensors with one row per client.
 """
@@ -41,7 +44,7 @@ from fedscale.updates._transform import (
     has_server,
     parameters,
 )
-from fedscale.updates.checks import refuse, require_updates
+from fedscale.updates.checks import require_updates
 from fedscale.updates.vectors import flatten, sparse_bytes, unflatten
 
 RESIDUAL = "kept.compression.residual"
@@ -73,7 +76,8 @@ class Compression(UpdateTransform):
     """
 
     slot: ClassVar[str] = "compression"
-    # The result of gossip depends on the receiver's own model, even with equal mixing weights.
+    # The consensus step depends on the receiver's own model. This flag tells the engine that it
+    # cannot compute one aggregate for all receivers, even if their mixing weights are equal.
     _per_receiver: ClassVar[bool] = True
     _supports_gpu: ClassVar[bool] = True
 
@@ -104,10 +108,14 @@ class Compression(UpdateTransform):
         With a server, this is a zero error-feedback residual. In gossip, it is CHOCO-SGD's estimate
         of each model, which starts at the initial model.
         """
-        # `trained` selects the trainable parameters, and `under` adds a prefix to their names.
-        if not clients.run.regime.server:
+        # `clients.trained` is the `Payload` of the trainable parameters. `under` adds a prefix to
+        # their names, so that "fc.weight" becomes "kept.compression.estimate.fc.weight".
+        if not clients.run.regime.server:  # `regime` is the communication protocol.
             return clients.trained.under(ESTIMATE)
-        return (0 * clients.trained).under(RESIDUAL) if self.error_feedback else Payload()
+        if not self.error_feedback:
+            return Payload()
+        zeros = 0 * clients.trained  # Arithmetic on a `Payload` applies to each of its tensors.
+        return zeros.under(RESIDUAL)
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
         """Return the range of γ in gossip: from a tenth of its default to ten times, at most 1."""
@@ -130,41 +138,50 @@ class Compression(UpdateTransform):
         For example, compression needs clients that send model updates of a fixed size.
         """
         require_updates(self, run)
-        complete = overrides_hook(self, "compress") and overrides_hook(self, "size")
+        if not (overrides_hook(self, "compress") and overrides_hook(self, "size")):
+            raise ValueError(
+                f"{self.as_setting}: the class is incomplete; implement compress() and size()"
+            )
         is_gossip = not run.regime.server
-        conflicts = {
-            "the class is incomplete; implement compress() and size()": not complete,
-            "compressed gossip always uses error feedback; remove compression.error_feedback": (
-                is_gossip and not self.error_feedback
-            ),
-            "merge.name=products needs the neighbours' exact LoRA factors; use merge.name=mean": (
-                is_gossip and run.merge.key == "products"
-            ),
-        }
-        refuse(self, conflicts)  # This raises the first message whose condition is true.
+        if is_gossip and not self.error_feedback:
+            raise ValueError(
+                f"{self.as_setting}: compressed gossip always uses error feedback; remove "
+                "compression.error_feedback"
+            )
+        if is_gossip and run.merge.key == "products":
+            raise ValueError(
+                f"{self.as_setting}: merge.name=products needs the neighbours' exact LoRA factors; "
+                "use merge.name=mean"
+            )
 
     def _on_send(self, outgoing: Outgoing) -> None:
         """Compress the updates of a group of clients, and record the bytes of each.
 
         `outgoing.before` and `outgoing.after` hold the clients' tensors from before and after
-        training, and `outgoing.store` overwrites entries of `after`.
+        training. Compression overwrites entries of `after` by calling `outgoing.store`. The engine
+        then continues the round with `after`.
         """
         run = outgoing.clients.run
-        step = outgoing.clients.step
-        names = parameters(outgoing.sent)  # the trainable parameters that clients send
+        step = outgoing.clients.step  # the plan of this round
+        # `outgoing.sent` names the tensors that clients send. Only the trainable parameters among
+        # them are compressed, and `parameters` returns their names.
+        names = parameters(outgoing.sent)
         if not names:
             return
-        # `has_server` describes this round, and `run.regime.server` the protocol as a whole. They
-        # differ in a gossip protocol with occasional server rounds, which are not compressed.
-        if not has_server(run, step):
+        is_gossip_round = not has_server(run, step)
+        is_upload_round = run.regime.server and step.train
+        if is_gossip_round:
             self._update_estimates(outgoing, names)
-        elif run.regime.server and step.train:
+        elif is_upload_round:
             self._compress_upload(outgoing, names)
-        else:  # This is one of those server rounds, or a round without training.
+        else:
+            # Two kinds of round are not compressed: a server's round without training, and the
+            # occasional server round of a protocol that otherwise gossips, such as TT-HF.
             return
-        # `size` may be a user's code, so its errors are reported with the component's name.
+        # The engine counts `parameter_bytes` as traffic, in place of the uncompressed size. `size`
+        # may be a user's code, so its errors are reported with the component's name.
         with outgoing.hooks.attribute_errors(self, "size"):
-            count = sum(outgoing.after[name][0].numel() for name in names)
+            count = sum(outgoing.after[name][0].numel() for name in names)  # values per client
             outgoing.parameter_bytes = float(self.size(count))
 
     def _compress_upload(self, outgoing: Outgoing, names: list[str]) -> None:
@@ -185,7 +202,9 @@ class Compression(UpdateTransform):
         errors = self._approximate(outgoing, models, outgoing.before, names, active)
         # `unflatten` splits the rows into tensors with the shapes of those in `outgoing.after`.
         outgoing.store(unflatten(models, outgoing.after, names))
-        outgoing.altered = active  # Central differential privacy clips these updates again.
+        # `altered` is the mask of the changed updates. Compression can lengthen an update, so
+        # central differential privacy clips these updates again when they reach the server.
+        outgoing.altered = active
         if has_feedback:
             _store_rows(outgoing, errors, residual_names, active)
 
@@ -204,10 +223,10 @@ class Compression(UpdateTransform):
         self._approximate(outgoing, values, old_estimates, names, is_sending)
         _store_rows(outgoing, values, [f"{ESTIMATE}.{name}" for name in names], is_sending)
 
-        # If the neighbours change between rounds, a later neighbour needs every correction to x̂,
-        # including this one. A sender's traffic then counts one copy for each possible neighbour.
-        # The engine reads that number of copies from `audience`.
-        if "neighbours" not in outgoing.cache:  # The cache lasts for the whole run.
+        # The engine normally counts one copy of the correction per message as traffic. If the
+        # neighbours change between rounds, however, a later neighbour needs every correction to x̂,
+        # including this one. Setting `audience` makes the engine count a copy for each of them.
+        if "neighbours" not in outgoing.cache:  # This dict lasts for the whole run.
             outgoing.cache["neighbours"] = _possible_neighbours(
                 outgoing.clients.run, outgoing.warnings
             )
@@ -231,7 +250,8 @@ class Compression(UpdateTransform):
         Return the compression errors, which are the old rows minus the new ones.
         """
         errors = torch.zeros_like(values)
-        # `compress(vector, client ID)` calls `self.compress` with that client's random generator.
+        # The inherited `_per_client` returns a function of (vector, client ID). That function calls
+        # `self.compress` with the client's random generator, and checks the result's shape.
         compress = self._per_client(outgoing, "compress")
         # This context seeds the global random generators, which a user's `compress` may draw from.
         with outgoing.hooks.seed_hook(self, "compress", outgoing.clients):
@@ -247,56 +267,64 @@ class Compression(UpdateTransform):
     def _stand_ins(self, run: RunSettings, step: Step, sent: Sequence[str]) -> dict[str, str]:
         """Map each parameter's name to the name of its estimate x̂, or return {} with a server.
 
-        The engine gives a client's neighbours these estimates to aggregate, not its parameters.
+        An example is {"fc.weight": "kept.compression.estimate.fc.weight"}. The engine then puts the
+        estimate into the client's message as "fc.weight", so the neighbours aggregate x̂ and not x.
         """
         names = [] if has_server(run, step) else parameters(sent)
         return {name: f"{ESTIMATE}.{name}" for name in names}
 
-    def _before_custom_merge(self, neighbourhood: Any) -> None:
-        """Prepare the received models for a custom `Algorithm.aggregate`, which expects models.
-
-        `neighbourhood` describes the aggregation. Its `received` has the senders' estimates x̂ⱼ.
-        Its `before` and `payload` have the receiver's own tensors before and after training, which
-        include its model x and its estimate x̂.
-
-        Each x̂ⱼ is replaced by x + γ (x̂ⱼ − x̂). A weighted mean of these is x + γ (mean(x̂ⱼ) − x̂),
-        which is CHOCO-SGD's consensus step.
-        """
-        if has_server(neighbourhood.run, neighbourhood.step):
-            return
-        gamma = self.gamma or self.default_gamma
-        payload = neighbourhood.payload
-        models = payload if neighbourhood.step.order == "adapt" else neighbourhood.before
-        neighbourhood.received = neighbourhood.received | {
-            name: models[name] + gamma * (sender_estimates - payload[f"{ESTIMATE}.{name}"])
-            for name, sender_estimates in neighbourhood.received.trained.items()
-        }
-        # `_after_merge` must not take the step a second time.
-        neighbourhood._has_consensus_step = True
-
     def _after_merge(self, neighbourhood: Near, merged: Payload, hooks: Hooks) -> Payload:
-        """Take CHOCO-SGD's consensus step in gossip: x + γ (merge(x̂) − x̂).
+        """Take CHOCO-SGD's consensus step in gossip, and return the receivers' new parameters.
 
-        x is a client's model, x̂ its compressed estimate, and γ the consensus step size. `merged`
-        holds the aggregate of the neighbourhood's estimates, and the result replaces its entries.
+        A receiver's model x becomes x + γ (merge(x̂) − x̂), where x̂ is its own estimate and γ is
+        the consensus step size. `merged` holds merge(x̂), the aggregate of the senders' estimates.
+        The engine overwrites the entries of `merged` with those of the result.
+
+        `neighbourhood` holds the inputs of the aggregation. Its `before` and `payload` have the
+        receivers' own tensors from before and after training, and `received` has the messages.
         """
         result = Payload()
         gamma = self.gamma or self.default_gamma
-        # `_before_custom_merge` sets this flag if it has already included the step.
+        # `_before_custom_merge`, below, sets this flag if it has already taken the step.
         is_done = getattr(neighbourhood, "_has_consensus_step", False)
         if is_done or has_server(neighbourhood.run, neighbourhood.step):
             return result
-        models = (
-            neighbourhood.payload if neighbourhood.step.order == "adapt" else neighbourhood.before
-        )
+        trained_first = neighbourhood.step.order == "adapt"
+        models = neighbourhood.payload if trained_first else neighbourhood.before
         isolated_rows = _isolated_receivers(neighbourhood)
         for name in neighbourhood.received.trained:
+            # `estimate`, `merged[name]` and `models[name]` all have the shape (receivers, …).
             estimate = neighbourhood.payload[f"{ESTIMATE}.{name}"]
             # `lerp` gives x̂ + γ (merge(x̂) − x̂), and adding x − x̂ gives the formula above.
             result[name] = estimate.lerp(merged[name], gamma) + (models[name] - estimate)
             for row in isolated_rows:  # These keep their models exactly, without rounding errors.
                 result[name][row] = models[name][row]
         return result
+
+    def _before_custom_merge(self, neighbourhood: Any) -> None:
+        """Take the consensus step in advance, for a method with its own `Algorithm.aggregate`.
+
+        That hook expects to receive models, but the messages hold the senders' estimates x̂ⱼ. Each
+        x̂ⱼ is therefore replaced by the model x + γ (x̂ⱼ − x̂), where x and x̂ are the receiver's.
+        A weighted mean of these models is x + γ (mean(x̂ⱼ) − x̂), which is the consensus step.
+
+        `neighbourhood` is a `Near`, as in `_after_merge`, but it has only one receiver.
+        """
+        if has_server(neighbourhood.run, neighbourhood.step):
+            return
+        gamma = self.gamma or self.default_gamma
+        payload = neighbourhood.payload
+        trained_first = neighbourhood.step.order == "adapt"
+        models = payload if trained_first else neighbourhood.before
+        # `sender_estimates` has the shape (senders, …). The receiver's model and estimate have the
+        # shape (1, …), and are broadcast over the senders.
+        neighbourhood.received = neighbourhood.received | {
+            name: models[name] + gamma * (sender_estimates - payload[f"{ESTIMATE}.{name}"])
+            for name, sender_estimates in neighbourhood.received.trained.items()
+        }
+        # If the hook calls `super().aggregate()`, the engine also calls `_after_merge`. `Near` has
+        # this flag to keep that method from taking the step a second time.
+        neighbourhood._has_consensus_step = True
 
 
 def _isolated_receivers(neighbourhood: Near) -> list[int]:
@@ -336,13 +364,19 @@ def _possible_neighbours(run: RunSettings, warnings: set[str]) -> np.ndarray | N
     if has_fixed_graph and uses_every_edge:
         return None
     if has_fixed_graph:
+        # A round uses only some edges, but any neighbour in the graph may be used in a later one.
         return np.bincount(edges.ravel(), minlength=run.data.clients)  # each client's degree
-    if uses_every_edge:
-        # Resampling may give the same graph in every round, as it does for a complete graph.
-        draws = (round_edges(run, round).pairs for round in range(1, run.rounds + 1))
-        if all(np.array_equal(edges, pairs) for pairs in draws):
-            return None
+    # The graph is drawn anew in every round, so any client may become a neighbour. The exception is
+    # a graph that always comes out the same, such as a complete graph, and is always used in full.
+    if uses_every_edge and _is_same_in_every_round(run, edges):
+        return None
     return _all_other_clients(run, warnings)
+
+
+def _is_same_in_every_round(run: RunSettings, edges: np.ndarray) -> bool:
+    """Return whether the graph of every round has exactly the given edges."""
+    draws = (round_edges(run, round).pairs for round in range(1, run.rounds + 1))
+    return all(np.array_equal(edges, pairs) for pairs in draws)
 
 
 def _all_other_clients(run: RunSettings, warnings: set[str]) -> np.ndarray:
