@@ -1,8 +1,8 @@
 """Estimate a sweep's duration from saved runs, or by timing a few training steps.
 
 `preview` gives the estimate of a dry run, and `expected` that of a sweep that is about to start.
-Runs that differ only in their seed take about equally long, so one run of each configuration serves
-as its example. The seconds per example come from the first of these sources that applies:
+Runs that differ only in their seed take about equally long, so one example run stands for all runs
+of its configuration. Its duration comes from the first of these sources that applies:
 
 1. `_saved_durations` reads how long the sweep's completed runs took.
 2. `_from_image_timings` uses constants that were measured for one pretrained model.
@@ -41,12 +41,13 @@ if TYPE_CHECKING:
     from fedscale.sweep.plan import Plan
 
 BUDGET = 8.0
-"""The seconds of measuring after which a dry run times no second configuration of any method.
+"""The seconds of measuring after which a dry run starts no optional timing.
 
-The first configuration of each method may still be timed. With 0, nothing is loaded or timed.
+A timing is optional unless it is the first of its method or no timing has succeeded yet. With 0,
+nothing is loaded or timed.
 """
 FIRST_BUDGET = 40.0
-"""The limit on all measuring in a dry run, in seconds, including each method's first timing."""
+"""The hard limit on all timings of a dry run together, in seconds."""
 FROM_SAVED_RUNS = "from earlier runs"
 FROM_TIMING = "from timing a few steps"
 TRAIN_SECONDS = 0.045
@@ -66,6 +67,29 @@ _Timing = tuple[float, float]
 """The estimated seconds of a run's set-up, and of all its rounds."""
 
 
+def _cost_key(config: RunConfig) -> str:
+    """Return a key that is equal for the runs of one configuration, which differ only in seed."""
+    # `settings` is the configuration's JSON without the seed and the hashes of custom code.
+    return RerunKey.of(config.json_text()).settings
+
+
+def _runs_to_estimate(plan: Plan, pending: Sequence[RunConfig]) -> list[RunConfig]:
+    """Return the `pending` runs and, for a search, the runs that stand in for its trials."""
+    runs = list(pending)
+    # `plan.space` is the search space of a hyperparameter search, and None for a plain grid. The
+    # trials are not known in advance, but `plan.every` includes a few runs from that space.
+    if plan.space:
+        runs += plan.every
+    return runs
+
+
+def _examples(plan: Plan, pending: Sequence[RunConfig]) -> dict[str, RunConfig]:
+    """Return one example run for each configuration that has yet to run, by its `_cost_key`."""
+    runs = _runs_to_estimate(plan, pending)
+    # `counted` yields the items unchanged, and prints the progress if the iteration takes long.
+    return {_cost_key(config): config for config in counted(runs, "estimating time")}
+
+
 def preview(
     plan: Plan,
     max_parallel: float = math.inf,
@@ -83,14 +107,13 @@ def preview(
     # --fresh reuses no run. With --tune, the final runs are unknown until the tuning has ended.
     if not (plan.request.fresh or plan.request.tune):
         done = reading.completed_run_ids(plan.request.results, plan.sweep.name)
-    # `plan.grid` has a (configuration, label) pair for each run that is known in advance. A search
-    # draws further runs from `plan.space`, which is None for a plain grid.
+    # `plan.grid` has a (configuration, label) pair for each run that is known in advance.
     pending = [config for config, _ in plan.grid if config.run_id not in done]
     lines = [f"{len(plan.grid) - len(pending)} of the runs are already complete"]
     if plan.request.tune:
         lines = ["the estimate covers all trials and test runs; completed ones will be reused"]
-    # `plan.every` includes sample configurations from the search space. `downloads.pending` returns
-    # a message for each missing dataset or model, without which no training step can be timed.
+    # `downloads.pending` returns a message for each dataset or model that the given runs still have
+    # to download. No training step can be timed without these files.
     if missing := downloads.pending(pending or plan.every):
         return [*lines, *missing, *_from_image_timings(plan, pending, max_parallel)]
     if not pending and not plan.space:
@@ -109,7 +132,7 @@ def _estimate_for_dry_run(
     saved = {key: seconds for key, seconds in _saved_durations(plan).items() if key in examples}
     unknown = {key: run for key, run in examples.items() if key not in saved}
     if not unknown:
-        return [_format_estimate(plan, pending, saved, FROM_SAVED_RUNS, max_parallel)]
+        return [_format_saved_estimate(plan, pending, saved, max_parallel)]
     if estimate := _from_image_timings(plan, pending, max_parallel):
         return estimate
 
@@ -118,10 +141,10 @@ def _estimate_for_dry_run(
     if plan.address == "local" and BUDGET:
         from fedscale.engine.problems import load_problem
 
-        timed, explanation = _time_examples(unknown, load or load_problem)
-        if timed:
-            return [_format_estimate(plan, pending, saved | timed, explanation, max_parallel)]
-        failure = explanation
+        timed, outcome = _time_examples(unknown, load or load_problem)
+        if timed:  # `outcome` is a text such as "from timing a few steps".
+            return [_format_estimate(plan, pending, saved | timed, outcome, max_parallel)]
+        failure = outcome  # Nothing was timed, and the text says why.
 
     if saved:
         source = "from earlier runs of other settings"
@@ -137,14 +160,13 @@ def expected(plan: Plan, max_parallel: float = math.inf) -> list[str]:
     The estimate comes from saved runs or the timings per image. Without either, return [].
     """
     pending = [config for config, _ in plan.grid]
-    runs = _representative_runs(plan, pending)
+    runs = _runs_to_estimate(plan, pending)
     seconds = {}
     # --until adds seeds until the results are precise enough, so the number of runs is unknown.
     if runs and plan.request.until is None:
         seconds = _saved_durations(plan)
-    # `counted` yields the items unchanged, and prints the progress if the iteration takes long.
     if seconds and all(_cost_key(run) in seconds for run in counted(runs, "estimating time")):
-        return [_format_estimate(plan, pending, seconds, FROM_SAVED_RUNS, max_parallel)]
+        return [_format_saved_estimate(plan, pending, seconds, max_parallel)]
     return _from_image_timings(plan, pending, max_parallel)
 
 
@@ -156,6 +178,7 @@ def _from_image_timings(
     The estimate uses `TRAIN_SECONDS` and `FORWARD_SECONDS`, so nothing is trained. Return [] if
     these do not apply to all runs, or if `--until` leaves the number of runs open.
     """
+    # This quick test avoids computing the examples for most sweeps.
     if any(run.scale != "pretrained" for run in pending):
         return []
     examples = _examples(plan, pending)
@@ -163,7 +186,8 @@ def _from_image_timings(
     for key, run in examples.items():
         if not _has_image_timings(run):
             continue
-        if run.prompts.held:  # `held` is the number of soft prompts that each client trains.
+        prompts_per_client = run.prompts.held  # Soft prompts are trained through the backbone.
+        if prompts_per_client:
             seconds[key] = TRAIN_SECONDS * _gradient_count(run)
         else:  # Without prompts, each image passes through the frozen backbone only once.
             seconds[key] = FORWARD_SECONDS * _training_size(run)
@@ -201,7 +225,8 @@ def _gradient_count(run: RunConfig) -> int:
         sample_limit = local.steps * local.batch_size * run.data.clients
         samples_per_round = min(samples_per_round, sample_limit)
     rounds = training_rounds(run)
-    if run.regime.cycles:  # As in SSD-FL, `rounds` then counts cycles with `tau_a` training rounds.
+    # In a protocol such as SSD-FL, `rounds` counts cycles, each of which trains for `tau_a` rounds.
+    if run.regime.cycles:
         rounds *= getattr(run.regime, "tau_a", 1)
     # An optimizer with a `perturb` hook, such as SAM, computes two gradients per step.
     passes = 2 if overrides_hook(run.optimizer, "perturb") else 1
@@ -209,18 +234,13 @@ def _gradient_count(run: RunConfig) -> int:
     return round(rounds * samples_per_round * cohort_size(run) / run.data.clients) * passes
 
 
-def _representative_runs(plan: Plan, pending: Sequence[RunConfig]) -> list[RunConfig]:
-    """Return the pending runs and, for a search, the runs that stand in for its trials."""
-    runs = list(pending)
-    if plan.space:
-        runs += plan.every
-    return runs
-
-
-def _examples(plan: Plan, pending: Sequence[RunConfig]) -> dict[str, RunConfig]:
-    """Return one run per configuration, by its `_cost_key`, from which to estimate the duration."""
-    runs = _representative_runs(plan, pending)
-    return {_cost_key(config): config for config in counted(runs, "estimating time")}
+def _format_saved_estimate(
+    plan: Plan, pending: Sequence[RunConfig], seconds: dict[str, float], max_parallel: float
+) -> str:
+    """Return the message for a sweep all of whose configurations have saved durations."""
+    return _format_estimate(
+        plan, pending, seconds, FROM_SAVED_RUNS, max_parallel, slowdown=_SAVED_RUNS_SLOWDOWN
+    )
 
 
 def _format_estimate(
@@ -229,36 +249,46 @@ def _format_estimate(
     seconds: dict[str, float],
     source: str,
     max_parallel: float = math.inf,
+    slowdown: float = PARALLEL_SLOWDOWN,
 ) -> str:
     """Return a message with the sweep's estimated duration and number of parallel runs.
 
-    `seconds` maps a configuration's `_cost_key` to the duration of one run. Other configurations
-    are assumed to take the average of those durations. `source` says where the durations are from.
+    `seconds` maps a configuration's `_cost_key` to the duration of one run, and `source` says where
+    these durations are from. The message gives a range from the best case to `slowdown` times that.
     """
-    run_counts = Counter(_cost_key(config) for config in counted(pending, "estimating time"))
-    if plan.space:
-        # A search has `plan.searched` runs, whose configurations are not known yet. They are
-        # divided evenly among the examples from the search space, which are those not in `pending`.
-        search_keys = _examples(plan, pending).keys() - run_counts.keys()
-        run_counts.update({key: plan.searched / len(search_keys) for key in search_keys})
+    run_counts = _run_counts(plan, pending)
+    # A configuration that `seconds` lacks is assumed to take the average time.
     average = sum(seconds.values()) / len(seconds)
-    durations: list[float] = []
+    durations: list[float] = []  # one element per run
     for key, count in run_counts.items():
-        durations += [seconds.get(key, average)] * round(count)
+        durations += [seconds.get(key, average)] * count
 
     parallel = _parallel_runs(plan, max_parallel)
     simultaneous = min(parallel, max(1, len(durations)))
     longest = max(durations, default=0.0)
     # At best, the work is divided evenly, but a sweep lasts at least as long as its longest run.
-    low = max(sum(durations) / simultaneous, longest)
+    best_case = max(sum(durations) / simultaneous, longest)
     # Outside a dry run, a tuned sweep is estimated for its final runs, which take over the workers
     # that the tuning has started.
     reuses_workers = plan.request.tune and not plan.request.dry_run
     if not reuses_workers:
-        low += STARTUP_SECONDS
-    slowdown = _SAVED_RUNS_SLOWDOWN if source == FROM_SAVED_RUNS else PARALLEL_SLOWDOWN
-    time_range = _format_range(low, low * slowdown)
+        best_case += STARTUP_SECONDS
+    time_range = _format_range(best_case, best_case * slowdown)
     return f"estimated duration: {time_range}, {parallel} runs at a time ({source})"
+
+
+def _run_counts(plan: Plan, pending: Sequence[RunConfig]) -> Counter[str]:
+    """Return how many runs of each configuration remain, by `_cost_key`."""
+    run_counts = Counter(_cost_key(config) for config in counted(pending, "estimating time"))
+    if not plan.space:
+        return run_counts
+    # A search adds `plan.searched` runs, whose configurations are not known yet. They are divided
+    # evenly among the examples that come from the search space rather than from `pending`. With 30
+    # such runs and three such examples, each example counts ten times.
+    search_keys = _examples(plan, pending).keys() - run_counts.keys()
+    for key in search_keys:
+        run_counts[key] = round(plan.searched / len(search_keys))
+    return run_counts
 
 
 def _parallel_runs(plan: Plan, max_parallel: float) -> int:
@@ -271,19 +301,13 @@ def _parallel_runs(plan: Plan, max_parallel: float) -> int:
     return max(1, int(min(max_parallel, sessions.cpu_count() // cpus_per_run)))
 
 
-def _cost_key(config: RunConfig) -> str:
-    """Return a key that groups runs differing only in seed, which take about equally long."""
-    # `settings` is the configuration's JSON without the seed and the hashes of custom code.
-    return RerunKey.of(config.json_text()).settings
-
-
 def _saved_durations(plan: Plan) -> dict[str, float]:
     """Return the mean duration in seconds of a sweep's completed runs, by `_cost_key`."""
     runs = plan.recorded()  # one row per saved run, with its configuration as JSON
     runs = runs[runs["status"] == "completed"]
     durations: dict[str, list[float]] = {}
     for config, seconds in zip(counted(runs["config"], "reading"), runs["seconds"], strict=True):
-        if seconds == seconds:  # not NaN
+        if not math.isnan(seconds):
             cost_key = RerunKey.of(config).settings
             durations.setdefault(cost_key, []).append(float(seconds))
     return {key: sum(measured) / len(measured) for key, measured in durations.items()}
@@ -305,21 +329,19 @@ def _time_examples(
 
     pools.import_worker()  # This imports PyTorch now, so that no time limit can interrupt that.
     # Methods differ more in their cost than the settings of one method do, so the first example
-    # of each method is timed before the others, and has a larger budget.
-    first_key_by_method: dict[str, str] = {}
-    for key, run in examples.items():
-        first_key_by_method.setdefault(run.method, key)
-    first_keys = first_key_by_method.values()
+    # of each method is timed before the others.
+    first_keys = _first_key_of_each_method(examples)
     other_keys = [key for key in examples if key not in first_keys]
 
     timed: dict[str, _Timing] = {}
-    reason = ""
-    spent = 0.0
+    reason = ""  # why the latest failed timing has failed
+    spent = 0.0  # the seconds that all timings have taken so far
     for key in [*first_keys, *other_keys]:
-        # The larger budget also applies for as long as no timing has succeeded. It lets a timing
-        # start only while at least half of `FIRST_BUDGET` remains for it.
-        has_priority = key in first_keys or not timed
-        latest_start = FIRST_BUDGET / 2 if has_priority else BUDGET
+        # A timing is needed if it is the first of its method, or if none has succeeded yet. It may
+        # start during the first half of the hard limit, that is, within 20 seconds. Any other
+        # timing is optional, and may start only within the 8 seconds of `BUDGET`.
+        is_needed = key in first_keys or not timed
+        latest_start = FIRST_BUDGET / 2 if is_needed else BUDGET
         if spent > latest_start:
             break
         started = None  # It stays None if loading the data fails.
@@ -340,9 +362,17 @@ def _time_examples(
 
     timed_methods = dict.fromkeys(examples[key].method for key in timed)
     source = FROM_TIMING
-    if len(timed_methods) < len(first_key_by_method):
+    if len(timed_methods) < len(first_keys):
         source += f" of only {', '.join(timed_methods)}"
     return _extrapolate(examples, timed), source
+
+
+def _first_key_of_each_method(examples: dict[str, RunConfig]) -> list[str]:
+    """Return the key of each method's first example run."""
+    key_by_method: dict[str, str] = {}
+    for key, run in examples.items():
+        key_by_method.setdefault(run.method, key)
+    return list(key_by_method.values())
 
 
 def _time_run(run: RunConfig, problem: Problem, limit: float) -> _Timing:

@@ -102,6 +102,20 @@ def _local_steps_per_round(run: RunSettings, client_stats: ClientStats) -> int:
     return min(steps, step_limit)
 
 
+def _theorem_constants(
+    run: RunSettings, client_stats: ClientStats, training_rounds: int
+) -> dict[str, Any]:
+    """Return the constants of the paper's theorems, given the training rounds per cycle."""
+    # `bound_constants` takes the constants from the run's settings, or estimates them from
+    # measurements on the clients. Two of its entries serve only to form the clusters.
+    constants = formation.bound_constants(run, client_stats)
+    del constants["tau_r"], constants["gradients"]
+    # In the theorems, τ_a is the number of training rounds per cycle. That is normally the setting
+    # `regime.tau_a`, but `local.steps` times as many if every mini-batch is a round of its own.
+    constants["tau_a"] = training_rounds
+    return constants
+
+
 class Bounds:
     """Tracks model disagreement and gradient norms, and their bounds from the SSD-FL paper."""
 
@@ -118,20 +132,15 @@ class Bounds:
         training_rounds = regime._training_steps(run)
         self.length = training_rounds + regime.tau_r
 
-        # `partitions` holds the communication graph. With `regime.lazy`, its mixing matrices are
-        # (I + W) / 2 instead of W.
+        # A `Partitions` object holds the communication graph, and computes the properties of any
+        # cluster in it. With `regime.lazy`, its mixing matrices are (I + W) / 2 instead of W.
         self.partitions = Partitions(run.graph.network(run), regime.lazy)
-        # `bound_constants` estimates the paper's constants from measurements on the clients.
-        constants = formation.bound_constants(run, client_stats)
-        # The paper's τ_a must count the training rounds. They exceed the setting `tau_a` if the
-        # clients mix after every mini-batch.
-        constants["tau_a"] = training_rounds
-        del constants["tau_r"], constants["gradients"]  # Only the clustering needs these.
-        # `problem` holds the validated constants, such as the learning rate `eta` and the gradient
-        # norm bound `B`.
+        # `problem` holds the constants of the theorems, such as the learning rate `eta` and the
+        # bound `B` on the gradient norms. `make_score_inputs` validates them.
+        constants = _theorem_constants(run, client_stats, training_rounds)
         self.problem = make_score_inputs(self.partitions, **constants)
-        # Each of the `parts` is one cluster as a `Subgraph`, with the IDs of its clients in
-        # `devices` and the eigenvalues of its mixing matrix.
+        # `parts` has one `Subgraph` per cluster, with the IDs of its clients in `devices` and with
+        # the eigenvalues of its mixing matrix.
         self.parts = [self.partitions.part(tuple(sorted(cluster))) for cluster in clusters]
 
         # The bounds within clusters hold only if the links are fixed. `half_links` drops each link
@@ -141,13 +150,19 @@ class Bounds:
         # `optimizer.name=mixed` draws each client's momentum from `MOMENTUM`. The largest of these
         # values is assumed for every optimizer that has no setting `momentum`.
         momentum = getattr(run.optimizer, "momentum", max(MOMENTUM))
-        # Momentum applies each gradient with the total weight 1 + momentum + momentum² + …
+        # Momentum keeps applying a gradient in later steps. `kept` is the limit of the gradient's
+        # total weight, 1 + momentum + momentum² + …, such as 10 for a momentum of 0.9.
         self.kept = 1 / (1 - momentum) if momentum < 1 else math.inf
 
-        # `columns` updates these attributes in every round.
-        self.instances = 0  # the training rounds so far in this phase; 0 during gossip
-        self.gap = 0.0  # the gap after the latest training round
-        self.factor = 0.0  # During gossip, the bound on the gap is `factor * gap`.
+        # The remaining attributes change from round to round. These four describe the current
+        # training phase, and `_begin_training_phase` resets them. Each array has shape (clusters,).
+        self.instances = 0  # the phase's training rounds so far; 0 once gossip has begun
+        self.start: np.ndarray  # the gap at the start of the phase
+        self.losses: np.ndarray  # the loss at the start of the phase
+        self.total: np.ndarray  # the sum of the squared gradient norms so far
+        # During the gossip phase, the bound on the gap of all clients is `factor * gap`.
+        self.gap = 0.0  # the gap of all clients after the latest training round
+        self.factor = 0.0
 
     @property
     def watch(self) -> Any:
@@ -163,13 +178,16 @@ class Bounds:
 
         The convergence bounds need the losses at the start of each intra-cluster training phase.
         """
-        return (step.round - 1) % self.length == 0
+        return self._starts_cycle(step)
+
+    def _starts_cycle(self, step: Step) -> bool:
+        """Return whether `step` is the first round of a cycle, and so of its training phase."""
+        return (step.round - 1) % self.length == 0  # Rounds count from 1.
 
     def _begin_training_phase(self, watched: Mapping[str, Any], client_losses: np.ndarray) -> None:
         """Record the gap and the loss with which each cluster starts a training phase."""
-        # The arrays `start`, `total` and `losses` have one element per cluster.
         self.start = watched["start_gaps"]
-        self.total = np.zeros(len(self.parts))  # the sum of this phase's squared gradient norms
+        self.total = np.zeros(len(self.parts))
         cluster_losses = [client_losses[list(part.devices)].sum() for part in self.parts]
         # The loss in the bound includes the penalty on disagreement.
         self.losses = np.array(cluster_losses) + watched["coupling"]
@@ -194,8 +212,7 @@ class Bounds:
         if not step.train:
             return row | {"gap_bound": self._advance_gossip_bound(rho)}
 
-        starts_training_phase = self.surveys(step)
-        if starts_training_phase:
+        if self._starts_cycle(step):
             assert client_stats is not None
             self._begin_training_phase(watched, client_stats["loss"])
         self.instances += 1
@@ -212,12 +229,16 @@ class Bounds:
     def _advance_gossip_bound(self, rho: float) -> float:
         """Account for one more gossip round, and return the bound on the gap of all clients.
 
-        The bound starts at the gap that training has left. Each further gossip round multiplies it
-        by `rho`, so successive rounds have the bounds gap, rho · gap, rho² · gap and so on.
+        Mixing cannot increase the gap, so the first gossip round takes the gap that training has
+        left as its bound. Each further round multiplies the bound by `rho`. Successive gossip
+        rounds thus have the bounds gap, rho · gap, rho² · gap and so on.
         """
-        is_first_gossip_round = self.instances > 0  # The previous round has trained.
-        self.factor = 1.0 if is_first_gossip_round else self.factor * rho
-        self.instances = 0
+        follows_training_round = self.instances > 0
+        if follows_training_round:
+            self.instances = 0  # The training phase is over.
+            self.factor = 1.0
+        else:
+            self.factor = self.factor * rho
         return self.factor * self.gap
 
     def _cluster_bounds(self) -> dict[str, float | None]:
@@ -239,26 +260,36 @@ class Bounds:
         """Bound the disagreement between a cluster's models by Eq. 31 of the SSD-FL paper.
 
         `start` is the disagreement when the training phase began. The result is inf unless the
-        learning rate is below the spectral gap of the cluster's mixing matrix.
-
-        The paper's bound is extended in two ways: it allows several local steps with momentum per
-        round, and it uses absolute eigenvalues, since Metropolis matrices can have negative ones.
+        learning rate is below the spectral gap of the cluster's mixing matrix, 1 − radius.
         """
         eta = self.problem.eta
         q = self.instances  # the training rounds so far in this phase
         size = len(part.devices)  # the cluster's number of clients
-        # This is the second largest absolute eigenvalue of the cluster's mixing matrix.
+        # `radius` is the second largest absolute eigenvalue of the cluster's mixing matrix. Unlike
+        # the paper, this code allows for negative eigenvalues, which Metropolis matrices can have.
         radius = max(part.lambda2, -part.lambda_min) if size > 1 else 0.0
         if eta >= 1 - radius:
             return math.inf
-        # `effective_steps` replaces the paper's factor q, and equals it with one step per round.
-        # A round applies `local_steps` gradients. The total weight that momentum gives a gradient
-        # exceeds neither the number of steps so far nor `kept`, which is 1 / (1 − momentum).
-        momentum_weight = min(q * self.local_steps, self.kept)
-        effective_steps = self.local_steps * max(q, momentum_weight)
-        drift = 2 * eta * effective_steps * self.problem.B * math.sqrt(size)
+        drift = 2 * eta * self._effective_steps() * self.problem.B * math.sqrt(size)
         # Mixing shrinks the initial gap (first term), while training adds to it (second term).
         return (radius + eta) ** (q - 1) * float(start) + drift / (1 - eta - radius)
+
+    def _effective_steps(self) -> float:
+        """Return the factor that extends Eq. 31 to several local steps per round, with momentum.
+
+        The paper takes one step per round, and gives its gradient the factor q, the number of
+        training rounds so far. Here, each of a round's `local_steps` gradients gets that factor,
+        or the weight that momentum has given it if that is larger.
+
+        With five steps per round and a momentum of 0.9, the result is 5 · max(1, 5) = 25 for q = 1,
+        and 5 · max(20, 10) = 100 for q = 20. With one step per round, it is always the paper's q.
+        """
+        q = self.instances
+        steps_so_far = q * self.local_steps
+        # Each step adds at most 1 to a gradient's total weight, which never exceeds `kept`.
+        momentum_weight = min(steps_so_far, self.kept)
+        steps: float = self.local_steps * max(q, momentum_weight)
+        return steps
 
 
 def _finite_mean(values: Sequence[float]) -> float | None:
