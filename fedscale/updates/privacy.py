@@ -1,10 +1,10 @@
 """Client-level differential privacy with the Gaussian mechanism.
 
-The engine calls three stages in each round:
+Each client's update is clipped after local training. In central DP, a trusted server then adds the
+noise to the average. In local DP, every client adds noise to its own update.
 
-1. `_on_send` clips each client's update after local training. In local DP, it also adds the noise.
-2. `_on_arrival` clips again on a trusted server, in case another transform has changed an update.
-3. `_after_merge` adds a trusted server's noise to the average.
+`Privacy` has the settings and the accounting, followed by the methods that the engine calls before
+a run, on the sending clients and on the receivers. `_Mechanism` clips and noises one vector.
 
 Clients can release two things, which are clipped and noised separately: their model updates, and
 feature statistics such as Gram matrices, from which some methods fit the classifier in closed form.
@@ -13,7 +13,7 @@ feature statistics such as Gram matrices, from which some methods fit the classi
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Annotated, Any, ClassVar, Literal, cast
 
 import numpy as np
@@ -57,6 +57,94 @@ CLIP_TOO_LARGE = (
 )
 
 
+def _releases(run: RunSettings, round: int) -> tuple[int, int]:
+    """Return upper bounds on the (training rounds, feature-statistics rounds) up to `round`."""
+    protocol: Any = run.regime  # The communication protocol plans the rounds, and counts them.
+    # `custom_hooks` returns those of the named methods that a user's subclass overrides. If such a
+    # subclass plans the rounds itself, the counts that it inherits may be too low. The method of
+    # the base class `Regime` is safe, because it counts every round as both kinds.
+    if custom_hooks(protocol, "steps", "_cohort_step"):
+        return Regime._releases(protocol, run, round)
+    return protocol._releases(run, round)
+
+
+def count_releases(run: RunSettings, round: int) -> int:
+    """Return the number of noisy releases of a client's data by the end of `round`.
+
+    The privacy accountant composes this many Gaussian mechanisms. Each local training and each
+    computation of feature statistics is one release; averaging noisy models costs no privacy. A
+    custom communication protocol is assumed to use the data in every round.
+    """
+    training_rounds, statistics_rounds = _releases(run, round)
+    # `run.trains` says whether clients train at all, and `run.head.from_statistics` whether the
+    # classifier head is fitted from feature statistics. A false flag turns its count into 0.
+    return int(training_rounds * run.trains + statistics_rounds * run.head.from_statistics)
+
+
+def _norm(update: torch.Tensor) -> torch.Tensor:
+    norm: torch.Tensor = torch.linalg.vector_norm(update, dtype=torch.float64)
+    return norm
+
+
+def _clip(update: torch.Tensor, norm: torch.Tensor, bound: float) -> torch.Tensor:
+    """Scale an update of L2 norm `norm` down to `bound`, without waiting for a GPU."""
+    return update * torch.where(norm > bound, torch.div(bound, norm), 1)
+
+
+class _Mechanism:
+    """Clips clients' flattened updates or statistics to the L2 norm `bound`, and may add noise."""
+
+    def __init__(
+        self,
+        privacy: Privacy,
+        outgoing: Outgoing,
+        bound: float,
+        multiplier: float,
+        rngs: dict[int, np.random.Generator],
+    ) -> None:
+        """Prepare the mechanism for one group of clients.
+
+        Args:
+            privacy: the component whose `clip_update` and `sample_noise` methods are used.
+            outgoing: the group's messages, which also collect warnings for the user.
+            bound: the clip norm.
+            multiplier: the standard deviation of the noise, divided by the clip norm.
+            rngs: the random generators of the clients that add noise, by client ID. The vectors of
+                all other clients are only clipped.
+        """
+        self.privacy = privacy
+        self.outgoing = outgoing
+        self.bound = bound
+        self.noise_std = bound * multiplier
+        self.rngs = rngs
+        self.has_custom_clip = bool(custom_hooks(privacy, "clip_update"))
+        self.norms: dict[int, torch.Tensor] = {}
+        """The norm before clipping of each vector that `protect` has received, by client ID."""
+
+    def protect(self, update: torch.Tensor, client: int) -> torch.Tensor:
+        """Return one client's vector after clipping and, if it has a generator, with noise."""
+        bound = self.bound
+        hooks = self.outgoing.hooks
+        self.norms[client] = _norm(update)
+        if self.has_custom_clip:
+            # `_call` runs `clip_update(update, bound)` and checks the shape of the result. With
+            # `hooks`, it adds the component's name to any error.
+            update = self.privacy._call(hooks, "clip_update", update, bound)
+            # The result of a custom method may still be too long or not finite.
+            norm = float(_norm(update))
+            is_within_bound = norm <= bound * ROUNDING  # False for NaN
+            if not is_within_bound:
+                is_finite = norm < math.inf
+                update = update * (bound / norm) if is_finite else torch.zeros_like(update)
+                self.outgoing.warnings.add(UNBOUNDED)
+        else:
+            update = _clip(update, self.norms[client], bound)
+        if client not in self.rngs:
+            return update
+        rng = self.rngs[client]
+        return update + self.noise_std * self.privacy._call(hooks, "sample_noise", update, rng)
+
+
 class Privacy(UpdateTransform):
     """Clip each client's update and add Gaussian noise (McMahan et al. 2018, arXiv:1710.06963).
 
@@ -70,8 +158,10 @@ class Privacy(UpdateTransform):
         (True, True)
     """
 
-    slot: ClassVar[str] = "privacy"
-    columns: ClassVar[tuple[str, ...]] = ("privacy_epsilon",)
+    slot: ClassVar[str] = "privacy"  # the prefix of the settings, as in `privacy.clip`
+    columns: ClassVar[tuple[str, ...]] = ("privacy_epsilon",)  # the columns added to the results
+    # The first flag tells the engine that privacy must act on everything that clients send. The
+    # second says that the tensors may stay on a GPU while it does so.
     _covers_message: ClassVar[bool] = True
     _supports_gpu: ClassVar[bool] = True
     _protected: ClassVar[tuple[str, ...]] = ()
@@ -120,8 +210,8 @@ class Privacy(UpdateTransform):
         if not self.epsilon:
             return self.noise
         rate = self.sampling_rate(run)
-        # `run.regime` is the communication protocol, and `total` gives its number of rounds.
-        releases = count_releases(run, run.regime.total(run))
+        total_rounds = run.regime.total(run)
+        releases = count_releases(run, total_rounds)
         return accounting.calibrate_noise(self.epsilon, rate, releases, self.delta)
 
     def is_central(self, run: RunSettings) -> bool:
@@ -148,6 +238,7 @@ class Privacy(UpdateTransform):
         clients = run.data.clients
         count = rng.binomial(clients, self.sampling_rate(run))
         ids = np.sort(rng.choice(clients, count, replace=False))
+        # The mask has the length `clients`, and is True at the positions `ids`.
         return SparseVector(clients, ids, np.ones(count, bool))
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
@@ -178,6 +269,20 @@ class Privacy(UpdateTransform):
             return {"clip": "clients send only feature statistics"}
         return {}
 
+    def _expected_cohort(self, run: RunSettings) -> float:
+        """Return the expected number of clients that Poisson sampling selects in a round."""
+        return float(self.sampling_rate(run) * run.data.clients)
+
+    def _bound(self, state: Payload) -> float:
+        """Return this round's clip norm, which adaptive clipping reads from the run's `state`."""
+        return self.clip
+
+    def _update_multiplier(self, run: RunSettings) -> float:
+        """Return the noise multiplier of updates, which adaptive clipping increases."""
+        return self.multiplier(run)
+
+    # The following methods check that the guarantee holds for a run.
+
     def _check_run(self, run: RunSettings) -> None:
         """Reject settings that would void the guarantee, also if a subclass replaces `check`."""
         if self.noise and self.epsilon:
@@ -190,9 +295,10 @@ class Privacy(UpdateTransform):
                 f"privacy.epsilon={self.epsilon:g}: the privacy accountant cannot certify such a "
                 f"small budget; set privacy.epsilon to at least {accounting.MIN_EPSILON}"
             )
-        # `_batches_per_round` is 0 unless clients exchange models after each mini-batch. Its second
-        # argument is the largest client's number of samples. Any positive value serves this test.
-        if run.trains and run.regime._batches_per_round(run, 1):
+        # Clients may exchange models after every mini-batch, instead of once per round. In that
+        # case, `_batches_per_round` is positive even if the largest client has just one sample.
+        mixes_after_each_batch = run.trains and run.regime._batches_per_round(run, 1) > 0
+        if mixes_after_each_batch:
             raise ValueError(
                 "regime.mix_after=batch: privacy accounts for one message per round; remove the "
                 "privacy settings or regime.mix_after"
@@ -200,23 +306,12 @@ class Privacy(UpdateTransform):
         require_guarantee(self, run)  # This rejects components that the accounting does not cover.
 
     def _warnings(self, run: RunSettings, dataset: Any) -> list[str]:
-        """Reject a protocol whose schedule reads client data, and warn about a custom `spent`."""
+        """Return the warnings to show once the dataset is loaded, before round 1."""
+        # This raises an error if a custom protocol reads the clients' data to plan its rounds.
         require_public_schedule(run, dataset.num_classes)
+        # `as_setting` names this component in messages, as in "privacy.name=gaussian".
         text = f"privacy_epsilon comes from the spent() of {self.as_setting} and is not verified"
-        # `custom_hooks` returns those of the named methods that a user's subclass overrides.
         return [text] if custom_hooks(self, "spent") else []
-
-    def _expected_cohort(self, run: RunSettings) -> float:
-        """Return the expected number of clients that Poisson sampling selects in a round."""
-        return float(self.sampling_rate(run) * run.data.clients)
-
-    def _bound(self, state: Payload) -> float:
-        """Return this round's clip norm, which adaptive clipping reads from the run's `state`."""
-        return self.clip
-
-    def _update_multiplier(self, run: RunSettings) -> float:
-        """Return the noise multiplier of updates, which adaptive clipping increases."""
-        return self.multiplier(run)
 
     def _check_message(self, run: RunSettings, sent: Sequence[str]) -> None:
         """Raise a ConfigError if a tensor named in `sent` would bypass clipping and noise."""
@@ -238,9 +333,12 @@ class Privacy(UpdateTransform):
             )
 
     def _needs_average(self, run: RunSettings) -> str:
-        """Return why a custom aggregation of the separate updates is not allowed, or ""."""
-        central = "it would see the updates before the server adds noise; set privacy.mode=local"
-        return central if self.is_central(run) else ""
+        """Return why an algorithm may not have its own `aggregate` method, or "" if it may."""
+        if self.is_central(run):
+            return "it would see the updates before the server adds noise; set privacy.mode=local"
+        return ""
+
+    # The following methods act on the sending clients, after local training.
 
     def _on_send(self, outgoing: Outgoing) -> None:
         """Clip each client's update and, without a trusted server, add the client's noise.
@@ -257,17 +355,17 @@ class Privacy(UpdateTransform):
                 "updates are clipped but get no noise, so there is no privacy guarantee; set "
                 "privacy.epsilon or privacy.noise"
             )
+        step = clients.step  # the plan of this round
         # Each client that adds noise itself gets a random generator. In central DP, none does.
         noisy_clients = [] if self.is_central(run) else clients.ids
-        rngs = {client: run.rng(self, clients.step.round, client) for client in noisy_clients}
-        # `clients.step` is the round's plan. It says whether the clients train, and whether they
-        # compute feature statistics (`describe`).
-        if clients.step.train:
+        rngs = {client: run.rng(self, step.round, client) for client in noisy_clients}
+        if step.train:
             self._protect_updates(outgoing, rngs)
-        if clients.step.describe:
+        computes_statistics = step.describe
+        if computes_statistics:
             self._protect_statistics(outgoing, rngs)
-        # Clear the mask of the clients whose updates have been changed. A later transform, such as
-        # an attack or compression, sets it again, and `_on_arrival` clips only those updates.
+        # `outgoing.altered` marks the clients whose messages have been changed. Clearing it here
+        # lets the server see which ones an attack or compression changes after the clipping.
         outgoing.altered = np.zeros(len(clients.ids), bool)
 
     def _check_personalized_layers(self, outgoing: Outgoing) -> None:
@@ -279,67 +377,31 @@ class Privacy(UpdateTransform):
         step = outgoing.clients.step
         if not any(has_custom_hook(part, "not_sent") for part in run.parts):
             return
-        # `sent_in` returns the names that the clients would send if this round were round 1.
+        # This plan has the current round's mixing weights and clients, but the number 1. `sent_in`
+        # returns the names of the tensors that the clients would send under that plan.
         first_step = Step(round=1, weights=step.mixing, active=step.cohort)
-        if parameters(outgoing.sent_in(first_step)) != parameters(outgoing.sent):
+        sent_in_first_round = parameters(outgoing.sent_in(first_step))
+        if sent_in_first_round != parameters(outgoing.sent):
             raise ConfigError(
                 f"{self.as_setting}: the set of personalized layers returned by not_sent "
                 "changes between rounds, so a layer trained without clipping or noise could "
                 "be sent later; keep the same layers local in every round"
             )
 
-    def _mechanism(
-        self,
-        outgoing: Outgoing,
-        bound: float,
-        multiplier: float,
-        rngs: dict[int, np.random.Generator],
-        norms: dict[int, torch.Tensor],
-    ) -> Callable[[torch.Tensor, int], torch.Tensor]:
-        """Return a function that clips a client's flattened update to the norm `bound`.
-
-        The function also adds noise if `rngs` has a random generator for that client's ID, and
-        stores the norm before clipping in `norms`.
-        """
-        noise_std = bound * multiplier
-        hooks = outgoing.hooks
-        has_custom_clip = custom_hooks(self, "clip_update")
-
-        def protect(update: torch.Tensor, client: int) -> torch.Tensor:
-            norms[client] = _norm(update)
-            if has_custom_clip:
-                # `_call` calls the named method with the last two arguments and checks the shape
-                # of its result. A custom method's result may still be too long or not finite.
-                update = self._call(hooks, "clip_update", update, bound)
-                norm = float(_norm(update))
-                is_within_bound = norm <= bound * ROUNDING  # False for NaN
-                if not is_within_bound:
-                    is_finite = norm < math.inf
-                    update = update * (bound / norm) if is_finite else torch.zeros_like(update)
-                    outgoing.warnings.add(UNBOUNDED)
-            else:
-                update = _clip(update, norms[client], bound)
-            if client not in rngs:
-                return update
-            return update + noise_std * self._call(hooks, "sample_noise", update, rngs[client])
-
-        return protect
-
     def _protect_updates(self, outgoing: Outgoing, rngs: dict[int, np.random.Generator]) -> None:
         """Clip the sampled clients' model updates, and add noise for the clients in `rngs`."""
         clients = outgoing.clients
-        norms: dict[int, torch.Tensor] = {}  # The mechanism fills in the norms before clipping.
         bound = self._bound(outgoing.before)
         multiplier = self._update_multiplier(clients.run)
-        mechanism = self._mechanism(outgoing, bound, multiplier, rngs, norms)
+        mechanism = _Mechanism(self, outgoing, bound, multiplier, rngs)
         # `replace` flattens the change in the named tensors for each client in the mask
-        # `clients.active`, and replaces that update with `mechanism(update, client ID)`.
-        outgoing.replace(self, parameters(outgoing.sent), clients.active, mechanism)
+        # `clients.active`, and replaces that update with `mechanism.protect(update, client ID)`.
+        outgoing.replace(self, parameters(outgoing.sent), clients.active, mechanism.protect)
 
-        all_norms = np.zeros(len(clients.ids))  # A client that was not sampled has the norm 0.
-        if norms:
-            all_norms[clients.active] = torch.stack(list(norms.values())).tolist()
-        self._observe(outgoing, all_norms)
+        norms = np.zeros(len(clients.ids))  # A client that was not sampled has the norm 0.
+        if mechanism.norms:
+            norms[clients.active] = torch.stack(list(mechanism.norms.values())).tolist()
+        self._observe(outgoing, norms)
         if self._noise_to_signal(outgoing) > 1:
             outgoing.warnings.add(TOO_MUCH_NOISE)
 
@@ -347,9 +409,9 @@ class Privacy(UpdateTransform):
         """Clip every client's feature statistics, and add noise for the clients in `rngs`."""
         clients = outgoing.clients
         bound = self.statistics_clip or self.clip
-        mechanism = self._mechanism(outgoing, bound, self.multiplier(clients.run), rngs, norms={})
+        mechanism = _Mechanism(self, outgoing, bound, self.multiplier(clients.run), rngs)
         everyone = np.ones(len(clients.ids), bool)
-        outgoing.replace(self, statistics(list(outgoing.after)), everyone, mechanism)
+        outgoing.replace(self, statistics(list(outgoing.after)), everyone, mechanism.protect)
 
     def _noise_to_signal(self, outgoing: Outgoing) -> float:
         """Return the norm of the run's summed noise over the largest possible sum of its updates.
@@ -360,6 +422,7 @@ class Privacy(UpdateTransform):
         z·C·√(d·T / v). The mean updates sum to at most C·T, so the ratio is z·√(d / (v·T)).
         """
         run = outgoing.clients.run
+        # Each tensor has one row per client, so the first rows together have the model's size d.
         size = sum(outgoing.after[name][0].numel() for name in parameters(outgoing.sent))
         if self.is_central(run):  # The server divides one draw of noise by the number of clients.
             variance_reduction = self._expected_cohort(run) ** 2
@@ -371,20 +434,38 @@ class Privacy(UpdateTransform):
         )
 
     def _observe(self, outgoing: Outgoing, norms: np.ndarray) -> None:
-        """Warn if the `norms` of round 1, before clipping, are far below the clip norm."""
+        """Warn if all updates of round 1 are so short that the noise swamps them.
+
+        `norms` has the norms before clipping of one group of clients. The round may have several
+        groups, and `outgoing.cache` keeps the largest norm from one group to the next.
+        """
         if outgoing.clients.step.round != 1:
             return
-        # This method is called once per group of clients. `cache` keeps the largest norm between
-        # the calls, and each call withdraws the warning and decides anew.
         largest = max(outgoing.cache.get("largest update", 0.0), norms.max())
         outgoing.cache["largest update"] = largest
+
+        # With the ratio 0.1, for example, the noise is a tenth of updates that reach the clip norm.
+        # It then exceeds all updates that are shorter than a tenth of the clip norm.
         ratio = self._noise_to_signal(outgoing)
-        outgoing.warnings.discard(CLIP_TOO_LARGE)
-        # `ratio` assumes updates as long as the clip norm. For updates of the norm `largest`, it
-        # becomes ratio · clip / largest, which exceeds 1 if largest < ratio · clip. If `ratio`
-        # itself exceeds 1, the run gets the warning `TOO_MUCH_NOISE` instead.
-        if ratio <= 1 and 0 < largest < ratio * self.clip:
+        noise_exceeds_updates = 0 < largest < ratio * self.clip
+        # A ratio above 1 gets the warning `TOO_MUCH_NOISE` instead, since no clip norm would help.
+        if noise_exceeds_updates and ratio <= 1:
             outgoing.warnings.add(CLIP_TOO_LARGE)
+        else:  # An earlier group with shorter updates may have added the warning.
+            outgoing.warnings.discard(CLIP_TOO_LARGE)
+
+    # The following methods act on the receivers, in this order. "Merge" means aggregation.
+
+    def _on_arrival(self, outgoing: Outgoing) -> None:
+        """On a trusted server, clip again the updates that have changed since `_on_send`.
+
+        An attack or compression may have made these updates longer than the clip norm.
+        """
+        if not self.is_central(outgoing.clients.run):
+            return
+        bound = self._bound(outgoing.before)
+        clipping_only = _Mechanism(self, outgoing, bound, multiplier=0, rngs={})
+        outgoing.replace(self, parameters(outgoing.sent), outgoing.altered, clipping_only.protect)
 
     def _before_merge(self, neighbourhood: Near, hooks: Hooks) -> Payload:
         """Make aggregation hooks fail if they read the clients' samples or statistics.
@@ -394,47 +475,47 @@ class Privacy(UpdateTransform):
         hide_client_data(neighbourhood)
         return Payload()  # This stage adds no tensors to the clients' state.
 
-    def _on_arrival(self, outgoing: Outgoing) -> None:
-        """Clip what a trusted server decodes, since later transforms can lengthen an update."""
-        if self.is_central(outgoing.clients.run):
-            bound = self._bound(outgoing.before)
-            # Without random generators, the mechanism only clips.
-            mechanism = self._mechanism(outgoing, bound, multiplier=0, rngs={}, norms={})
-            outgoing.replace(self, parameters(outgoing.sent), outgoing.altered, mechanism)
-
     def _after_merge(self, neighbourhood: Near, merged: Payload, hooks: Hooks) -> Payload:
         """Add a trusted server's noise to the averaged parameters and feature statistics.
 
-        The mean update becomes (sum of updates + noise) / expected number of sampled clients.
         `merged` holds the averages, and `neighbourhood.before` the tensors from before training.
         The result holds the noisy tensors that replace those in `merged`.
+
+        The accounting assumes that the noise is added to the sum of the clients' updates, and that
+        this sum is divided by a fixed number. Suppose that n clients were sampled, m were expected,
+        and the model was `origin` before the round. The new model is then computed as follows:
+
+            total = n · (average − origin) + noise
+            new model = origin + total / m
+
+        Feature statistics are not differences from earlier values, so their `origin` is 0.
         """
         run = neighbourhood.run
         step = neighbourhood.step
         result = Payload()
         if not self.is_central(run):
             return result
-        expected = self._expected_cohort(run)
+        num_expected = self._expected_cohort(run)
         rng = run.rng(self, step.round)
         update_std = self._bound(neighbourhood.before) * self._update_multiplier(run)
         statistics_std = (self.statistics_clip or self.clip) * self.multiplier(run)
+        # A round may have no training, or no computation of statistics (`step.describe`).
         update_names = parameters(list(merged)) if step.train else []
         statistics_names = statistics(list(merged)) if step.describe else []
-        groups = (update_names, update_std), (statistics_names, statistics_std)
+        releases = (update_names, update_std), (statistics_names, statistics_std)
         # `seed_hook` seeds the global random generators, which a custom `sample_noise` may use.
         with hooks.seed_hook(self, "sample_noise", neighbourhood):
-            for names, noise_std in groups:
+            for names, noise_std in releases:
                 if not names:
                     continue
-                # Updates are differences from the previous model; statistics are absolute values.
-                are_statistics = bool(statistics(names))
-                origin = 0 if are_statistics else flatten(neighbourhood.before, names)
-                # `flatten` joins the tensors into a matrix with a leading client axis. Multiplying
-                # the mean by the number of sampled clients gives their sum.
-                total = (flatten(merged, names) - origin) * len(step.cohort.ids)
+                # `flatten` joins the named tensors into a matrix with one row per receiver, and
+                # `unflatten` reverses that. All rows get the same vector of noise.
+                origin = 0 if names is statistics_names else flatten(neighbourhood.before, names)
+                num_sampled = len(step.cohort.ids)
+                total = (flatten(merged, names) - origin) * num_sampled
                 noise = self._call(hooks, "sample_noise", total[0], rng)
                 total += noise_std * noise
-                result |= unflatten(origin + total / expected, merged, names)
+                result |= unflatten(origin + total / num_expected, merged, names)
         return result
 
     def _round_columns(self, run: RunSettings, step: Step, hooks: Hooks) -> dict[str, float]:
@@ -447,35 +528,3 @@ class GaussianPrivacy(Privacy):
     """The Gaussian mechanism on clipped client updates, with Rényi accounting."""
 
     key: ClassVar[str] = "gaussian"
-
-
-def _norm(update: torch.Tensor) -> torch.Tensor:
-    norm: torch.Tensor = torch.linalg.vector_norm(update, dtype=torch.float64)
-    return norm
-
-
-def _clip(update: torch.Tensor, norm: torch.Tensor, bound: float) -> torch.Tensor:
-    """Scale an update of L2 norm `norm` down to `bound`, without waiting for a GPU."""
-    return update * torch.where(norm > bound, torch.div(bound, norm), 1)
-
-
-def _releases(run: RunSettings, round: int) -> tuple[int, int]:
-    """Return upper bounds on the (training rounds, feature-statistics rounds) up to `round`."""
-    # The protocol's class normally provides the counts. If a user's subclass plans the rounds
-    # itself, those may be too low. The base class `Regime` provides them then, and it assumes that
-    # every round both trains and sends statistics.
-    has_custom_schedule = custom_hooks(run.regime, "steps", "_cohort_step")
-    counting_class = Regime if has_custom_schedule else type(run.regime)
-    return counting_class._releases(run.regime, run, round)
-
-
-def count_releases(run: RunSettings, round: int) -> int:
-    """Return the number of noisy releases of a client's data by the end of `round`.
-
-    The privacy accountant composes this many Gaussian mechanisms. Each local training and each
-    computation of feature statistics is one release; averaging noisy models costs no privacy. A
-    custom communication protocol is assumed to use the data in every round.
-    """
-    training_rounds, statistics_rounds = _releases(run, round)
-    # Multiplying by these two flags counts each kind of round only if the run has that kind.
-    return int(training_rounds * run.trains + statistics_rounds * run.head.from_statistics)

@@ -6,8 +6,8 @@ fill in the client's `LocalResult`. The results of consecutive clients are then 
 possible, so that they pass through the rest of the round together.
 
 The clients' state is stored as a block: a dict of named arrays, called entries, each with one row
-per client or a single row that all share. There is an entry for each of the model's tensors. Other
-values, such as `client.state`, are encoded as rows of bytes, under names such as `CLIENT`.
+per client or a single row that all share. There is an entry for each of the model's tensors. The
+imported constants in capitals, such as `CLIENT`, name the entries that hold other values.
 """
 
 from __future__ import annotations
@@ -59,7 +59,8 @@ class _ClientCall:
     Attributes:
         place: the client's position in the chunk.
         block: its stored state, with one row per entry.
-        result: what the engine gets back; `result.changed` has the entries with new values.
+        result: what the engine gets back. The dict `result.changed` has the entries with new
+            values. The other fields have the client's loss, traffic and computation.
         written: the model tensors that its update contains, by entry name. They have been written
             to the client's row of `ClientUpdates.new_models`, and these are views of that row.
     """
@@ -115,8 +116,13 @@ class ClientUpdates:
         """
         self.runner = runner
         self.run = runner.run
-        self.models = runner.models  # It converts between state dicts and a block's entries.
-        self.hooks = runner.hooks  # It calls the hooks, and encodes their values as rows of bytes.
+        # `models` converts between state dicts and a block's entries. Its list `names` has the
+        # entry names of all model tensors.
+        self.models = runner.models
+        # `hooks` calls the algorithm's hooks. `hooks.encode(hook, value, name)` turns a Python
+        # value into an entry, and returns (row of bytes, size). Its arguments `hook` and `name`
+        # only describe the value in error messages.
+        self.hooks = runner.hooks
         self.inbox = inbox
         self.step = step
         self.report = report
@@ -135,7 +141,8 @@ class ClientUpdates:
         state = {name: rows for name, rows in self.block.items() if name not in self._stored_models}
         calls = []
         encoded_bytes = 0
-        # The session observes the hooks' training, and restores the global random generators.
+        # The session counts the hooks' optimizer steps, and afterwards restores the global random
+        # generators.
         with self.hooks.session():
             for place, client_id in enumerate(self.ids.tolist()):
                 result = LocalResult(changed={}, loss=np.full(1, np.nan, np.float32))
@@ -190,54 +197,75 @@ class ClientUpdates:
             return
         self._train(call)
 
-        # The client withholds the model tensors that are not in its update. Under differential
-        # privacy (`protects_whole_message`), it sends all, because its choice could reveal data.
+        # `result.withheld` names the model tensors that the client does not send, which are those
+        # that its update lacks. Under differential privacy (`protects_whole_message`), the set
+        # stays empty, because the client's choice of tensors could reveal its data.
         result = call.result
-        names = self.models.names  # the entry names of all model tensors
+        names = self.models.names
         if not self.runner.protects_whole_message:
             result.withheld = set(names) - call.written.keys()
-        # The entry MASK has one number per model tensor, which is 1 if the client sends it.
+        # The entry MASK remembers this choice for the steps in which the client does not train. It
+        # has one number per model tensor, which is 1 if the client sends it.
         is_sent = [name not in result.withheld for name in names]
         result.changed[MASK] = np.array([is_sent], np.float32)
 
+    # The following methods handle a client that does not train in this step.
+
     def _rest(self, call: _ClientCall, is_active: bool, has_data: bool) -> None:
-        """Decide which model tensors a client sends if it does not train in this step.
-
-        With the default aggregation, it sends the same ones as in its last update. A custom
-        `aggregate` normally gets no update from it.
-        """
+        """Decide what a client sends and receives if it does not train in this step."""
         runner = self.runner
-        step = self.step
         result = call.result
-        has_privacy = runner.protects_whole_message
-        is_sent = call.block[MASK][0] > 0  # one flag per model tensor, from its last update
-        if has_privacy:  # Every tensor is sent, so that the choice reveals nothing.
-            is_sent[:] = True
+        # A custom `aggregate` reads only updates, so a model has to be sent to it as an update.
+        if runner.has_custom_aggregate and self._only_exchanges_model(is_active, has_data):
+            self._resend_model(call)
+            return
 
-        # Some steps have no training, and the active clients only exchange their models. A custom
-        # `aggregate` needs those models as updates, unless the step has no messages at all.
-        only_exchanges = not step.train and is_active and (has_privacy or has_data)
-        resends_model = (
-            runner.has_custom_aggregate and only_exchanges and step.message_counts.values.any()
-        )
-        if resends_model:
-            self._resend_model(is_sent, result)
-        elif runner.has_custom_aggregate and not has_privacy:
-            is_sent[:] = False  # `aggregate` gets no update from this client.
-        elif runner.has_custom_aggregate and step.train and is_active:
-            # The client should train, but has no data. Under privacy, a missing update would reveal
-            # that, so the client sends an update that consists of its whole, unchanged model.
+        if runner.has_custom_broadcast:
+            result.download = np.zeros(1)  # The client receives a message of 0 bytes.
+
+        if not runner.has_custom_aggregate:
+            # The default aggregation gets the same model tensors as in the client's last update.
+            result.withheld = self._unsent_names(self._last_sent(call))
+            return
+        if not runner.protects_whole_message:
+            # Without privacy, a custom `aggregate` gets no update from this client.
+            result.withheld = set(self.models.names)
+            return
+
+        # Under privacy, nothing is withheld. If the client was meant to train, it has no data, and
+        # a missing update would reveal that. It therefore sends its whole, unchanged model.
+        was_meant_to_train = self.step.train and is_active
+        if was_meant_to_train:
+            # The entry UPDATE holds what an update has besides the model's tensors, and
+            # `model_only_update` is its value for an update that has nothing else.
             result.changed[UPDATE] = runner.model_only_update
             result.changed[MASK] = np.ones_like(call.block[MASK])
 
-        if runner.has_custom_broadcast and not resends_model:
-            result.download = np.zeros(1)  # The client receives a message of 0 bytes.
-        flags = zip(self.models.names, is_sent, strict=True)
-        result.withheld = {name for name, flag in flags if not flag}
+    def _only_exchanges_model(self, is_active: bool, has_data: bool) -> bool:
+        """Return whether a client takes part in a step that has messages but no training."""
+        if self.step.train or not is_active:
+            return False
+        # A client without data stays out, except under privacy, where its absence would show that.
+        if not has_data and not self.runner.protects_whole_message:
+            return False
+        return bool(self.step.message_counts.values.any())
 
-    def _resend_model(self, is_sent: np.ndarray, result: LocalResult) -> None:
-        """Create an update without training, from the model tensors that `is_sent` marks."""
-        # An algorithm declares the keys of its updates in `uploads`.
+    def _last_sent(self, call: _ClientCall) -> np.ndarray:
+        """Return a flag per model tensor, which says whether the client's last update had it."""
+        is_sent: np.ndarray = call.block[MASK][0] > 0
+        if self.runner.protects_whole_message:  # Under privacy, every tensor is always sent.
+            is_sent[:] = True
+        return is_sent
+
+    def _unsent_names(self, is_sent: np.ndarray) -> set[str]:
+        """Return the entry names of the model tensors whose flag in `is_sent` is False."""
+        return {name for name, flag in zip(self.models.names, is_sent, strict=True) if not flag}
+
+    def _resend_model(self, call: _ClientCall) -> None:
+        """Create an update without training, from the same model tensors as in the last one."""
+        result = call.result
+        is_sent = self._last_sent(call)
+        # An algorithm declares the keys of its updates in `uploads`. Only "model" can be resent.
         other_uploads = set(self.runner.algorithm.uploads or ()) - {"model"}
         if other_uploads or not is_sent.any():
             raise self.hooks.error(
@@ -245,31 +273,27 @@ class ClientUpdates:
                 f"{self.run.regime.as_setting} has a round without training, in which clients can "
                 'send only "model"; train in every round, or upload only "model"',
             )
-        # The entry UPDATE holds the encoded update without the model's tensors, which have their
-        # own entries. Frozen weights have none, because they are the same for all clients. If the
-        # whole model is sent, UPDATE lists their names, so that the receiver adds its own copies.
-        frozen_names = dict.fromkeys(self.models.frozen) if is_sent.all() else {}
-        row, _ = self.hooks.encode("client_update", {"model": frozen_names}, "")
-        result.changed[UPDATE] = row
+        # Frozen weights are the same for all clients, so they never travel. An update with the
+        # whole model only lists their keys, as in {"model": {"encoder.weight": None}}, and the
+        # receiver fills in its own copies.
+        frozen_keys = dict.fromkeys(self.models.frozen) if is_sent.all() else {}
+        result.changed[UPDATE], _ = self.hooks.encode("client_update", {"model": frozen_keys}, "")
         result.changed[MASK] = is_sent.astype(np.float32)[None]
+        result.withheld = self._unsent_names(is_sent)
+
+    # The following methods handle a client that trains.
 
     def _train(self, call: _ClientCall) -> None:
         """Call `client_update`, and store the client's update, state and costs in `call`."""
         runner = self.runner
         result = call.result
-        result.start = _client_row(self._start_models, call.place)
+        result.start = _client_row(self._start_models, call.place)  # the model before training
         call.block |= result.start  # This adds the model tensors that `results` has left out.
         stored_weights = self._shared_weights or self.models.state_dict(result.start)
 
-        # 1. Create the client and its message. Without a custom `broadcast`, there is no encoded
-        # message, and `runner.client` creates one from the stored weights.
-        encoded_message = None
-        if runner.has_custom_broadcast:
-            if self.inbox:
-                encoded_message, size = self.inbox.messages[call.id]
-            else:
-                encoded_message, size = self._call_broadcast(call)
-            result.download = np.array([float(size)])
+        # 1. Create the hook's arguments, `client` and `message`. The message is the result of a
+        # custom `broadcast` if there is one, and otherwise contains the stored weights.
+        custom_message = self._receive_message(call) if runner.has_custom_broadcast else None
         # `received_weights` is the state dict that is loaded into the client's model. It may be
         # partial or empty if it comes from a custom message.
         client, message, received_weights = runner.client(
@@ -278,78 +302,43 @@ class ClientUpdates:
             "client_update",
             block=call.block,
             weights=stored_weights,
-            encoded=encoded_message,
+            encoded=custom_message,
         )
-        if runner.has_private_layers:  # Layers such as FedPer's head do not count as downloaded.
-            keys = runner.algorithm._not_downloaded(client)
-            private = {key: received_weights[key] for key in keys if key in received_weights}
-            # `to_entries` replaces the state dict keys by entry names.
-            result.not_downloaded = set(self.models.factory.to_entries(private))
+        if runner.has_private_layers:
+            result.not_downloaded = self._private_entries(client, received_weights)
 
-        # 2. Call the hook. `client._activity` records what it does, such as its optimizer steps.
-        # `watches` is true for one client per round, which gets the expensive checks for mistakes.
-        client._activity.is_watched = runner.outcomes.watches(self.step.round)
-        _ = client._data  # Loading the data now keeps preprocessing out of the counted operations.
-        with runner.counting_operations(client):
-            update = self.hooks.call("client_update", client, call.id, message)
+        # 2. Call the hook.
+        update = self._call_hook(call, client, message)
 
-        # 3. Store the results, and warn about a missing model or about untrained modules.
-        sent_weights = self._store_update(call, client, update, like=stored_weights)
+        # 3. Store the update, and warn if the client has trained the wrong weights.
+        sent_weights = self._store_update(call, client, update, stored_weights)
         if runner.has_custom_broadcast and runner.has_custom_aggregate:
             self._measure_change_from(call, received_weights)
-        # In a later exchange of the round, a client that has received no model has started from the
-        # initial one, unless it kept a model in `client.state`, whose encoded form is `_stored`.
-        is_later_exchange = self.step._position.exchange > 1
-        if sent_weights and not received_weights and is_later_exchange and is_empty(client._stored):
+        if sent_weights and self._has_missed_model(client, received_weights):
             runner.context.warnings.add(advice.MISSED_MODEL)
-        runner.context.warnings.update(untrained_module_warnings(client, encoded_message))
+        # This warns if a loss has used new parameters that no optimizer has trained.
+        runner.context.warnings.update(untrained_module_warnings(client, custom_message))
+
+        # 4. Store what stays on the client, and its loss and costs.
         self._store_state(call, client, received_weights)
         self._store_measurements(result, client)
 
-        # 4. Check that the training is not lost. It can take effect through the sent model, or
-        # through other values: the remaining items of the update, and `client.state`.
-        other_items = [value for key, value in update.items() if key != "model"]
-        # `client.state` is a cached property, so it is in `vars` only if the hook has used it.
-        has_new_state = CLIENT in result.changed and "state" in vars(client)
-        other_values = [other_items, client.state if has_new_state else None]
-        # `has_values` looks for arrays, such as a gradient, and ignores single numbers.
+        # 5. Check that the training is not lost. It can take effect through the model, or through
+        # other values, such as a gradient. `has_values` finds arrays, and ignores single numbers.
+        other_values = _values_besides_model(call, client, update)
         self._check_change(call, client, keeps_values=has_values(other_values))
-        sends_whole_model = len(call.written) == len(self.models.names)
-        # The entry WEIGHTS keeps the client's model for the next exchange.
-        keeps_whole_model = WEIGHTS in result.changed or sends_whole_model
         # If these records show discarded training, the user gets a warning when the run ends.
-        runner.outcomes.record_update(
-            client, received_weights, sent_weights, other_values, is_kept=keeps_whole_model
-        )
+        is_kept = self._keeps_whole_model(call)
+        runner.outcomes.record_update(client, received_weights, sent_weights, other_values, is_kept)
 
-    def _check_change(self, call: _ClientCall, client: Client, keeps_values: bool) -> None:
-        """Warn about a suspect update, such as an unchanged model.
-
-        `keeps_values` is whether the client has stored or sent arrays besides its model.
-        """
-        runner = self.runner
-        start = call.result.start
-        parameters = blocks.trained(call.written)  # the sent parameters, without the buffers
-        has_same_parameters = all(row.equal(start[name][0]) for name, row in parameters.items())
-        # Unchanged parameters are no mistake if the gradient step is deferred to another hook call,
-        # as when the client only sends a gradient, which `aggregate` applies.
-        is_deferred = has_same_parameters and runner.defers_step(client, keeps_values)
-        sends_model = bool(call.written)
-        # The last condition compares the buffers too.
-        is_unchanged = (
-            sends_model
-            and has_same_parameters
-            and not is_deferred
-            and all(row.equal(start[name][0]) for name, row in call.written.items())
-        )
-        runner.context.warnings.update(advice.update_warnings(client, sends_model, is_unchanged))
-
-        # Transforms, such as attacks and compression, act on the change of the model, so a deferred
-        # step escapes them. The engine calls `on_transformed` after it has applied them, and
-        # `unreached.record` raises an error if they have had nothing to alter for several steps.
-        if runner.has_custom_aggregate and runner.has_transforms and parameters:
-            record = partial(runner.unreached.record, self.step, call.id, is_deferred)
-            call.result.on_transformed = record
+    def _receive_message(self, call: _ClientCall) -> np.ndarray:
+        """Return the encoded message of a custom `broadcast`, and count it as a download."""
+        if self.inbox:
+            message, size = self.inbox.messages[call.id]
+        else:
+            message, size = self._call_broadcast(call)
+        call.result.download = np.array([float(size)])
+        return message
 
     def _call_broadcast(self, call: _ClientCall) -> tuple[np.ndarray, int]:
         """Call `broadcast` for a client without an inbox; return the encoded message and its size.
@@ -361,10 +350,9 @@ class ClientUpdates:
         server = runner.server(self.step, call.block, "broadcast", call.id)
         with runner.counting_operations(server):
             message = self.hooks.message(server, call.id)
-        # `finish` returns the entries that the hook has changed; SERVER holds `server.state`.
+        # `finish` returns the entries that the hook has changed. SERVER holds `server.state`.
         changed = runner.finish("broadcast", server, call.id, self.report)
-        # `_models_in_flight` counts outdated versions, so it is 0 unless a server is asynchronous.
-        if SERVER in changed and self.run.regime._models_in_flight(self.run):
+        if SERVER in changed and self._is_asynchronous():
             raise self.hooks.error(
                 "broadcast",
                 f"server.state changed, but {self.run.regime.as_setting} cannot keep that change; "
@@ -374,25 +362,52 @@ class ClientUpdates:
         call.block |= changed
         return message
 
+    def _is_asynchronous(self) -> bool:
+        """Return whether the run has an asynchronous server."""
+        # `run.regime` is the communication protocol. `_models_in_flight` counts the outdated global
+        # models that it keeps, which only an asynchronous server does.
+        return bool(self.run.regime._models_in_flight(self.run) > 0)
+
+    def _private_entries(self, client: Client, received: Mapping[str, Tensor]) -> set[str]:
+        """Return the entry names of the layers that need no download, such as FedPer's head."""
+        keys = self.runner.algorithm._not_downloaded(client)  # These are keys of a state dict.
+        private = {key: received[key] for key in keys if key in received}
+        return set(self.models.factory.to_entries(private))  # This renames keys to entry names.
+
+    def _call_hook(self, call: _ClientCall, client: Client, message: dict[str, Any]) -> Any:
+        """Return the update that the algorithm's `client_update(client, message)` returns."""
+        # `client._activity` records what the hook does, such as its optimizer steps. Only a watched
+        # client gets the expensive checks for mistakes, and `watches` picks the round's first one.
+        client._activity.is_watched = self.runner.outcomes.watches(self.step.round)
+        _ = client._data  # Loading the data now keeps preprocessing out of the counted operations.
+        with self.runner.counting_operations(client):
+            return self.hooks.call("client_update", client, call.id, message)
+
     def _store_update(
         self,
         call: _ClientCall,
         client: Client,
         update: Mapping[Any, Any],
-        like: Mapping[str, Tensor],
+        stored_weights: Mapping[str, Tensor],
     ) -> dict[str, Tensor]:
         """Check and store an update; return the state dict of its "model".
 
-        The tensors of that state dict must have the same shapes as those in `like`.
+        The tensors of that state dict must have the same shapes as those in `stored_weights`.
         """
         result = call.result
-        checked = check_update(self.runner, client, update, like)
-        # `write` copies the tensors to the client's row of `new_models`, and returns those rows.
+        # `check_update` separates the state dict, `checked.model`, from the update's other `items`.
+        checked = check_update(self.runner, client, update, stored_weights)
+        # `write` copies the state dict to the row `place` of `new_models`, and returns views of
+        # that row. It creates any missing entry with `count` rows, shaped like those in `like`.
         call.written = self.models.write(
-            checked.model, call.block, self.new_models, call.place, len(self.ids)
+            checked.model,
+            like=call.block,
+            block=self.new_models,
+            place=call.place,
+            count=len(self.ids),
         )
-        result.extra_bytes = checked.extra_bytes
-        result.links = checked.links
+        result.extra_bytes = checked.extra_bytes  # the traffic besides the model's tensors
+        result.links = checked.links  # None, unless the update differs by receiver
         if self.runner.has_custom_aggregate:  # The default aggregation uses only the model.
             if checked.items is None:  # The update has nothing besides the model's tensors.
                 result.changed[UPDATE] = self.runner.model_only_update
@@ -401,16 +416,16 @@ class ClientUpdates:
         return checked.model
 
     def _measure_change_from(self, call: _ClientCall, received: Mapping[str, Tensor]) -> None:
-        """Make the transforms measure the client's change from the `received` weights.
+        """Set `result.start` to the weights from which a custom `broadcast` has started the client.
 
-        They normally measure it from the stored model, but a custom `broadcast` may have sent other
-        weights. The client's model has the run's initial values in the tensors that were not sent.
+        Transforms, which are privacy, attacks and compression, act on the difference between the
+        sent model and `result.start`. That is normally the stored model, but a custom `broadcast`
+        may have sent other weights. The tensors that it has left out have the run's initial values.
         """
         weights = self.models.state_dict(self.models.initial) | dict(received)
         start = self.models.rows(weights, call.block)  # the same weights as entries with one row
         call.result.start = start
-        is_asynchronous = self.run.regime._models_in_flight(self.run) > 0
-        if not is_asynchronous:
+        if not self._is_asynchronous():
             return
         started_from_stored = all(start[name].equal(call.block[name]) for name in call.written)
         if not started_from_stored:
@@ -420,6 +435,15 @@ class ClientUpdates:
                 "started from other weights; send server.model, or use regime.name=server",
             )
 
+    def _has_missed_model(self, client: Client, received: Mapping[str, Tensor]) -> bool:
+        """Return whether a client had only the initial weights in a later exchange of the round."""
+        is_later_exchange = self.step._position.exchange > 1  # Exchanges are numbered from 1.
+        if received or not is_later_exchange:
+            return False
+        # `client._stored` is the encoded `client.state` from before the call. Unless it is empty,
+        # the client may have kept a model there.
+        return is_empty(client._stored)
+
     def _store_state(
         self, call: _ClientCall, client: Client, received: Mapping[str, Tensor]
     ) -> None:
@@ -428,32 +452,42 @@ class ClientUpdates:
         # This adds `client.state` as the entry CLIENT, but only if the hook has changed it.
         changed |= self.hooks.stored_state("client_update", client, CLIENT)
 
-        # A custom `broadcast` may send no model in the round's next exchange, so the client keeps
-        # its current one until then.
-        position = self.step._position  # This is exchange number `exchange` of `exchanges`.
-        if self.runner.has_custom_broadcast and position.exchange < position.exchanges:
-            model = vars(client).get("model")  # The module exists only if the hook has used it.
-            weights = model.state_dict() if isinstance(model, torch.nn.Module) else received
-            # `hooks.weights` checks the names and shapes, and returns the state dict.
-            checked = self.hooks.weights("client_update", {"model": weights}, received)
-            changed[WEIGHTS], _ = self.hooks.encode("client_update", checked, "client.model")
+        # A custom `broadcast` may send no model in the next exchange, so the client keeps its
+        # current one in the entry WEIGHTS until then.
+        position = self.step._position
+        has_next_exchange = position.exchange < position.exchanges
+        if self.runner.has_custom_broadcast and has_next_exchange:
+            changed[WEIGHTS] = self._encoded_model(client, received)
 
-        # The optimizers are continued if the protocol asks for that in the next step (`remember`),
-        # or the user does for the whole run (`carry`).
-        if self.step.remember or self.run.optimizer.carry:
+        # The entry OPTIMIZERS lets the client's next call continue with the optimizers' states. The
+        # protocol asks for that with `remember`, and the user with the setting `optimizer.carry`.
+        continues_optimizers = self.step.remember or self.run.optimizer.carry
+        if continues_optimizers:
             states = self._moments_to_store(client)
             if states is not None:
                 changed[OPTIMIZERS], _ = self.hooks.encode("client_update", states, "optimizer")
+
+    def _encoded_model(self, client: Client, received: Mapping[str, Tensor]) -> np.ndarray:
+        """Return the client's current state dict as a row of bytes."""
+        # `client.model` is created on first use. Without it, the client still has what it received.
+        model = vars(client).get("model")
+        weights = model.state_dict() if isinstance(model, torch.nn.Module) else received
+        # `hooks.weights` returns the state dict under "model" after checking its keys and shapes.
+        checked = self.hooks.weights("client_update", {"model": weights}, received)
+        row, _ = self.hooks.encode("client_update", checked, "client.model")
+        return row
 
     def _moments_to_store(self, client: Client) -> dict[Any, Any] | list[Any] | None:
         """Return the states (moments) of a client's optimizers, or None if none need storing."""
         optimizers = client._activity.optimizers  # those that the hook has created, in that order
         current = {key: optimizer.state_dict()["state"] for key, optimizer in optimizers.items()}
         # If a round is a single step, the order of creation identifies each optimizer.
-        if not self.step._position.is_split:
+        round_has_several_steps = self.step._position.is_split
+        if not round_has_several_steps:
             return list(current.values())
-        # Otherwise, each exchange may train other parameters, which an optimizer's key describes.
-        # The states from earlier steps are therefore kept too, and only empty ones are left out.
+        # Otherwise, the steps may train different parameters, and an optimizer's key describes its
+        # parameters. If one step trains the head and the next the body, for example, the second
+        # must keep the head's state. The earlier states are thus merged with the current ones.
         earlier = client._moments
         merged = {key: state for key, state in {**earlier, **current}.items() if state}
         # An empty result still has to be stored if it replaces earlier states.
@@ -478,12 +512,13 @@ class ClientUpdates:
         if activity.sent or activity.received:  # bytes that the hook has counted itself
             result.counted = (activity.sent, activity.received)
         if self.run.devices is not None:  # The run simulates the time that devices take.
-            result.fits = self._training_loops(client)
+            result.fits = self._training_loops(client)  # The simulated clock reads this.
 
     def _stored_logs(self, client_id: int) -> dict[str, float]:
         """Return the values that a client logged when it last trained."""
         rows = self.block.get(LOGS, EMPTY)  # `EMPTY` is a single row that decodes to {}.
-        has_row_per_client = rows[1:].size > 0  # Otherwise, all clients share the first row.
+        rows_after_first = rows[1:]
+        has_row_per_client = rows_after_first.size > 0  # A single row is shared by all clients.
         if has_row_per_client:
             rows = rows[self.ids == client_id]
         logs: dict[str, float] = self.hooks.decode(rows)
@@ -509,6 +544,57 @@ class ClientUpdates:
         sizes = np.array([client.num_samples])
         ordinary_work = step_samples(self.run.local, self.step, [client.id], sizes)[0]
         return float(work / ordinary_work)
+
+    def _check_change(self, call: _ClientCall, client: Client, keeps_values: bool) -> None:
+        """Warn about a suspect update, such as an unchanged model.
+
+        `keeps_values` is whether the client has stored or sent arrays besides its model.
+        """
+        runner = self.runner
+        parameters = blocks.trained(call.written)  # the sent parameters, without the buffers
+        has_same_parameters = _equals_start(parameters, call.result.start)
+        # Unchanged parameters are no mistake if the gradient step is deferred to another hook call,
+        # as when the client only sends a gradient, which `aggregate` applies.
+        is_deferred = has_same_parameters and runner.defers_step(client, keeps_values)
+        sends_model = bool(call.written)
+        is_unchanged = (
+            sends_model
+            and has_same_parameters
+            and not is_deferred
+            and _equals_start(call.written, call.result.start)  # This includes the buffers.
+        )
+        runner.context.warnings.update(advice.update_warnings(client, sends_model, is_unchanged))
+
+        # An attack or compression acts on the change of the model, which is zero if the step is
+        # deferred. The method would then falsely appear robust. `unreached.record` refuses such a
+        # run. It needs the transformed update, so the engine calls it later, as `on_transformed`.
+        if runner.has_custom_aggregate and runner.has_transforms and parameters:
+            record = partial(runner.unreached.record, self.step, call.id, is_deferred)
+            call.result.on_transformed = record
+
+    def _keeps_whole_model(self, call: _ClientCall) -> bool:
+        """Return whether the client's whole model is sent, or is stored for the next exchange."""
+        sends_whole_model = len(call.written) == len(self.models.names)
+        return WEIGHTS in call.result.changed or sends_whole_model
+
+
+def _values_besides_model(
+    call: _ClientCall, client: Client, update: Mapping[Any, Any]
+) -> list[Any]:
+    """Return the two places besides the model in which a client's training can take effect.
+
+    The first is the list of the update's other items. The second is `client.state`, or None if the
+    hook has not changed it.
+    """
+    other_items = [value for key, value in update.items() if key != "model"]
+    # `client.state` is a cached property, so it is in `vars` only if the hook has used it.
+    has_new_state = CLIENT in call.result.changed and "state" in vars(client)
+    return [other_items, client.state if has_new_state else None]
+
+
+def _equals_start(tensors: Mapping[str, Tensor], start: Entries) -> bool:
+    """Return whether a client's tensors equal the one-row entries from which it has started."""
+    return all(row.equal(start[name][0]) for name, row in tensors.items())
 
 
 def _client_row(block: Mapping[str, Any], place: int) -> Entries:
@@ -539,7 +625,7 @@ def _concatenate(results: list[LocalResult]) -> LocalResult:
         notes=notes,
         fits=np.array([result.fits for result in results]),
         steps=sum(result.steps for result in results),
-        start={},
+        start={},  # The engine then takes the starting models from the stored block.
         extra_bytes=np.array([result.extra_bytes for result in results]),
         download=np.concatenate(downloads) if downloads else None,
     )
