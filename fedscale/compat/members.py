@@ -50,7 +50,10 @@ def legacy_members(cls: Definition) -> Definition:
     with a built-in member is kept separate from it (see `CustomField`).
     """
     base: Any = cls
-    link_builtin_component(base)  # adds the earlier names of the members that the class defines
+    # For each renamed member that a built-in class defines, `link_builtin_component` adds the
+    # earlier name as an alias. It also wraps the current name in a `RenamedMember` descriptor,
+    # which returns a subclass's override of the earlier name if there is one.
+    link_builtin_component(base)
     existing_hook = vars(base).get("__pydantic_init_subclass__")
 
     # Pydantic calls this hook for each new subclass, once that class's fields are known.
@@ -64,9 +67,10 @@ def legacy_members(cls: Definition) -> Definition:
             _separate_custom_fields(subclass)
 
     base.__pydantic_init_subclass__ = classmethod(on_subclass)
-    if hasattr(base, "slot"):
-        # Wrap `__getattr__` in `compat.calls.part_attribute`, which supplies the attributes that
-        # only the components of older releases had.
+    is_component = hasattr(base, "slot")  # This decorator is also used on `RunConfig`.
+    if is_component:
+        # Unknown attributes now go to the function `part_attribute` in `compat/calls.py` first. It
+        # supplies those that only older releases had, such as `config.regime.rule`.
         base.__getattr__ = backward_compatible("calls.part_attribute")(base.__getattr__)
     return cls
 
@@ -76,38 +80,16 @@ def is_builtin_class(kind: type) -> bool:
     return kind.__module__.partition(".")[0] == PACKAGE
 
 
-def is_neutral_addition(model: Any, name: str) -> bool:
-    """Return whether the setting `name` can be left out of the run ID to keep old IDs valid.
-
-    This holds for a built-in setting that was added after the first release (ad9028a) and has the
-    value that reproduces that release's behaviour. It never holds for a field that a user's class
-    declares. `model` is a component or a `RunConfig`.
-    """
-    slot = getattr(type(model), "slot", "")
-    key = f"{slot}.{name}" if slot else name
-    value = vars(model)[name]
-    if key in ALWAYS_OMITTED:  # Run IDs omit these few settings by a separate rule.
-        return False
-    # `LATER` maps the key of each added setting to its neutral value. The optional slots and
-    # "overridden" are added fields of `RunConfig`, whose neutral value is None.
-    is_addition = key in (*LATER, *OPTIONAL_SLOTS, "overridden")
-    if not is_addition:
-        return False
-    neutral_value = LATER.get(key)
-    declarer = next(base for base in type(model).__mro__ if name in inspect.get_annotations(base))
-    return is_builtin_class(declarer) and bool(value == neutral_value)
-
-
 def _link_overrides(cls: Any) -> None:
     """Make a custom class's overrides of renamed members work under either name.
 
-    There are two kinds of renamed members:
+    Most members are like `ignored_settings`, which was once `idle`. fedscale calls the current
+    name, and its `RenamedMember` finds an override of `idle`. Such an override needs only a warning
+    that the earlier name is deprecated.
 
-    - For most, the built-in class already finds an override under either name, so it only remains
-      to warn that the earlier name is deprecated.
-    - The hooks in `UNRESERVED` have a current name, such as `finalize`, that an older custom class
-      may use for something else. fedscale therefore calls them by their earlier name, such as
-      `serve`, and a real override of `finalize` must be copied to `serve`.
+    The hooks in `UNRESERVED` are like `finalize`, which was once `serve`. An older custom class may
+    have an unrelated helper named `finalize`, which fedscale must not call. fedscale therefore
+    still calls `serve`, and this function copies a real override of `finalize` to `serve`.
     """
     for name, earlier in earlier_names(cls):  # the current and earlier name of each renamed member
         if name not in UNRESERVED:
@@ -115,22 +97,32 @@ def _link_overrides(cls: Any) -> None:
                 warn_once(f"{cls.__name__}.{earlier} is now called {name}")
             continue
 
-        # `owner` is the most derived class that defines either name. If it has the earlier one, as
-        # all built-in classes do, fedscale already calls the right member.
-        owner = next(base for base in cls.__mro__ if name in vars(base) or earlier in vars(base))
-        if earlier in vars(owner):
+        override = _override_of_current_name(cls, name, earlier)
+        if override is _MISSING:
             continue
-        if name in cls.model_fields:  # The class uses the name for a setting, not for the hook.
-            continue
-        if name in _COMMON_WORDS and _reads_own_attribute(cls, name):
+        # A hook is called by fedscale. A method that the class calls itself is taken as a helper.
+        is_helper = name in _COMMON_WORDS and _reads_own_attribute(cls, name)
+        if is_helper:
             warn_once(
                 f"{cls.__name__} uses self.{name} itself, so fedscale treats it as a helper; "
                 f"rename it, or call it {earlier} if it should override the base class's"
             )
         else:
-            # `earlier_value` returns a method unchanged. It only translates the values of the
-            # attribute `target_type`, such as "multiclass" to the earlier "classes".
-            setattr(cls, earlier, earlier_value(vars(owner)[name]))
+            # `earlier_value` returns a method unchanged. It matters only for the class attribute
+            # `target_type`, whose values were renamed too: "multiclass" was once "classes".
+            setattr(cls, earlier, earlier_value(override))
+
+
+def _override_of_current_name(cls: Any, name: str, earlier: str) -> Any:
+    """Return the member that overrides a hook only under its current `name`, or `_MISSING`."""
+    # `owner` is the most derived class that defines either name. If it has the earlier one, as all
+    # built-in classes do, fedscale already calls the right member.
+    owner = next(base for base in cls.__mro__ if name in vars(base) or earlier in vars(base))
+    if earlier in vars(owner):
+        return _MISSING
+    if name in cls.model_fields:  # The class uses the name for a setting, not for the hook.
+        return _MISSING
+    return vars(owner)[name]
 
 
 def _reads_own_attribute(cls: type, name: str) -> bool:
@@ -146,6 +138,9 @@ def _reads_own_attribute(cls: type, name: str) -> bool:
     )
 
 
+# For example, an older custom class may have the setting `display_name: str`, and fedscale has
+# since given all components a property of that name. The class's own methods must still get the
+# setting, and fedscale must get the property. The descriptor thus checks which code reads the name.
 class CustomField:
     """Descriptor that resolves a name clash between a user's field and a built-in attribute.
 
@@ -157,16 +152,19 @@ class CustomField:
         self.name = name
 
     def __get__(self, instance: Any, cls: Any) -> Any:
-        if package_of(sys._getframe(1)) == PACKAGE:  # Frame 1 is the code that reads the name.
-            member = _builtin_member(cls, self.name)
-            if member is _MISSING:
-                # The clash is with a built-in setting that was added later. `LATER` has the value
-                # with which fedscale behaves as it did before that setting existed.
-                return LATER[f"{cls.slot}.{self.name}"]
+        is_read_by_fedscale = package_of(sys._getframe(1)) == PACKAGE  # Frame 1 is the caller.
+        if not is_read_by_fedscale:
+            if instance is None or self.name not in vars(instance):
+                # A value on the class itself would become the field's default in pydantic.
+                raise AttributeError(self.name)
+            return vars(instance)[self.name]
+
+        member = _builtin_member(cls, self.name)
+        if member is not _MISSING:
             return bind(member, instance, cls)  # This binds a method, or evaluates a property.
-        if instance is None or self.name not in vars(instance):
-            raise AttributeError(self.name)  # pydantic would take a class attribute as the default
-        return vars(instance)[self.name]
+        # The clash is with a built-in setting. `LATER` maps each setting that was added after the
+        # first release to the value with which fedscale behaves as it did without that setting.
+        return LATER[f"{cls.slot}.{self.name}"]
 
     def __set__(self, instance: Any, value: Any) -> None:
         vars(instance)[self.name] = value
@@ -180,9 +178,11 @@ def _builtin_member(cls: type, name: str) -> Any:
     member = next(members, _MISSING)
     if not isinstance(member, RenamedMember):
         return member
-    if name in UNRESERVED:  # fedscale calls this hook by its earlier name, so `name` is free.
+    # The engine calls an `UNRESERVED` hook by its earlier name, such as `serve`. A user's field may
+    # thus have the current name, `finalize`, as if there were no such member.
+    if name in UNRESERVED:
         return _MISSING
-    return member.value  # A `RenamedMember` is a descriptor that wraps the real member.
+    return member.value  # This is the method or attribute that the descriptor wraps.
 
 
 def _separate_custom_fields(cls: Any) -> None:
@@ -200,22 +200,35 @@ def _collides(cls: Any, name: str) -> bool:
     For example, a field named like a built-in method clashes. A field that only gives a built-in
     setting a new default of the same type does not.
     """
-    field = cls.model_fields[name]
     member = _builtin_member(cls, name)
-    if member is not _MISSING:
-        is_method_or_property = hasattr(member, "__get__")
-        return is_method_or_property or not _has_type_of(field, member)
-    # Otherwise, the field can clash only with a setting that a built-in base class gained later.
+    if member is _MISSING:
+        return _collides_with_added_setting(cls, name)
+    is_method_or_property = hasattr(member, "__get__")
+    if is_method_or_property:
+        return True
+    # The member is a plain class attribute, which a field of the same type simply overrides.
+    return not _has_type_of(cls.model_fields[name], member)
+
+
+def _collides_with_added_setting(cls: Any, name: str) -> bool:
+    """Return whether a user's field is unrelated to a newer built-in setting of the same name.
+
+    For example, `local.warmup_rounds` was added after the first release. A subclass that declares
+    `warmup_rounds: int = 5` and never reads it can only mean to change the built-in default. If its
+    methods read the field, it implements a warm-up of its own, and the built-in one must stay off.
+    """
     key = f"{getattr(cls, 'slot', '')}.{name}"
     bases = filter(is_builtin_class, cls.__mro__)
-    is_later_setting = key in LATER and any(name in inspect.get_annotations(base) for base in bases)
-    if not is_later_setting:
+    is_added_setting = key in LATER and any(name in inspect.get_annotations(base) for base in bases)
+    if not is_added_setting:
         return False
-    # If the class's methods read the field, it has a meaning of its own. Otherwise, the class can
-    # only mean to change the built-in default. The few settings in `ALWAYS_OMITTED` count as the
-    # built-in ones even if the class reads them.
+    # `ALWAYS_OMITTED` has the earliest additions, such as `optimizer.weight_decay`. Reading one of
+    # them does not give it a meaning of its own.
     has_own_meaning = key not in ALWAYS_OMITTED and name in names_used(cls)
-    return has_own_meaning or not _has_type_of(field, LATER[key])
+    if has_own_meaning:
+        return True
+    # A field of another type, such as a string in place of a number, cannot be the same setting.
+    return not _has_type_of(cls.model_fields[name], LATER[key])
 
 
 def _has_type_of(field: Any, value: Any) -> bool:
@@ -228,3 +241,27 @@ def _has_type_of(field: Any, value: Any) -> bool:
 def names_used(cls: type) -> set[str]:
     """Return the attribute and global names that a class's methods and properties refer to."""
     return {name for code in code_objects(cls) for name in code.co_names}
+
+
+def is_neutral_addition(model: Any, name: str) -> bool:
+    """Return whether the setting `name` can be left out of the run ID to keep old IDs valid.
+
+    This holds for a built-in setting that was added after the first release (ad9028a) and has the
+    value that reproduces that release's behaviour. It never holds for a field that a user's class
+    declares. `model` is a component or a `RunConfig`.
+    """
+    slot = getattr(type(model), "slot", "")
+    key = f"{slot}.{name}" if slot else name
+    value = vars(model)[name]
+    # The few settings in `ALWAYS_OMITTED` follow an older rule, which `RunConfig` applies itself
+    # when it computes a run ID. This function covers only the other additions.
+    if key in ALWAYS_OMITTED:
+        return False
+    # The additions are the settings in `LATER` and some fields of `RunConfig`: its optional
+    # components, such as "privacy", and "overridden", which lists the changes to a benchmark.
+    is_addition = key in (*LATER, *OPTIONAL_SLOTS, "overridden")
+    if not is_addition:
+        return False
+    neutral_value = LATER.get(key)  # This is None for those fields of `RunConfig`.
+    declarer = next(base for base in type(model).__mro__ if name in inspect.get_annotations(base))
+    return is_builtin_class(declarer) and bool(value == neutral_value)

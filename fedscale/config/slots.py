@@ -1,7 +1,8 @@
 """The slots of a run: roles such as `data`, `graph` or `merge` that each hold one component.
 
 This module lists each slot's default component and base class, and converts the values that a user
-may give for a slot, such as a name or a mapping of settings, to components.
+may give for a slot, such as a name or a mapping of settings, to components. Its last functions help
+`RunConfig` to record a component's settings, to call its methods and to check its result columns.
 """
 
 from __future__ import annotations
@@ -118,14 +119,20 @@ BASES: dict[str, type[Part]] = {
 """The base class of each slot's components."""
 
 
+def _means_none(name: Any) -> bool:
+    return name is None or (isinstance(name, str) and name == "none")
+
+
 def is_switched_off(slot: str, value: Any) -> bool:
     """Return whether `value` disables an optional component: it is None or the name "none"."""
     if slot not in OPTIONAL_SLOTS:  # Only these slots, such as "privacy", may stay empty.
         return False
-    # A slot's `selector` is the setting that chooses the class, such as `name` in `merge.name`. A
-    # mapping without it configures the default component, and so does not disable the slot.
-    name = value.get(BASES[slot].selector, "") if isinstance(value, Mapping) else value
-    return name is None or (isinstance(name, str) and name == "none")
+    if not isinstance(value, Mapping):  # For example, privacy=None or privacy="none".
+        return _means_none(value)
+    # A slot's `selector` is the setting that chooses the class, such as `name` in `privacy.name`.
+    # The mapping {"name": "none"} disables the slot, but {"clip": 2} configures its default.
+    selector = BASES[slot].selector
+    return selector in value and _means_none(value[selector])
 
 
 def with_defaults(values: Mapping[str, Any]) -> dict[str, Any]:
@@ -133,8 +140,12 @@ def with_defaults(values: Mapping[str, Any]) -> dict[str, Any]:
 
     An optional slot is left out if it is disabled or missing from `values`.
     """
-    slots = (slot for slot in BASES if not is_switched_off(slot, values.get(slot)))
-    return {slot: values.get(slot, DEFAULTS[slot]) for slot in slots}
+    components = {}
+    for slot in BASES:
+        given = values.get(slot)  # A missing slot gives None, which disables an optional one.
+        if not is_switched_off(slot, given):
+            components[slot] = values.get(slot, DEFAULTS[slot])
+    return components
 
 
 def fill_slot(slot: str, value: Any) -> Part:
@@ -167,6 +178,7 @@ def fill_slot(slot: str, value: Any) -> Part:
 
 def requested_task(typed: Mapping[str, Any]) -> Task | None:
     """Return the task, such as regression, that the user's overrides select, or None."""
+    # `typed` has the overrides as the user wrote them, such as {"task.name": "regression"}.
     value = typed.get("task", typed.get("task.name"))
     if value is None:
         return None
@@ -179,22 +191,36 @@ def reconcile_task_and_data(task: Task, data: Data) -> tuple[Task, Data]:
     A regression task makes the dataset read its labels as numbers, and fractional labels turn the
     default classification task into regression. Return the adjusted (task, data).
     """
-    # Reading the data sets `labels_are` to the type of its labels, and `sha256` to its hash.
-    is_unread = data.labels_are is None and not data.sha256
     # `_target_type` is the type of labels that the task needs.
     is_regression = task._target_type == "continuous"
     is_segmentation = task._target_type == "masks"
-    reads_numbers_as_classes = is_regression and data.labels_are == "classes"
-    # `read_options.masks` says whether a folder of masks is read as the labels, which only
-    # segmentation needs.
-    if is_unread or reads_numbers_as_classes or data.read_options.masks != is_segmentation:
-        # `reading` returns a copy of the settings that interprets the labels as the task requires.
-        settings = data.reading(is_regression, is_segmentation)
-        # Even without any overrides, `apply_overrides` validates them, which reads the data.
-        data = apply_overrides(settings, Data, {})  # type: ignore[assignment]
+    if _needs_reading(data, is_regression, is_segmentation):
+        data = _read_for_task(data, is_regression, is_segmentation)
     if task == CLASSES and data.labels_are == "numbers":  # `CLASSES` is the default task.
         return Regression(), data
     return task, data
+
+
+def _needs_reading(data: Data, is_regression: bool, is_segmentation: bool) -> bool:
+    """Return whether a dataset is still unread, or was read in a way that the task cannot use."""
+    # Reading a dataset determines the type of its labels, `labels_are`, and its hash, `sha256`.
+    is_unread = data.labels_are is None and not data.sha256
+    if is_unread:
+        return True
+    # Integer labels, such as ages, are read as classes unless the task asks for numbers.
+    if is_regression and data.labels_are == "classes":
+        return True
+    # A folder of masks must be read as the labels for segmentation, and for no other task.
+    reads_masks_as_labels = data.read_options.masks
+    return reads_masks_as_labels != is_segmentation
+
+
+def _read_for_task(data: Data, is_regression: bool, is_segmentation: bool) -> Data:
+    """Return a copy of the data component that has read its labels as the task requires."""
+    # `reading` only changes the settings. A data component reads its dataset when it is validated,
+    # and `apply_overrides` returns a validated copy, even without any overrides.
+    settings = data.reading(is_regression, is_segmentation)
+    return apply_overrides(settings, Data, {})  # type: ignore[return-value]
 
 
 def resolve_component(slot: str, old: Part, value: Any) -> Part:
@@ -205,19 +231,23 @@ def resolve_component(slot: str, old: Part, value: Any) -> Part:
     """
     try:
         if isinstance(value, str):
-            component = _component_by_name(slot, value)
-        elif _is_plain_object(slot, value):
-            # `settings_for` returns the overrides that make a component use the object.
-            return apply_overrides(old, BASES[slot], BASES[slot].settings_for(value))
-        else:
-            component = value
-        # `combine` gives the new component the settings that it shares with `old`, unless it sets
-        # them itself.
-        return combine(old, fill_slot(slot, component))
+            return _replace(slot, old, _component_by_name(slot, value))
+        if _is_plain_object(slot, value):
+            # In `backbone=module`, for example, the module is not a component itself.
+            # `settings_for` returns the overrides that make the slot's component use it.
+            overrides = BASES[slot].settings_for(value)
+            return apply_overrides(old, BASES[slot], overrides)
+        return _replace(slot, old, value)
     except ConfigError:
         raise
     except ValueError as error:
         raise ConfigError(str(error)) from None
+
+
+def _replace(slot: str, old: Part, value: Any) -> Part:
+    """Return the component for `value`, a component or its settings, as the successor of `old`."""
+    # `combine` carries over the settings that both have, unless the new component sets them itself.
+    return combine(old, fill_slot(slot, value))
 
 
 def _component_by_name(slot: str, name: str) -> Part:
@@ -252,9 +282,11 @@ def _names_dataset(value: str) -> bool:
 
 def component_settings(part: Part, code: str) -> dict[str, Leaf]:
     """Return a component's name and settings as a dict, with the hash `code` if it is custom."""
-    # A custom component's `origin` says where its class was loaded from. It is None for built-ins.
-    settings = {"code": code} if part.origin else {}
-    return {part.selector: part.display_name, **settings, **dict(iter_settings(part))}
+    # The result has a form such as {"name": "ot", "loops": 5}. Only a custom component has an
+    # `origin`, the place from which its class was loaded. It also gets the hash of its source code,
+    # so that editing the code changes the run ID.
+    code_hash = {"code": code} if part.origin else {}
+    return {part.selector: part.display_name, **code_hash, **dict(iter_settings(part))}
 
 
 def call_config_hook(method: Any, argument: Any) -> Any:
@@ -277,27 +309,33 @@ def check_columns(part: Part, settings: Iterable[str]) -> None:
     `part.columns` names the columns that the component adds to the results. `settings` names the
     run's top-level settings, such as "rounds", which are result columns too.
     """
-    from fedscale.records.schemas import SCHEMAS, UNRESERVED_COLUMNS
-
     if isinstance(part.columns, str):
+        # `as_setting` names the component in messages, as in "merge.name=ot".
         raise ValueError(
             f"{part.as_setting}: columns={part.columns!r} is a string, but this attribute must "
             f"list the names of the component's custom metrics; use a tuple, ({part.columns!r},)"
         )
-    # `SCHEMAS` has the built-in columns of each result table.
-    taken = {*settings, *(name for schema in SCHEMAS.values() for name in schema.names)}
-    # A name such as "privacy" is free, because only its dotted keys, such as `privacy.name`, are
-    # columns.
-    taken -= set(OPTIONAL_SLOTS)
-    # Custom components may overwrite these built-in columns.
-    taken -= UNRESERVED_COLUMNS
-    # A subclass may repeat the columns of its built-in base classes.
-    for cls in type(part).__mro__:
-        if cls.__module__.startswith("fedscale."):
-            taken -= set(getattr(cls, "columns", ()))
+    taken = _reserved_columns(settings) - _inherited_columns(part)
     for column in part.columns:
         if column in taken or not column.isidentifier():
             raise ValueError(
                 f"{part.as_setting}: the custom metric name {column!r} in `columns` is invalid or "
                 "taken; use a valid identifier that is not already a result column"
             )
+
+
+def _reserved_columns(settings: Iterable[str]) -> set[str]:
+    """Return the names of the built-in result columns, including the top-level `settings`."""
+    from fedscale.records.schemas import SCHEMAS, UNRESERVED_COLUMNS
+
+    # `SCHEMAS` has the built-in columns of each result table.
+    built_in = {*settings, *(name for schema in SCHEMAS.values() for name in schema.names)}
+    # Two kinds of names stay free. An optional slot, such as "privacy", has only dotted columns,
+    # such as `privacy.name`. `UNRESERVED_COLUMNS` are those that custom components may overwrite.
+    return built_in - set(OPTIONAL_SLOTS) - UNRESERVED_COLUMNS
+
+
+def _inherited_columns(part: Part) -> set[str]:
+    """Return the result columns of a component's built-in base classes, which it may repeat."""
+    built_in_bases = [cls for cls in type(part).__mro__ if cls.__module__.startswith("fedscale.")]
+    return {column for cls in built_in_bases for column in getattr(cls, "columns", ())}

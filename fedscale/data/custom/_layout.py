@@ -40,7 +40,8 @@ class Entry(NamedTuple):
 
     Attributes:
         pattern: the pattern that the path follows.
-        rest: the text that the pattern's last * matches.
+        rest: the text that the pattern's last * matches, such as "x" for the file north_x.npy and
+            the pattern {client}_*.npy.
     """
 
     file: File
@@ -64,23 +65,36 @@ class Assignment:
     It enters the dataset's hash, so that results from before the fix are not reused.
     """
     level: str = ""
-    """The depth of the clients' folders, such as "1", if `data.client` can choose it."""
+    """The value of `data.client` that selects the same folders as clients, or "".
+
+    It is the depth of those folders, such as "1" for north in north/cat/1.png.
+    """
     numeric_clients: bool = False
     """Whether to sort the clients as numbers (2 before 10) if all of their names are numbers."""
     lists: frozenset[str] = frozenset()
-    """The paths of the files that are not samples, but list the samples' splits or labels."""
-    doubt: str = ""
-    """Why a guess may be wrong, or "". It becomes a part of `note`."""
-    note: str = ""
-    """A message that tells the user how the files were read."""
-    unclear: str = ""
-    """An error message if the folders that were guessed to be clients may be classes, or else "".
+    """The paths of files such as train.txt, which only list the samples' splits or labels."""
 
-    The error is raised later, unless the run asks for natural clients. These are clients that the
-    dataset itself defines, as opposed to those of a simulated partition.
+    # The remaining fields mainly serve a guess that may be wrong. For example, the path A/B/1.png
+    # may mean the class B at the client A, or a subfolder B of the class A. Which is meant can
+    # depend on whether the run asks for natural clients: those that the dataset itself defines, as
+    # opposed to those of a simulated partition.
+    doubt: str = ""
+    """Why the guess may be wrong, as in "the folders A are read as clients, and B as classes"."""
+    note: str = ""
+    """The message that tells the user how the files were read.
+
+    For a doubtful guess, it has `doubt` and the value of `data.layout` that confirms the guess.
+    """
+    unclear: str = ""
+    """The message of an error, for a guess that is too uncertain for a mere warning.
+
+    The error is raised when a run is configured, unless that run asks for natural clients.
     """
     two_readings: bool = False
-    """Whether the outer folders are clients in a run with natural clients, and else classes."""
+    """Whether A is a client in a run with natural clients, and a class in any other run.
+
+    The dataset is then read and cached separately for the two kinds of run.
+    """
     client_layouts: tuple[str, ...] = ()
     """Other values of `data.layout` that fit the files and have a {client} field.
 
@@ -107,13 +121,14 @@ class Assignment:
 
     def describe(self, train: RawSplit) -> RawSplit:
         """Return a copy of the parsed training set `train` that also records this assignment."""
+        # Only the `RawSplit` reaches the dataset's metadata, so the fields are copied to it.
         return replace(
             train.with_notes(self.note),
             layout=self.pattern,
             client_layouts=self.client_layouts,
             two_readings=self.two_readings,
             unclear=self.unclear,
-            client=train.client or self.level,  # the column or folder level of the client IDs
+            client=train.client or self.level,  # A table's client column takes precedence.
             revision=max(train.revision, self.revision),
             files=train.files | self.lists,  # the paths of all files that were read
         )
@@ -159,62 +174,70 @@ class Layout:
         return sorted(missing)
 
 
+def _tokenize(text: str) -> tuple[list[str], list[str]]:
+    """Divide a pattern into literal texts and tokens, which are its fields and wildcards.
+
+    Every token lies between two literal texts, which may be empty. For example, "a/{label}/*" has
+    the literals ["a/", "/", ""] and the tokens ["{label}", "*"].
+    """
+    path = normalize("NFC", text).replace("\\", "/").removeprefix("./")
+    if path.endswith("/"):
+        path += "*"
+    parts = _TOKEN.split(path)  # Literals and tokens alternate in this list.
+    literals = parts[::2]
+    tokens = parts[1::2]
+    has_stray_brace = re.search("[{}]", "".join(literals))
+    if not path or has_stray_brace:
+        raise BadDataError(
+            f"data.layout has the empty or unbalanced pattern {text!r}; write one such as "
+            "{client}/{split}/{label}/*"
+        )
+    return literals, tokens
+
+
+def _ends_with_lone_token(literals: Sequence[str]) -> bool:
+    """Return whether a pattern's last path component is one token, as in "a/*" but not "a/b*"."""
+    if len(literals) < 2:  # The pattern has no token.
+        return False
+    before_last_token, after_last_token = literals[-2:]
+    if after_last_token:
+        return False
+    is_whole_pattern = len(literals) == 2 and not before_last_token
+    return is_whole_pattern or before_last_token.endswith("/")
+
+
 class _Pattern:
     """One pattern, as a regular expression with a group for each field and wildcard."""
 
     def __init__(self, text: str) -> None:
         self.text = text
-        # What each group of the expression captures: `CLIENT`, `LABEL`, `SPLIT` or "*".
+        # This lists what each group of the expression captures: `CLIENT`, `LABEL`, `SPLIT` or "*".
         self.fields: list[str] = []
         # A pattern may state which names mean which split. For example, the field
         # {split:test=fold5} gives {"fold5": "test"}. The splits are "train", "test" and "val".
         self.stated_splits: dict[str, str] = {}
-        # This has the stated names too, and the usual names of the splits that are not stated.
+        # This has all names that the {split} field accepts. In the same example, they are "fold5"
+        # and the usual names of the other two splits, such as "train" and "validation".
         self._splits: dict[str, str] = {}
 
-        path = normalize("NFC", text).replace("\\", "/").removeprefix("./")
-        if path.endswith("/"):
-            path += "*"
-        # A token is a field or a wildcard. Every token lies between two literal texts, which may be
-        # empty: "a/{label}/*" has the literals ["a/", "/", ""] and the tokens ["{label}", "*"].
-        parts = _TOKEN.split(path)
-        literals = parts[::2]
-        tokens = parts[1::2]
-        if not path or re.search("[{}]", "".join(literals)):
-            raise BadDataError(
-                f"data.layout has the empty or unbalanced pattern {text!r}; write one such as "
-                "{client}/{split}/{label}/*"
-            )
+        literals, tokens = _tokenize(text)
+        for token in tokens:
+            self._record_field(token)
+        self._expression = self._compile(literals, tokens)
 
-        expression = re.escape(literals[0])
-        for index, token in enumerate(tokens):
-            before = literals[index]
-            after = literals[index + 1]
-            starts_pattern = index == 0 and not before
-            ends_pattern = index == len(tokens) - 1 and not after
-            is_file_name = ends_pattern and (starts_pattern or before.endswith("/"))
-            expression += self._group(token, after, is_file_name) + re.escape(after)
-        self._expression = re.compile(expression + _EXTENSION, re.S)
-
-    def _group(self, token: str, after: str, is_file_name: bool) -> str:
-        """Return the regular expression for a token, and append what it captures to `fields`.
-
-        `after` is the literal text that follows the token. `is_file_name` says that the token is
-        the whole last component of the pattern, as the * in "a/*" is. There, a * also matches
-        subfolders.
-        """
-        if token == "**/":  # It matches any number of folders, and captures nothing.
-            return "(?:[^/]+/)*?"
+    def _record_field(self, token: str) -> None:
+        """Append to `fields` what a token captures."""
+        if token == "**/":  # This wildcard captures nothing.
+            return
         if token.startswith("*"):
             self.fields.append("*")
-            return "(.+?)" if is_file_name else "([^/]*?)"
-        if token in (CLIENT, LABEL):
+        elif token in (CLIENT, LABEL):
             self.fields.append(token)
-            return "([^/]+?)"
-        return self._split_group(token, after)
+        else:
+            self._record_split_field(token)
 
-    def _split_group(self, token: str, after: str) -> str:
-        """Return the expression for a field such as {split:test=fold5}, and record its names."""
+    def _record_split_field(self, token: str) -> None:
+        """Record a field such as {split} or {split:test=fold5}, and the names that it accepts."""
         field_name, *statements = token[1:-1].split(":")
         if field_name != "split" or SPLIT in self.fields:
             raise BadDataError(
@@ -223,17 +246,43 @@ class _Pattern:
             )
         self.fields.append(SPLIT)
         self.stated_splits = _split_names(token, statements)
-        # `ROLES` maps each split to its usual names, which apply unless the pattern states others.
-        unstated = ROLES.keys() - self.stated_splits.values()
-        defaults = {name: split for split in unstated for name in ROLES[split]}
-        self._splits = defaults | self.stated_splits
+        # `ROLES` maps each split to its usual names, which apply unless the field states others.
+        unstated_splits = ROLES.keys() - self.stated_splits.values()
+        usual_names = {name: split for split in unstated_splits for name in ROLES[split]}
+        self._splits = usual_names | self.stated_splits
+
+    def _compile(self, literals: Sequence[str], tokens: Sequence[str]) -> re.Pattern[str]:
+        """Return the regular expression for the pattern's literal texts and tokens."""
+        expression = re.escape(literals[0])
+        for index, token in enumerate(tokens):
+            after = literals[index + 1]
+            is_file_name = index == len(tokens) - 1 and _ends_with_lone_token(literals)
+            expression += self._group(token, after, is_file_name) + re.escape(after)
+        return re.compile(expression + _EXTENSION, re.S)
+
+    def _group(self, token: str, after: str, is_file_name: bool) -> str:
+        """Return the regular expression for a token.
+
+        `after` is the literal text that follows the token. `is_file_name` says that the token is
+        the whole last component of the pattern. There, a * also matches subfolders.
+        """
+        if token == "**/":  # It matches any number of folders.
+            return "(?:[^/]+/)*?"
+        if token.startswith("*"):
+            return "(.+?)" if is_file_name else "([^/]*?)"
+        if token in (CLIENT, LABEL):
+            return "([^/]+?)"
+        return self._split_group(after)
+
+    def _split_group(self, after: str) -> str:
+        """Return the expression for the {split} field, which the literal text `after` follows."""
         # Longer names are tried first, so that "validation" is not read as "val".
         names = "|".join(map(re.escape, sorted(self._splits, key=len, reverse=True)))
-        group = f"((?i:{names}))"  # It ignores case.
+        any_name = f"((?i:{names}))"  # The flag i ignores case.
         if after[:1].isalpha():  # The pattern itself continues with a letter, as in "{split}set".
-            return group
+            return any_name
         # Otherwise, no lower-case letter may follow, so that "val" does not match in "valley".
-        return f"{group}(?![a-z])"
+        return f"{any_name}(?![a-z])"
 
     def split_name(self, path: str) -> str:
         """Return the text of a path that {split} matches, in lower case, or ""."""

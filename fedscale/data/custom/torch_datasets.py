@@ -27,16 +27,17 @@ from fedscale.data.custom.values import pad_tokens
 
 REREAD_SAMPLES = 8
 """Minimum number of samples that are read twice to detect random transforms."""
-_RANDOM = (
+_RANDOM_PROBLEM = (
     "the dataset applies random transforms, but each sample is read only once and a new process "
-    "may get new run IDs; move augmentation into the model's forward method"
+    "may get new run IDs"
 )
+_RANDOM = f"{_RANDOM_PROBLEM}; move augmentation into the model's forward method"
+_RANDOM_WITH_MASKS = f"{_RANDOM_PROBLEM}; use local.random_flip and local.random_crop"
+"""The warning for segmentation datasets, in which `forward` could not move the masks."""
 _STACKED = (
     "each sample's integer and float arrays have the same shape, and are stacked into one float "
     "input; to keep them apart, return (input, input, label)"
 )
-_RANDOM_WITH_MASKS = f"{_RANDOM.partition(';')[0]}; use local.random_flip and local.random_crop"
-"""The warning `_RANDOM` with other advice after its semicolon, for segmentation datasets."""
 
 
 @dataclass
@@ -84,11 +85,15 @@ def simplify(source: Any) -> Any:
     hub.check_not_streamed(source.dataset)
     if is_stream(source) or not torch_loaders.has_default_collate(source):
         return source
-    epoch = torch_loaders.plan_epoch(source)  # the batches of indices that the loader visits
-    # `epoch.note` is a warning, for example that `drop_last` omits samples. It is shown only if
-    # the loader itself is read, which is possible if its items are (sample, label) pairs.
-    if epoch.note and as_pair(source.dataset[0]):
-        return source
+    # `epoch.indices` are the rows that the loader visits. `epoch.note` is a warning about them, for
+    # example that `drop_last` omits samples, or "".
+    epoch = torch_loaders.plan_epoch(source)
+    if epoch.note:
+        # A subset of rows cannot carry the warning. The loader is therefore kept if `read_splits`
+        # can read it, which requires its items to have a sample and a label.
+        is_loader_readable = as_pair(source.dataset[0]) is not None
+        if is_loader_readable:
+            return source
     return source.dataset.select(epoch.indices)
 
 
@@ -103,6 +108,7 @@ def read_splits(sources: Sequence[Any], disjoint: bool = False) -> list[RawSplit
     size, shift = _common_image_format(splits)
     has_images = bool(size)
     classes = _align_classes(splits, disjoint)
+    # The model has several inputs if a sample is, for example, a dictionary of arrays.
     are_multi_input = any(has_several_inputs(split.samples) for split in splits)
 
     raw_splits = []
@@ -112,35 +118,42 @@ def read_splits(sources: Sequence[Any], disjoint: bool = False) -> list[RawSplit
         ]
         if has_images:
             split.notes += warn_if_black(samples)
-        inputs: Any
-        if are_multi_input:
-            inputs = InputArrays.of_samples(samples, _stack)  # one array per input of the model
-            are_tokens = False
-        else:
-            inputs = _stack(samples)
-            # `_stack` accepts different shapes only for token sequences, which it pads.
-            are_tokens = len({np.shape(x) for x in samples if not isinstance(x, str)}) > 1
+        inputs, are_tokens = _combine_samples(samples, are_multi_input)
         raw_split = RawSplit(
             inputs,
             split.labels,
             classes=classes,
             tokens=are_tokens,
             indices=_indices_if_repeated(split),
+            # `preprocessing` records the conversions that must also be applied to new inputs.
             preprocessing={"shift": shift} if has_images else {},
         )
-        # A tuple of equally shaped arrays has become one input. `preprocessing` records this, so
-        # that new inputs are stacked in the same way.
+        # A tuple of equally shaped arrays has been stacked into a single input.
         was_tuple_stacked = not are_multi_input and isinstance(samples[0], tuple)
         if was_tuple_stacked:
             raw_split.preprocessing["stacked"] = True
             if _mixes_floats_and_integers(samples[0]):
                 split.notes.append(_STACKED)
-        has_masks = split.labels.ndim > 2
-        if has_masks:
-            # `_RANDOM` advises augmenting in forward(), which would not move the masks.
-            split.notes = [_RANDOM_WITH_MASKS if note == _RANDOM else note for note in split.notes]
-        raw_splits.append(raw_split.with_notes(*split.notes))
+        raw_splits.append(raw_split.with_notes(*_final_notes(split)))
     return raw_splits
+
+
+def _combine_samples(samples: list[Any], are_multi_input: bool) -> tuple[Any, bool]:
+    """Return a split's samples as arrays, and whether they are padded token sequences."""
+    if are_multi_input:  # `InputArrays` holds one array per input of the model.
+        return InputArrays.of_samples(samples, _stack), False
+    stacked = _stack(samples)
+    # `_stack` accepts different shapes only for token sequences, which it pads.
+    shapes = {np.shape(x) for x in samples if not isinstance(x, str)}
+    return stacked, len(shapes) > 1
+
+
+def _final_notes(split: _Items) -> list[str]:
+    """Return a split's notes, with advice on random transforms that suits its labels."""
+    has_masks = split.labels.ndim > 2  # Masks have the shape (samples, height, width).
+    if not has_masks:
+        return split.notes
+    return [_RANDOM_WITH_MASKS if note == _RANDOM else note for note in split.notes]
 
 
 def _indices_if_repeated(split: _Items) -> np.ndarray | None:
@@ -217,8 +230,10 @@ def _read(source: Any) -> _Items:
 def _read_indices(dataset: Any, indices: list[Any]) -> _Items:
     """Read the given items of a dataset."""
     items = _unzip(dataset, [dataset[index] for index in indices])
-    # `FlatInputs` holds the inputs of an item of the form (input, input, …, label).
-    if isinstance(items.samples[0], FlatInputs) and np.array_equal(items.labels, indices):
+    # An item with three or more entries is read as (input, input, …, label), and its sample is then
+    # a `FlatInputs` tuple. Some datasets instead return (sample, label, index).
+    has_long_items = isinstance(items.samples[0], FlatInputs)
+    if has_long_items and np.array_equal(items.labels, indices):
         raise BadDataError(
             "the last entry of each item is its index, but would be read as its label; make "
             "__getitem__ return (sample, label) or (input, input, label)"
@@ -236,26 +251,35 @@ def _read_collated(loader: Any, epoch: torch_loaders.Epoch) -> _Items:
     """Read one epoch of a loader through its custom `collate_fn`."""
     dataset = loader.dataset
     indices = epoch.indices
+    # `collate` passes each batch of indices through `collate_fn`, and returns the single items.
     items = _unzip(dataset, torch_loaders.collate(loader, epoch.batches))
-    # A second reading of some batches reveals random transforms.
+
+    # A second reading of the first batches reveals random transforms.
     again = _unzip(dataset, torch_loaders.collate(loader, epoch.batches[:REREAD_SAMPLES]))
-    stable = all(map(_equal, items.samples, again.samples))
+    is_random = not all(map(_equal, items.samples, again.samples))
+
+    # A collate function may pad each batch to its own longest sample, so that the batches differ in
+    # shape. All indices are then read again as a single batch, which is padded to one length.
     shapes = {tuple(np.shape(x) for x in _inputs(sample)) for sample in items.samples}
     if len(shapes) > 1:
-        # The collate function pads each batch to its own length; let it pad everything at once.
         items = _unzip(dataset, torch_loaders.collate(loader, [indices]))
-    if not stable:
+
+    if is_random:
         items.notes.append(_RANDOM)
     # If the collate function drops or adds samples, their indices are unknown.
     items.indices = indices if len(indices) == len(items.samples) else None
-
-    # The dataset's class names apply only if the collate function leaves the labels alone.
-    base_dataset, _ = _base_dataset(dataset, indices[0])
-    if _class_names(base_dataset):
-        pairs = (as_pair(dataset[index]) for index in indices)
-        original: list[Any] = [_to_numpy(pair[1]) if pair else None for pair in pairs]
-        items.relabelled = not np.array_equal(original, items.labels)
+    items.relabelled = _invalidates_class_names(dataset, indices, items.labels)
     return items
+
+
+def _invalidates_class_names(dataset: Any, indices: list[Any], labels: np.ndarray) -> bool:
+    """Return whether a dataset has class names, but the collated `labels` differ from its own."""
+    base_dataset, _ = _base_dataset(dataset, indices[0])  # the dataset inside any wrappers
+    if not _class_names(base_dataset):
+        return False
+    pairs = (as_pair(dataset[index]) for index in indices)
+    original_labels: list[Any] = [_to_numpy(pair[1]) if pair else None for pair in pairs]
+    return not np.array_equal(original_labels, labels)
 
 
 def _inputs(sample: Any) -> list[Any]:
@@ -275,7 +299,7 @@ def _unzip(dataset: Any, items: Sequence[Any]) -> _Items:
     """Separate a PyTorch dataset's (sample, label) items into samples and labels."""
     samples = []
     labels = []
-    notes = []
+    notes: list[str] = []
     for position, item in enumerate(items):
         pair = as_pair(item)
         if pair is None:
@@ -283,14 +307,8 @@ def _unzip(dataset: Any, items: Sequence[Any]) -> _Items:
                 f"item {position} of the dataset is not a (sample, label) pair; make __getitem__ "
                 "return such a tuple, or a dictionary with the keys 'x' and 'label'"
             )
-        # `sample_of` is None unless the item is a dictionary with a known sample key, such as "x".
-        # Only the sample and the label of such an item are used, so its other fields are reported.
-        if position == 0 and sample_of(item) is not None and len(item) > 2:
-            unused = [str(key) for key in item if all(item[key] is not used for used in pair)]
-            notes.append(
-                f"these fields of the dataset's items are ignored: {join_first(unused, 8)}; "
-                "for several inputs, return (dictionary of inputs, label)"
-            )
+        if position == 0:  # The first item stands for all.
+            notes += _ignored_fields_notes(item, pair)
         sample, label = pair
         # `lossless_source` keeps a 16-bit colour image as bytes, which Pillow would cut to 8 bits.
         samples.append(decoding.lossless_source(_to_numpy(sample)))
@@ -307,6 +325,22 @@ def _unzip(dataset: Any, items: Sequence[Any]) -> _Items:
             "the labels differ in shape between the dataset's items; make __getitem__ return a "
             "label of the same shape for every sample"
         ) from None
+
+
+def _ignored_fields_notes(item: Any, pair: tuple[Any, Any]) -> list[str]:
+    """Return one note if an item has fields besides its (sample, label) `pair`, and else none.
+
+    For example, the field "path" of {"x": …, "label": …, "path": …} is ignored.
+    """
+    # `sample_of` is None unless the item is a dictionary with a known sample key, such as "x".
+    if sample_of(item) is None or len(item) <= 2:
+        return []
+    # `pair` has the item's own objects but not their keys, so the fields are matched by identity.
+    unused = [str(key) for key in item if all(item[key] is not used for used in pair)]
+    return [
+        f"these fields of the dataset's items are ignored: {join_first(unused, 8)}; "
+        "for several inputs, return (dictionary of inputs, label)"
+    ]
 
 
 def _to_numpy(value: Any) -> Any:
@@ -343,6 +377,9 @@ def _base_dataset(dataset: Any, index: Any) -> tuple[Any, bool]:
 
     The search ends at the first dataset that has class names or that wraps no other dataset.
     Also return whether a custom wrapper was found, since it may have changed the item's label.
+
+    For example, let `a` and `b` have 10 items each. Item 0 of `Subset(ConcatDataset([a, b]), [12])`
+    is item 12 of the concatenation, and thus item 2 of `b`. The result is (b, False).
     """
     wrapped = False
     while not (hasattr(dataset, "classes") or hasattr(dataset, "class_to_idx")):
@@ -351,6 +388,7 @@ def _base_dataset(dataset: Any, index: Any) -> tuple[Any, bool]:
         can_follow_index = is_from_torch and not wrapped
         if can_follow_index and hasattr(dataset, "cumulative_sizes"):  # ConcatDataset
             index = int(index) % len(dataset)  # The index may be negative.
+            # `cumulative_sizes` has the index at which each part ends: [10, 20] in the example.
             part = bisect_right(dataset.cumulative_sizes, index)
             if part > 0:
                 index -= dataset.cumulative_sizes[part - 1]
@@ -391,6 +429,7 @@ def _keeps_labels(dataset: Any, count: int) -> bool:
     try:
         # Transform one label of each class.
         if hub.is_dataset(dataset):
+            # The format "arrow" bypasses the transform, and so gives the labels as they are stored.
             stored = dataset.with_format("arrow")[:][find_column(dataset.column_names, LABELS)]
             labels, rows = np.unique(stored.to_numpy(), return_index=True)
             results = _unzip(dataset, [dataset[row] for row in rows.tolist()]).labels
@@ -423,29 +462,40 @@ def _rows_by_base_dataset(split: _Items) -> tuple[list[tuple[Any, list[int]]], b
     return list(groups.values()), has_wrapper
 
 
+def _has_changed_labels(split: _Items, dataset: Any, names: tuple[str, ...]) -> bool:
+    """Return whether a transform or a `collate_fn` has changed the labels that `names` describe."""
+    is_transformed = bool(names) and not _keeps_labels(dataset, len(names))
+    return is_transformed or split.relabelled
+
+
 def _align_classes(splits: Sequence[_Items], disjoint: bool) -> tuple[str, ...]:
     """Renumber labels in place so that all splits use the same index for a class name.
 
-    Return the shared class names, or () if they are unknown.
+    Return the shared class names, or () if they are unknown. For example, if the training set has
+    the classes (cat, dog) and the test set (dog, fox), the shared names are (cat, dog, fox), and
+    the test labels 0 and 1 become 1 and 2.
+
+    Renumbering is safe only if the labels are still indices into their dataset's class names. Once
+    any dataset has given a reason to doubt that, a need to renumber is therefore an error.
     """
     shared: tuple[str, ...] = ()
-    # A transform or a `collate_fn` that is seen to change labels invalidates the class names. A
-    # custom wrapper may or may not change them, so it only forbids renumbering.
-    labels_are_changed = False
-    has_wrapper = False
+    # These are the two reasons for doubt. Labels that have certainly changed also make the class
+    # names meaningless. A custom wrapper may have changed them, but the names are then kept.
+    any_labels_changed = False
+    any_custom_wrapper = False
     for split in splits:
-        groups, split_has_wrapper = _rows_by_base_dataset(split)
-        has_wrapper |= split_has_wrapper
+        groups, has_custom_wrapper = _rows_by_base_dataset(split)
+        any_custom_wrapper |= has_custom_wrapper
         for dataset, rows in groups:
             names = _class_names(dataset)
-            transformed = bool(names) and not _keeps_labels(dataset, len(names))
-            labels_are_changed |= transformed or split.relabelled
+            any_labels_changed |= _has_changed_labels(split, dataset, names)
             # `match_classes` extends `shared` by any new names. `codes` has the index in `shared`
-            # of each of this dataset's classes, or is None if no index changes.
+            # of each of this dataset's classes, [1, 2] in the example, or is None if none changes.
             shared, codes, note = match_classes(shared, names, disjoint)
+            needs_renumbering = codes is not None
             is_index_or_one_hot = np.size(split.labels[0]) in (1, len(shared))
-            can_renumber = is_index_or_one_hot and not (labels_are_changed or has_wrapper)
-            if codes is not None and not can_renumber:
+            can_renumber = is_index_or_one_hot and not (any_labels_changed or any_custom_wrapper)
+            if needs_renumbering and not can_renumber:
                 raise BadDataError(
                     "the training, test or concatenated datasets number their classes "
                     "differently, and cannot be aligned because a wrapper or transform may change "
@@ -453,4 +503,4 @@ def _align_classes(splits: Sequence[_Items], disjoint: bool) -> tuple[str, ...]:
                 )
             split.labels[rows] = renumber(split.labels[rows], codes, len(shared))
             split.notes.append(note)
-    return () if labels_are_changed else shared
+    return () if any_labels_changed else shared
