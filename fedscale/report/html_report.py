@@ -15,7 +15,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -56,6 +56,16 @@ _Sites = dict[int, tuple[str, float | None]]
 """A run's sites, which are clients with names, such as hospitals: {ID: (name, final score)}."""
 
 
+class _Tables(NamedTuple):
+    """The result tables of one sweep, with the rows that the report shows."""
+
+    runs: pd.DataFrame
+    rounds: pd.DataFrame
+    evaluated: pd.DataFrame
+    """The rows of `rounds` that have a score, since not every round is evaluated."""
+    clients: pd.DataFrame
+
+
 def write(results: files.Place, names: Sequence[str]) -> str:
     """Write `<results>/report.html` for the named sweeps and return its path.
 
@@ -68,6 +78,7 @@ def write(results: files.Place, names: Sequence[str]) -> str:
         # In this context, `legends.name` returns the display names that were saved with the sweep.
         with legends.use_legend(place, reading.load(place, "runs")):
             sweeps.append(sweep_data(place, name))
+    # The page's "measures" are the metrics that the user can choose to plot.
     measures = list(dict.fromkeys(measure for sweep in sweeps for measure in sweep["measures"]))
     content = {
         "made": f"{files.display_path(results)}, {provenance.now()}",
@@ -89,86 +100,136 @@ def write(results: files.Place, names: Sequence[str]) -> str:
 
 def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     """Return the JSON-serializable data that the report shows for one sweep."""
-    runs = _load_shown(place, "runs")
-    rounds = _load_shown(place, "rounds")
-    # `until_best` drops the evaluations that early stopping has discarded.
-    clients = _finals.until_best(_load_shown(place, "clients"))
-    evaluated = rounds[scores.round_scores(rounds).notna()]  # Only these rounds have a score.
-    titles = _metric_titles(runs, evaluated)
-    score = scores.primary_metrics(runs)[0]  # the task's main metric, such as accuracy
+    tables = _load_tables(place)
+    titles = _metric_titles(tables.runs, tables.evaluated)  # {column: display name}
+    score = scores.primary_metrics(tables.runs)[0]  # the task's main metric, such as accuracy
     # The summary has one row per configuration, with its means over seeds.
-    summary = tuning.comparison_table(place, rounds, runs)
-    # The objective is a metric by which the sweep ranks its runs in place of the score, or None.
-    objective = summary.attrs["ranked_by"]
-    measures = list(titles)
-    if objective:  # The page selects the first metric, so the objective moves to the front.
-        measures.sort(key=lambda column: column != objective.column)
+    summary = tuning.comparison_table(place, tables.rounds, tables.runs)
+    measures = _objective_first(titles, summary)
+    common_settings, varying_settings = _split_settings(tables.runs)
+    runs_data = _runs_data(place, tables, list(titles), score.name, varying_settings)
 
-    common_settings, varying_settings = _split_settings(runs)
-    # Each of the following dicts is indexed by run ID.
-    curves = _by_run(evaluated[["run_id", *titles]])
-    num_reported = _finals.until_best(evaluated)["run_id"].value_counts().to_dict()
-    costs = _by_run(_cumulative_costs(rounds).loc[evaluated.index])
-    client_scores = _client_scores(clients, score.name)
-    sites = _sites(clients, score.name)
-    networks = _topologies(place, runs, sites)
-
-    def run_data(run: Mapping[Any, Any], varying: Mapping[Any, Any]) -> dict[str, Any]:
-        """Return the page's data for a row of `runs`, given the settings that vary by run."""
-        run_id = run["run_id"]
-        return {
-            "id": run_id,
-            "name": legends.name(run["name"]),
-            "reference": run["label"] != "",  # Only a baseline has a label.
-            "seed": int(run["seed"]),
-            "status": run["status"],
-            "reason": _json_value(run["reason"]),  # why the run did not complete
-            "seconds": _json_value(run["seconds"]),
-            "own": {
-                key: _json_value(value) for key, value in varying.items() if not _missing(value)
-            },
-            "rounds": costs.get(run_id, {"round": []}),
-            "metrics": curves.get(run_id, {}),
-            # The number of evaluations up to the run's result; early stopping discards later ones.
-            "reported": num_reported.get(run_id, 0),
-            "clients": client_scores.get(run_id, []),
-            "sites": sites.get(run_id, {}),
-            "network": networks.get(run_id),
-        }
-
-    named_runs = runs.assign(name=run_names(runs)).to_dict("records")
-    # Tuning gives each method different hyperparameters. `as_grid` resets their columns to the
-    # untuned values, so that the tables do not treat them as swept settings.
-    grid_rounds = tuning.as_grid(place, rounds)
-    grid_runs = tuning.as_grid(place, runs)
+    # Each run above shows its real hyperparameters. The tables below instead compare methods, so
+    # two methods that were tuned to different learning rates must not look like a sweep over
+    # `local.lr`. `as_grid` therefore resets the tuned settings' columns to their untuned values.
+    grid_rounds = tuning.as_grid(place, tables.rounds)
+    grid_runs = tuning.as_grid(place, tables.runs)
     trials = tuning.trial_counts(place, grid_runs)  # {run ID: number of tuning trials}
     return {
         "name": name,
-        "score": score.mean,
+        "score": score.mean,  # the main metric's column, such as "accuracy_mean"
         "comparison": _comparison(summary, name),
         "worst_case": _worst_attacks(grid_rounds, grid_runs, trials),
         "times": _times(grid_rounds, grid_runs, trials),
-        "stops_early": bool(_finals.is_after_best(evaluated).any()),
+        # If any run has continued past its best round, the page says "Best-round" for "Final".
+        "stops_early": bool(_finals.is_after_best(tables.evaluated).any()),
         # This sentence is "" unless some runs have evaluated only a sample of their clients.
-        "sample": scores.client_sample_note(rounds),
-        "about": f"{describe(grid_runs)}. Runs: {_count_runs(runs)}",
+        "sample": scores.client_sample_note(tables.rounds),
+        # `describe` names the method, the data, and the numbers of clients and rounds.
+        "about": f"{describe(grid_runs)}. Runs: {_count_runs(tables.runs)}",
         "keys": _swept_settings(summary),
         "measures": measures,
         "titles": titles,
         "common": common_settings,
-        "runs": [
-            run_data(run, varying)
-            for run, varying in zip(named_runs, varying_settings, strict=True)
-        ],
+        "runs": runs_data,
     }
+
+
+def _load_tables(place: files.Place) -> _Tables:
+    """Load the result tables of the sweep in the folder `place`."""
+    runs = _load_shown(place, "runs")
+    rounds = _load_shown(place, "rounds")
+    # A run with early stopping trains past its best round, but that round is its result.
+    # `until_best` drops the rows of the later rounds, and keeps all rows of other runs.
+    clients = _finals.until_best(_load_shown(place, "clients"))
+    evaluated = rounds[scores.round_scores(rounds).notna()]
+    return _Tables(runs, rounds, evaluated, clients)
+
+
+def _load_shown(place: files.Place, table: str) -> pd.DataFrame:
+    """Load one of a sweep's tables with the rows that the report shows."""
+    # If the sweep was tuned more than once, only the runs with the latest choices are kept.
+    current = tuning.current_winners(place, load(place, table))
+    # Stored baselines are results that come with a benchmark. This sweep has not trained them.
+    return _baselines.append_stored(place, current)
+
+
+def _objective_first(columns: Iterable[str], summary: pd.DataFrame) -> list[str]:
+    """Return the metrics' columns in the order of the page, which initially plots the first one."""
+    measures = list(columns)
+    # The objective is a metric by which the sweep ranks its runs in place of the score, or None.
+    objective = summary.attrs["ranked_by"]
+    if objective:  # False sorts before True, and the other columns keep their order.
+        measures.sort(key=lambda column: column != objective.column)
+    return measures
+
+
+def _runs_data(
+    place: files.Place,
+    tables: _Tables,
+    metrics: Sequence[str],
+    score_name: str,
+    varying_settings: Sequence[Mapping[Any, Any]],
+) -> list[dict[str, Any]]:
+    """Return the page's data for each run of a sweep.
+
+    Args:
+        place: the sweep's folder.
+        tables: its results.
+        metrics: the columns of `rounds` to plot as curves.
+        score_name: the name of the task's main metric, such as "accuracy".
+        varying_settings: for each row of `runs`, the settings that not all runs share.
+    """
+    runs, rounds, evaluated, clients = tables
+    # Each of the following dicts is indexed by run ID.
+    curves = _by_run(evaluated[["run_id", *metrics]])
+    num_until_best = _finals.until_best(evaluated)["run_id"].value_counts().to_dict()
+    costs = _by_run(_cumulative_costs(rounds).loc[evaluated.index])
+    client_scores = _client_scores(clients, score_name)
+    sites = _sites(clients, score_name)
+    networks = _topologies(place, runs, sites)
+
+    # A run's name is its label if it is a baseline, and otherwise its method.
+    named_runs = runs.assign(name=run_names(runs)).to_dict("records")
+    runs_data = []
+    for run, settings in zip(named_runs, varying_settings, strict=True):
+        run_id = run["run_id"]
+        runs_data.append(
+            {
+                "id": run_id,
+                "name": legends.name(run["name"]),
+                "reference": run["label"] != "",  # whether the run is a baseline
+                "seed": int(run["seed"]),
+                "status": run["status"],
+                "reason": _json_value(run["reason"]),  # why the run did not complete
+                "seconds": _json_value(run["seconds"]),
+                # These are the run's own settings, as opposed to the sweep's "common" ones.
+                "own": {
+                    key: _json_value(value)
+                    for key, value in settings.items()
+                    if not _missing(value)
+                },
+                # "rounds" has the x values of the curves, and "metrics" has their y values.
+                "rounds": costs.get(run_id, {"round": []}),
+                "metrics": curves.get(run_id, {}),
+                # The page takes the run's result from this many first points of a curve.
+                "reported": num_until_best.get(run_id, 0),
+                "clients": client_scores.get(run_id, []),
+                "sites": sites.get(run_id, {}),
+                "network": networks.get(run_id),
+            }
+        )
+    return runs_data
 
 
 def _swept_settings(summary: pd.DataFrame) -> list[str]:
     """Return the names of the swept settings.
 
-    In the summary table, these are the columns between the columns "reference" and "runs".
+    The summary table has them between its columns "reference" and "runs". For example, the columns
+    name, reference, local.lr, data.alpha, runs, … give ["local.lr", "data.alpha"].
     """
-    return [*summary.loc[:, "reference":"runs"].columns[1:-1]]
+    with_both_ends = summary.loc[:, "reference":"runs"].columns
+    return [*with_both_ends[1:-1]]
 
 
 def _split_settings(runs: pd.DataFrame) -> tuple[dict[str, Any], list[dict[Any, Any]]]:
@@ -183,14 +244,6 @@ def _split_settings(runs: pd.DataFrame) -> tuple[dict[str, Any], list[dict[Any, 
     ]
     varying = settings.drop(columns=constant).to_dict("records")
     return {str(key): _json_value(settings[key].iloc[0]) for key in constant}, varying
-
-
-def _load_shown(place: files.Place, table: str) -> pd.DataFrame:
-    """Load one of a sweep's tables with the rows that the report shows."""
-    # If the sweep was tuned more than once, only the runs with the latest choices are kept.
-    current = tuning.current_winners(place, load(place, table))
-    # Stored baselines are results that come with a benchmark. This sweep has not trained them.
-    return _baselines.append_stored(place, current)
 
 
 def _count_runs(runs: pd.DataFrame) -> str:
@@ -259,28 +312,38 @@ def _cells(rendered: Table, title: str, runs: pd.DataFrame | None = None) -> dic
 
 def _metric_titles(runs: pd.DataFrame, evaluated: pd.DataFrame) -> dict[str, str]:
     """Return the display name of every plottable column that has at least one value."""
+    titles = _score_titles(runs)
+    titles |= {name: name.replace("_", " ") for name in DIAGNOSTICS} | {"loss": "training loss"}
+    titles |= {name: name for name in extra_metrics(evaluated)}  # such as custom metrics
+    recorded = evaluated.columns[evaluated.notna().any()]
+    return {name: title for name, title in titles.items() if name in recorded}
+
+
+def _score_titles(runs: pd.DataFrame) -> dict[str, str]:
+    """Return the display names of the main metrics' columns, such as "accuracy_mean"."""
     split = scores.split_name(runs)  # such as "test", "validation" or "per-client test"
     task_scores = scores.primary_metrics(runs)
-    # The patterns belong to `SCORE_SUFFIXES`, in the same order. The column "accuracy_own_mean",
-    # for example, gets the title "local test accuracy".
-    patterns = ("{}", "local {}", "{} of the averaged model", "{} of the worst client")
-    titles = {
-        f"{score.name}_{suffix}": pattern.format(f"{split} {score.title}")
-        for score in task_scores
-        for suffix, pattern in zip(SCORE_SUFFIXES, patterns, strict=True)
-    }
-    # With `data.local_test`, each client has its own test set. Two of the columns then have another
-    # meaning, and there are two more.
-    if "per-client" in split:
+    titles = {}
+    for score in task_scores:
+        title = f"{split} {score.title}"  # such as "test accuracy"
+        title_by_suffix = {
+            "mean": title,
+            "own_mean": f"local {title}",
+            "averaged": f"{title} of the averaged model",
+            "min": f"{title} of the worst client",
+        }
+        for suffix in SCORE_SUFFIXES:
+            titles[f"{score.name}_{suffix}"] = title_by_suffix[suffix]
+
+    has_client_test_sets = "per-client" in split  # The setting `data.local_test` creates them.
+    if has_client_test_sets:
         for score in task_scores:
+            # Two of the columns above then have another meaning, and there are two more.
             titles[f"{score.name}_own_mean"] = f"{score.title}, unweighted mean over clients"
             titles[f"{score.name}_averaged"] = f"{score.title} on the global test set"
             titles[f"{score.name}_worst_tenth"] = f"{score.title} of the worst tenth of clients"
             titles[f"{score.name}_unseen"] = f"{score.title} of unseen clients"
-    titles |= {name: name.replace("_", " ") for name in DIAGNOSTICS} | {"loss": "training loss"}
-    titles |= {name: name for name in extra_metrics(evaluated)}
-    recorded = evaluated.columns[evaluated.notna().any()]
-    return {name: title for name, title in titles.items() if name in recorded}
+    return titles
 
 
 def _by_run(rows: pd.DataFrame) -> dict[str, dict[str, list[Any]]]:
@@ -295,12 +358,16 @@ def _by_run(rows: pd.DataFrame) -> dict[str, dict[str, list[Any]]]:
 
 def _client_scores(clients: pd.DataFrame, metric: str) -> dict[str, list[float]]:
     """Return each run's sorted per-client scores at its last evaluation."""
-    # `load` renames a metric that shares its name with a column of `runs`, as "precision" does.
-    column = f"{metric}_metric" if f"{metric}_metric" in clients else metric
-    # If the column does not exist, `reindex` fills it with NaN, so that no rows remain.
+    # The metric "precision" has the name of a setting, the floating-point precision. `load` renames
+    # such a metric's column, in this case to "precision_metric".
+    renamed = f"{metric}_metric"
+    column = renamed if renamed in clients else metric
+    # `reindex` selects the two columns, and fills a missing one with NaN instead of raising an
+    # error. If the metric was not recorded, `dropna` thus leaves no rows.
     scored = _last_evaluation(clients).reindex(columns=["run_id", column]).dropna()
     by_run = {}
     for run_id, rows in scored.groupby("run_id"):
+        # The ranks are evenly spaced from the worst client to the best.
         num_kept = min(len(rows), MAX_CLIENT_SCORES)
         ranks = np.linspace(0, len(rows) - 1, num_kept).round().astype(int)
         by_run[str(run_id)] = [*map(_json_value, np.sort(rows[column])[ranks])]
@@ -388,8 +455,9 @@ def _rebuild_topology(config: str, names: tuple[str, ...]) -> dict[str, Any] | N
     settings = SimpleNamespace(seed=run["seed"], data=SimpleNamespace(clients=clients))
     try:
         graph: Any = restore_component("graph", run["graph"])
-        # The user's list of edges may refer to clients by name, including those that are held out
-        # for testing. `data.test_client` joins their names with "+".
+        # The graph "edge_list" is the user's own list of edges, which may refer to clients by name.
+        # `_with_names` returns a copy that knows the names of the training clients and of those
+        # that are held out for testing. The setting `data.test_client` joins the latter with "+".
         if graph.key == "edge_list":
             held_out = str(run["data"].get("test_client", "")).split("+")
             graph = graph._with_names(names, tuple(held_out))

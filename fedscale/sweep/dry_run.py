@@ -38,6 +38,7 @@ def describe(plan: Plan, console: Console, tuning: TuningPlan | None = None) -> 
     console.print(f"sweep {plan.sweep.name} at scale {plan.request.scale}")
     with _status(console, "loading the data and timing a few training steps"):
         estimates = _estimates(plan, tuning)
+    # `tuning` is the plan of the hyperparameter searches of `--tune`, or None without that option.
     tuning_lines = tuning.describe() if tuning else ()
     for line in chain(estimates, _resources(plan), tuning_lines, _settings(plan)):
         console.print(line, highlight=False, markup=False)
@@ -49,39 +50,72 @@ def _status(console: Console, text: str) -> AbstractContextManager[object]:
     return console.status(text) if console.is_terminal else nullcontext()
 
 
+def _cached_loader() -> Callable[[RunConfig], Problem]:
+    """Return a function that loads a run's data and weights (its `Problem`), each only once."""
+    problems: dict[tuple[Any, ...], Problem] = {}
+
+    def load(run: RunConfig) -> Problem:
+        from fedscale.engine.problems import load_problem, problem_key
+
+        key = problem_key(run)
+        if key not in problems:
+            problems[key] = load_problem(run)
+        return problems[key]
+
+    return load
+
+
 def _estimates(plan: Plan, tuning: TuningPlan | None) -> list[str]:
     """Return the lines on a sweep's duration, which comes first, and on its memory and GPUs."""
-    resource_lines = []
     load = _cached_loader()
+    shortage_lines = _describe_shortage(plan)
     # The sweep runs on this machine unless it names a cluster or the machine is too small.
-    runs_here = plan.address == "local"
-    try:
-        plan._preflight()  # Checks that the machine has enough CPUs and GPUs.
-    except ConfigError as error:
-        resource_lines.append(f"this sweep needs a larger machine or a cluster: {error}")
-        runs_here = False
-    # `plan.every` has the unfinished grid runs and sample configurations of a search. `budget` is
-    # their memory estimate, or None if there is none.
-    budget, memory_lines = _estimate_memory(plan.every, load)
-    resource_lines += memory_lines
+    runs_here = plan.address == "local" and not shortage_lines
 
-    # The duration depends on how many runs fit at once into this machine's memory and GPUs.
-    max_parallel = math.inf
-    if budget and runs_here:
-        budget.check_local()  # Raises ConfigError if even a single run does not fit.
-        max_parallel = budget.local_limit()
-    timed_plan = _with_trials(plan, tuning) if tuning else plan
-    if runs_here and (num_gpus := sessions.local_gpus()):
-        this_machine = Machine(sessions.cpu_count(), num_gpus)
-        # The GPU plan receives the memory estimate too, so its limit replaces the one above.
-        gpu_plan = plan_gpus(tuning or plan, [this_machine], budget)
-        max_parallel = gpu_plan.parallel_runs
-        if gpu_plan.share:  # The fraction of a GPU per worker is 0 for runs on CPUs.
-            resource_lines.append(gpu_plan.description)
+    # `plan.every` has the configurations to estimate: the unfinished runs of a grid, and a few
+    # examples of those that a search may try.
+    budget, memory_lines = _estimate_memory(plan.every, load)
+    runs_in_memory = _runs_that_fit(budget) if runs_here else math.inf
+    plan_with_trials = _with_trials(plan, tuning) if tuning else plan
+
+    # The duration depends on how many runs can execute at once.
+    num_gpus = sessions.local_gpus() if runs_here else 0
+    if num_gpus:
+        # A `TuningPlan` is a `Plan` too. With `--tune`, the GPUs are divided among its trials.
+        max_parallel, gpu_lines = _share_local_gpus(tuning or plan, num_gpus, budget)
+    else:
+        max_parallel, gpu_lines = runs_in_memory, []
 
     # The preview has lines on completed runs and pending downloads, and ends with the duration.
-    *status_lines, duration_line = duration.preview(timed_plan, max_parallel, load)
-    return [duration_line, *status_lines, *resource_lines]
+    *status_lines, duration_line = duration.preview(plan_with_trials, max_parallel, load)
+    return [duration_line, *status_lines, *shortage_lines, *memory_lines, *gpu_lines]
+
+
+def _describe_shortage(plan: Plan) -> list[str]:
+    """Return one line if a run needs more CPUs or GPUs than this machine has, and else none."""
+    try:
+        plan._preflight()
+    except ConfigError as error:
+        return [f"this sweep needs a larger machine or a cluster: {error}"]
+    return []
+
+
+def _runs_that_fit(budget: MemoryBudget | None) -> float:
+    """Return how many runs fit in this machine's memory at once; infinity without an estimate."""
+    if budget is None:
+        return math.inf
+    budget.check_local()  # This raises a ConfigError if even a single run does not fit.
+    return budget.local_limit()
+
+
+def _share_local_gpus(
+    plan: Plan, num_gpus: int, budget: MemoryBudget | None
+) -> tuple[float, list[str]]:
+    """Return how many runs this machine's CPUs, GPUs and memory allow at once, and lines on it."""
+    this_machine = Machine(sessions.cpu_count(), num_gpus)
+    gpu_plan = plan_gpus(plan, [this_machine], budget)
+    uses_gpus = bool(gpu_plan.share)  # `share` is the fraction of a GPU that each worker gets.
+    return gpu_plan.parallel_runs, [gpu_plan.description] if uses_gpus else []
 
 
 def _with_trials(plan: Plan, tuning: TuningPlan) -> Plan:
@@ -110,45 +144,30 @@ def describe_memory(runs: Sequence[RunConfig], address: str, console: Console) -
     budget, lines = _estimate_memory(runs, _cached_loader())
     for line in lines:
         console.print(line, highlight=False, markup=False)
-    if budget is None or address != "local":
-        return math.inf
-    budget.check_local()
-    return budget.local_limit()
+    return _runs_that_fit(budget) if address == "local" else math.inf
 
 
-def _cached_loader() -> Callable[[RunConfig], Problem]:
-    """Return a function that loads a run's data and weights (its `Problem`), each only once."""
-    problems: dict[tuple[Any, ...], Problem] = {}
-
-    def load(run: RunConfig) -> Problem:
-        from fedscale.engine.problems import load_problem, problem_key
-
-        key = problem_key(run)
-        if key not in problems:
-            problems[key] = load_problem(run)
-        return problems[key]
-
-    return load
+def _measurement_time_limit() -> AbstractContextManager[object]:
+    """Return a context that interrupts a measurement after `duration.FIRST_BUDGET` seconds."""
+    return duration.time_limit(duration.FIRST_BUDGET)
 
 
 def _estimate_memory(
     runs: Sequence[RunConfig], load: Callable[[RunConfig], Problem]
 ) -> tuple[MemoryBudget | None, list[str]]:
     """Return the runs' memory estimate, if there is one, and lines on it and on their models."""
-    # `duration.BUDGET` is the time in seconds for a dry run's measurements. With 0, no data or
-    # model may be loaded.
-    if not duration.BUDGET:
+    are_measurements_disabled = not duration.BUDGET  # A dry run may then load no data or model.
+    if are_measurements_disabled:
         return None, []
     if downloads.pending(runs):
         return None, ["memory can be estimated once the data and weights have been downloaded"]
     from fedscale.engine import pools
 
-    pools.import_worker()  # importing torch must not be interrupted by the time limit
+    pools.import_worker()  # This imports torch, which the time limit below must not interrupt.
     try:
-        with downloads.hub_offline():
+        with downloads.hub_offline():  # A dry run downloads nothing from the Hugging Face Hub.
             load(runs[0])  # This precedes the time limit, which a large dataset could exceed.
-            # `FIRST_BUDGET` is the number of seconds after which a measurement is interrupted.
-            with duration.time_limit(duration.FIRST_BUDGET):
+            with _measurement_time_limit():
                 budget = MemoryBudget.estimate(runs, load)
     except Exception as error:  # a real run reports the error in full
         return None, [f"memory could not be estimated: {files.one_line(error)}"]
@@ -162,17 +181,20 @@ def _describe_paths(runs: Sequence[RunConfig], load: Callable[[RunConfig], Probl
     """
     from fedscale.engine.problems import learner_key
 
-    # Runs with the same `learner_key` train the same model in the same way. The seed is left out of
-    # the comparison, because it changes a model's weights but not its path.
-    distinct = {learner_key(run.model_copy(update={"seed": 0}), precision=""): run for run in runs}
+    # One run per model is enough. Runs with the same `learner_key` train the same model in the same
+    # way. All keys get the same seed and precision, so that these two do not tell runs apart.
+    distinct: dict[tuple[Any, ...], RunConfig] = {}
+    for run in runs:
+        with_fixed_seed = run.model_copy(update={"seed": 0})
+        distinct[learner_key(with_fixed_seed, precision="")] = run
     lines = []
     try:
-        with downloads.hub_offline(), duration.time_limit(duration.FIRST_BUDGET):
+        with downloads.hub_offline(), _measurement_time_limit():
             for run in distinct.values():
                 lines.append(f"{run.backbone.as_setting}: {_describe_path(run, load(run))}")
     except Exception as error:  # a real run reports the error in full
         lines.append(f"the training path could not be determined: {files.one_line(error)}")
-    return list(dict.fromkeys(lines))
+    return list(dict.fromkeys(lines))  # Equal lines are shown once.
 
 
 def _describe_path(run: RunConfig, problem: Problem) -> str:
@@ -182,9 +204,10 @@ def _describe_path(run: RunConfig, problem: Problem) -> str:
 
     if run.algorithm is not None:
         return "plain module (an fs.Algorithm trains it with its own code)"
-    if not run.backbone._has_plain_path:
+    if not run.backbone._has_plain_path:  # This kind of model offers no choice of path.
         return "the backbone's own training code"
     # A learner is the object that trains and evaluates the model; it chooses the path when built.
+    # `with_float32_default` builds it with PyTorch's default dtype, whatever the caller has set.
     build_learner = with_float32_default(run.backbone.learner)
     learner = build_learner(run, problem, precision_of(run, "cpu"), "cpu")
     return str(learner._describe_path())
@@ -193,23 +216,25 @@ def _describe_path(run: RunConfig, problem: Problem) -> str:
 def _settings(plan: Plan) -> Iterator[str]:
     """Yield the lines of `--dry-run` output that list the sweep's settings and baselines."""
     sweep = plan.sweep
-    is_search = plan.space is not None
+    is_search = plan.space is not None  # `space` is the search space, which a grid does not have.
     yield "settings:"
-    # `plan.base` is the first method's configuration, and `sweep.axes` has the swept settings. A
-    # swept key that this configuration lacks is listed too; the placeholder "" is never printed.
-    settings = {**plan.base.flat(), **dict.fromkeys(sweep.axes, "")}
-    for key, value in settings.items():
+    # `plan.base` is the first method's configuration, and `flat` gives its values by dotted key.
+    base_values = plan.base.flat()
+    # `sweep.axes` has the swept settings, some of which the first method may not have.
+    keys = [*base_values, *(key for key in sweep.axes if key not in base_values)]
+    for key in keys:
         if key in sweep.axes:
             yield f"  {key} = {_describe_axis(sweep.axes[key], is_search)}"
         elif key == "seed":
             more = "" if plan.request.until is None else "; --until adds more as needed"
             yield f"  seed = {', '.join(map(str, plan.request.seeds))}  (each run once{more})"
         elif key != "method" or len(sweep.methods) == 1:  # Several methods are listed below.
-            yield f"  {key} = {value}"
+            yield f"  {key} = {base_values[key]}"
     if len(sweep.methods) > 1:
         yield f"  methods: {', '.join(sweep.methods)}"
     if is_search:
-        yield f"  objective: {plan.mode}imize {plan.metric}"
+        verb = f"{plan.mode}imize"  # The mode is "max" or "min".
+        yield f"  objective: {verb} {plan.metric}"
     else:  # A case is a named group of overrides. A search ignores the cases.
         for name, overrides in sweep.cases_at(plan.request.scale).items():
             changes = ", ".join(f"{key}={value}" for key, value in overrides.items())
@@ -233,24 +258,37 @@ def _describe_axis(axis: Axis, is_search: bool) -> str:
 
 def _resources(plan: Plan) -> Iterator[str]:
     """Yield `--dry-run` lines with the run count, the CPU and GPU needs, and any warnings."""
+    yield _describe_run_count(plan)
+    yield _describe_request(plan)
+    yield from plan.notes  # These are the warnings and hints that arose during planning.
+    yield from plan.split_notes  # This warns if a search selects on the test set.
+
+
+def _describe_run_count(plan: Plan) -> str:
+    """Return the line with the sweep's number of runs, and their number of rounds."""
     # A search space has one base configuration per method.
     bases = plan.space.bases.values() if plan.space else [plan.base]
-    runs = [*bases, *(run for run, _ in plan.grid)]
+    runs = [*bases, *(run for run, _label in plan.grid)]
     rounds = {run.total_steps for run in runs}  # A step is one communication round.
     span = f"{min(rounds)}"
     if len(rounds) > 1:
         span += f" to {max(rounds)}"
-    yield (
+    # `plan.searched` is the number of runs that a search adds, and `plan.count` is the total.
+    return (
         f"runs: {plan.count} ({len(plan.grid)} from the grid and references, "
         f"{plan.searched} searched), {span} rounds each"
     )
-    share = gpu_share(plan.base.gpus_per_worker)
-    gpus = "up to 1 GPU, if available" if share < 0 else f"{share:g} GPU"  # "auto" gives -1.
-    # `widest` is the run with the most workers, each of which has one block of clients.
-    workers = len(plan.widest.blocks()) if plan.widest.uses_ray else 1
-    yield (
+
+
+def _describe_request(plan: Plan) -> str:
+    """Return the line with the workers, CPUs and GPUs that a run requests."""
+    share = gpu_share(plan.base.gpus_per_worker)  # This is −1 for the setting "auto".
+    gpus = "up to 1 GPU, if available" if share < 0 else f"{share:g} GPU"
+    # The line describes the run with the most workers. `blocks` returns one range of client IDs per
+    # worker, and a run without Ray is a single process.
+    largest_run = plan.widest
+    workers = len(largest_run.blocks()) if largest_run.uses_ray else 1
+    return (
         f"each run requests {workers} worker(s) × {plan.base.cpus} CPU and {gpus}; "
         f"Ray address: {plan.address}; this machine has {sessions.cpu_count()} CPUs"
     )
-    yield from plan.notes
-    yield from plan.split_notes
