@@ -3,8 +3,8 @@
 A layout is a pattern that gives the parts of a path their roles: {client}, {label} or {split}. The
 search has three steps, shown here for north/train/cat/1.png and south/test/dog/2.png:
 
-1. `_group_paths` groups the paths by their skeleton, in which a slot stands for each name whose
-   role is unknown. Both paths have the skeleton SLOT/{split}/SLOT/*.
+1. `_group_paths` groups the paths by their skeleton. This is the path with a placeholder, called a
+   slot, for each name whose role is unknown. Both paths have the skeleton SLOT/{split}/SLOT/*.
 2. `_candidates` gives roles to the slots in every possible way, such as {client}/{split}/{label}/*
    and {label}/{split}/{client}/*.
 3. `_fits` accepts the patterns that divide the files consistently.
@@ -39,8 +39,8 @@ The path of an image must state its label, and that of a text may. Tables and un
 no label from their paths.
 """
 
-_MAX_OFFERS = 4
-"""The most patterns that are offered."""
+_MAX_PATTERNS = 4
+"""The most patterns that `fitting_layouts` returns."""
 _MAX_GROUPS = 4
 """The most groups of paths from which candidate patterns are derived."""
 _MAX_SLOTS = 4
@@ -137,16 +137,18 @@ def fitting_layouts(files: Sequence[File], kind: Kind, in_names: bool = False) -
         in_names: whether the file names of images and labelled texts may state their split, as in
             cat/test_1.png.
     """
-    offers: list[str] = []
+    patterns: list[str] = []
     for labelled in _label_options(kind):
         # Without labels, each table or text may be a client, which its file name identifies.
         client_in_name = kind in ("tables", "texts") and not labelled
+        # If file names may identify clients, every file must be examined. Otherwise, a few files
+        # represent all others in their folder.
         examples = files if client_in_name else _examples(files, split_in_name=in_names)
         groups = _group_paths(examples, client_in_name, split_in_name=in_names)
         for pattern in _candidates(groups, labelled):
-            if pattern not in offers and _fits(pattern, examples, labelled):
-                offers.append(pattern)
-    return offers[:_MAX_OFFERS]
+            if pattern not in patterns and _fits(pattern, examples, labelled):
+                patterns.append(pattern)
+    return patterns[:_MAX_PATTERNS]
 
 
 def _label_options(kind: Kind) -> list[bool]:
@@ -229,7 +231,11 @@ def _split_depths(paths: Sequence[Sequence[str]]) -> list[int]:
 def _path_skeleton(
     path: Sequence[str], split_depth: int, client_in_name: bool
 ) -> tuple[str, list[str]]:
-    """Return a path's skeleton and slot texts. Its name at `split_depth` states the split."""
+    """Return a path's skeleton and slot texts. Its name at `split_depth` states the split.
+
+    For ["north", "a_test"] and the depth 1, the result is SLOT/SLOT_{split} and ["north", "a"] if
+    the file name may identify a client. Otherwise, it is SLOT/*_{split} and ["north"].
+    """
     name_skeletons = []
     slot_texts = []
     for depth, name in enumerate(path):
@@ -254,18 +260,33 @@ def _slots(name: str, has_split: bool) -> tuple[str, list[str]]:
     # In the example, the word is "test", `word.before` is "north_" and `word.after` is "set_2".
     word = split_words(name)[-1]
     left_text = word.before.rstrip(_SEPARATORS)  # "north"
-    # A following "set" or "data" is no part of a client's name. It is either attached to the word,
-    # as in trainset, or is a whole word after a separator, as in test_data but not test_database.
-    without_filler = re.sub(r"(?i)^(set|data|[_. -](set|data)(?![a-z0-9]))", "", word.after)
-    right_text = without_filler.lstrip(_SEPARATORS)  # "2"
-    # What was stripped from the slots stays around the split as literal text: "_{split}set_".
-    middle = word.before.removeprefix(left_text) + SPLIT + word.after.removesuffix(right_text)
-    skeleton = (_SLOT if left_text else "") + middle + (_SLOT if right_text else "")
+    right_text = _without_filler(word.after).lstrip(_SEPARATORS)  # "2"
+    # The characters between the slots and the word stay in the skeleton.
+    left_gap = word.before.removeprefix(left_text)  # "_"
+    right_gap = word.after.removesuffix(right_text)  # "set_"
+    # A side without any text, such as the right side of north_test, gets no slot.
+    left_slot = _SLOT if left_text else ""
+    right_slot = _SLOT if right_text else ""
+    skeleton = left_slot + left_gap + SPLIT + right_gap + right_slot
     return skeleton, [text for text in (left_text, right_text) if text]
 
 
+def _without_filler(after_split: str) -> str:
+    """Remove a leading "set" or "data" from the text that follows a split's word.
+
+    These words name neither a client nor a label. They are removed from trainset and test_data,
+    but test_database keeps its whole ending.
+    """
+    attached = "set|data"
+    after_separator = "[_. -](set|data)(?![a-z0-9])"  # No letter or digit may follow.
+    return re.sub(f"(?i)^({attached}|{after_separator})", "", after_split)
+
+
 def _candidates(groups: Sequence[_PathGroup], labelled: bool) -> Iterator[str]:
-    """Yield a pattern for each way to give roles to the slots of one of the first groups."""
+    """Yield a pattern for each way to give roles to the slots of one of the first groups.
+
+    That group is called the lead, because the roles in all other groups follow from its own.
+    """
     for lead in groups[:_MAX_GROUPS]:
         # A slot that has the same text in all paths can name neither the client nor the label.
         varying = [index for index, slot in enumerate(lead.slots()) if len(slot.values) > 1]
@@ -313,7 +334,9 @@ def _fits(pattern: str, files: Sequence[File], labelled: bool) -> bool:
     # Each file that matches becomes an entry with its `split`, `client` and `label`. The client or
     # the label is "" if the pattern gives the file none.
     entries = Layout(pattern).match(files)
-    train, test = Assignment(entries).splits()  # These are the training and the test entries.
+    # `splits` returns the entries of the training set and those of the test set. If there is no
+    # test set, a validation set takes its place.
+    train, test = Assignment(entries).splits()
     if len(entries) < len(files) or not train:
         return False
     train_labels = {entry.label for entry in train}
@@ -343,6 +366,7 @@ def _are_consistent(train_names: set[str], test_names: set[str], is_required: bo
         if len(train_names) < 2 or "" in train_names:
             return False
         # With names such as "train" and "test", the pattern has mistaken the splits for this role.
+        # `names_both_splits` searches a single text for a training word and a test word.
         if names_both_splits("\n".join(train_names)):
             return False
     # Every label or client of the test set must occur in training. The exception is a test set

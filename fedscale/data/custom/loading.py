@@ -9,9 +9,8 @@ or the name that `register_dataset` gave to Python objects. Inspection yields th
 the dataset's content, `sha`. A run records that hash, and `load` later finds the data by it.
 
 Python objects are registered before a run's settings are known. The settings may then ask for
-another reading of the same objects, such as integer labels as regression targets. Registration
-therefore also stores functions that convert the objects again, and defers the errors that such a
-reading could resolve. `_in_memory` calls these functions once the settings are known.
+another reading of the same objects, such as integer labels as regression targets. Each reading is
+a separate dataset in `held`, with its own hash. `_in_memory` returns the one that a run asks for.
 """
 
 from __future__ import annotations
@@ -74,68 +73,6 @@ _OUT_OF_MEMORY = (
 )
 
 
-class _Source(NamedTuple):
-    """A dataset that has been hashed, but not yet parsed.
-
-    Attributes:
-        seconds: the duration of a complete check for changes.
-        sha256: the hash of all of the dataset's content.
-        read: parses the training and test splits.
-        unchanged: a quick check for changes.
-        hash_read: takes the paths of the files that `read` has used, and returns their hash. Runs
-            record this hash, so that an unread file, such as a README, does not affect run IDs.
-    """
-
-    seconds: float
-    sha256: str
-    read: Callable[[], readers.Tables]
-    unchanged: Callable[[], bool] = lambda: True
-    hash_read: Callable[[frozenset[str]], str] | None = None
-
-
-class _Inspection(NamedTuple):
-    """The remembered result of `inspect_dataset` for one path.
-
-    Attributes:
-        expiry: the `time.monotonic()` at which the next complete check for changes is due.
-        unchanged: a quick check for changes, which is used until then.
-    """
-
-    expiry: float
-    unchanged: Callable[[], bool]
-    metadata: DatasetMetadata
-
-
-held: dict[str, UserData] = {}
-"""Datasets that were passed as Python objects, keyed by content hash."""
-divided: set[str] = set()
-"""The names of the in-memory datasets that were passed client by client. Selecting one of them
-implies `data.partition=natural`."""
-
-# The next three dicts map a dataset's hash to a function. The function adds another reading of that
-# dataset to `held`, and returns the hash of the new reading.
-_regression_loaders: dict[str, Callable[[], str]] = {}
-"""The functions that read a dataset's labels as regression targets."""
-_mask_loaders: dict[str, Callable[[MaskEncoding], str]] = {}
-"""The functions that read segmentation masks, given the class that each pixel value stands for."""
-_client_loaders: dict[str, Callable[[str], str]] = {}
-"""The functions that read a dataset with the client IDs from a given column."""
-
-# The next two dicts map a dataset's hash to the message of a deferred error.
-_classification_errors: dict[str, str] = {}
-"""For labels that are invalid as classes, the error to raise unless the task is regression."""
-_mask_errors: dict[str, str] = {}
-"""For masks with ambiguous pixel values, the error to raise unless the settings explain them."""
-
-_checked: dict[tuple[str, ReadOptions, bool], _Inspection] = {}
-"""The latest inspection of each (path, options, natural) that `inspect_dataset` has been given."""
-_earlier_hashes: dict[str, str] = {}
-"""Maps the hash that earlier releases gave an inspected folder to its current hash. The two differ
-because those releases also hashed the files that they did not read."""
-_logged: set[tuple[str, str]] = set()
-"""The (dataset hash, note) pairs that have already been logged."""
-
-
 def resolve_path(name: str) -> str:
     """Make a dataset path absolute, encoding its accents (NFC or NFD) as the file system does."""
     path = os.path.abspath(os.path.expanduser(name))
@@ -154,6 +91,31 @@ def exists(name: str) -> bool:
         or name in _named.NAMED
         or os.path.exists(resolve_path(name))
     )
+
+
+# Datasets that are passed as Python objects
+
+held: dict[str, UserData] = {}
+"""Datasets that were passed as Python objects, keyed by content hash."""
+divided: set[str] = set()
+"""The names of the in-memory datasets that were passed client by client. Selecting one of them
+implies `data.partition=natural`."""
+
+# Registration stores a single reading of a dataset. The next three dicts map its hash to a function
+# that adds another reading to `held`, and returns the hash of that reading.
+_regression_loaders: dict[str, Callable[[], str]] = {}
+"""The functions that read a dataset's labels as regression targets."""
+_mask_loaders: dict[str, Callable[[MaskEncoding], str]] = {}
+"""The functions that read segmentation masks, given the class that each pixel value stands for."""
+_client_loaders: dict[str, Callable[[str], str]] = {}
+"""The functions that read a dataset with the client IDs from a given column."""
+
+# The default reading may fail with an error that a run's settings can still resolve. The next two
+# dicts keep the message of such an error by the dataset's hash, until the settings are known.
+_classification_errors: dict[str, str] = {}
+"""For labels that are invalid as classes, the error to raise unless the task is regression."""
+_mask_errors: dict[str, str] = {}
+"""For masks with ambiguous pixel values, the error to raise unless the settings explain them."""
 
 
 def register_dataset(value: Any) -> str:
@@ -202,33 +164,21 @@ def register_dataset(value: Any) -> str:
 def _register_splits(train: RawSplit, test: RawSplit | None) -> str:
     """Register parsed data, with the other ways in which settings may read it; return its hash."""
 
-    def store(items: np.ndarray | Decoder | Texts) -> np.ndarray | Texts:
-        """Keep the samples in memory. A `Decoder` yields them in batches, which are joined."""
-        return np.concatenate(list(items)) if isinstance(items, Decoder) else items
-
-    # `convert_splits` validates and encodes the splits. It returns the dataset, and a flag that
-    # matters only for cached files. `amounts` makes it read integer labels as regression targets.
     @cache
     def as_regression() -> str:
-        data, _ = convert_splits(train, test, store, amounts=True)
-        return _register(data)
+        return _register(_convert(train, test, is_regression=True))
 
     @cache
     def as_masks(encoding: MaskEncoding) -> str:
-        data, _ = convert_splits(train, test, store, encoding=encoding)
+        data, _ = convert_splits(train, test, _keep_in_memory, encoding=encoding)
         return _register(data, np.array(encoding))
 
-    # The default reading gives the dataset its hash. If it fails with an error that the run's
-    # settings may still resolve, another reading provides the hash, and the error is deferred.
+    # The dataset is named after the hash of its default reading. If that reading fails, the hash
+    # of a reading that succeeds is used instead, and the error is deferred.
     try:
-        sha = _register(convert_splits(train, test, store)[0])
+        sha = _register(_convert(train, test))
     except AmbiguousMasksError as error:  # The settings may still explain the pixel values.
-        # `ANY_VALUE` accepts all masks by merging their nonzero values into one class. The hash
-        # must therefore cover the original masks too. No run uses this provisional reading, so its
-        # notes for the user are dropped.
-        data, _ = convert_splits(train, test, store, encoding=ANY_VALUE)
-        sha = _register(data, _hash_masks(train, test))
-        held[sha] = replace(held[sha], metadata=replace(held[sha].metadata, notes=()))
+        sha = _register_ambiguous_masks(train, test)
         _mask_errors[sha] = str(error)
     except BadDataError as error:  # Labels that are invalid as classes may still suit regression.
         try:
@@ -242,10 +192,36 @@ def _register_splits(train: RawSplit, test: RawSplit | None) -> str:
     return sha
 
 
+def _convert(train: RawSplit, test: RawSplit | None, is_regression: bool = False) -> UserData:
+    """Validate and encode parsed splits. With `is_regression`, integer labels are not classes."""
+    # The second result of `convert_splits` is a flag that matters only for cached files.
+    data, _ = convert_splits(train, test, _keep_in_memory, amounts=is_regression)
+    return data
+
+
+def _keep_in_memory(items: np.ndarray | Decoder | Texts) -> np.ndarray | Texts:
+    """Return the samples for `convert_splits` to store, joining the batches of a `Decoder`."""
+    return np.concatenate(list(items)) if isinstance(items, Decoder) else items
+
+
+def _register_ambiguous_masks(train: RawSplit, test: RawSplit | None) -> str:
+    """Register a placeholder for data whose mask values need an explanation; return its hash.
+
+    No run trains on the placeholder. It only gives the dataset a hash, and thus a name.
+    """
+    # `ANY_VALUE` accepts all masks by merging their nonzero values into one class. Different masks
+    # can thereby become equal, so the hash must also cover the original masks.
+    data, _ = convert_splits(train, test, _keep_in_memory, encoding=ANY_VALUE)
+    sha = _register(data, _hash_masks(train, test))
+    # The notes would tell the user about a reading that no run uses.
+    held[sha] = replace(held[sha], metadata=replace(held[sha].metadata, notes=()))
+    return sha
+
+
 def _hash_masks(*splits: RawSplit | None) -> np.ndarray:
     """Return an array with the hash of each split's original masks."""
-    # `hash_splits` takes a (train, test) pair of splits. Each split's masks are passed to it as the
-    # samples of a training split with placeholder labels.
+    # `hash_splits` accepts only a (train, test) pair of splits. To hash the masks (`split.labels`)
+    # alone, they are wrapped as the samples of a training split whose labels are all zero.
     mask_splits = [RawSplit(split.labels, np.zeros(len(split.labels))) for split in splits if split]
     return np.array([hashing.hash_splits((split, None)) for split in mask_splits])
 
@@ -260,6 +236,159 @@ def _register(data: UserData, *more: np.ndarray) -> str:
     sha = hashing.hash_arrays(*arrays, data.labels, data.testing, data.clients, *targets, *more)
     held[sha] = replace(data, metadata=replace(data.metadata, sha256=sha))
     return sha
+
+
+def _in_memory(sha: str, options: ReadOptions) -> UserData:
+    """Return the in-memory dataset with the hash `sha`, read and resized as `options` ask."""
+    selected_sha = _select_reading(sha, options)
+    return _resized(held[selected_sha], selected_sha, options)
+
+
+def _select_reading(sha: str, options: ReadOptions) -> str:
+    """Return the hash of the reading that `options` ask for, adding it to `held` if necessary.
+
+    The client column, regression targets and mask values are applied in this order. Each starts
+    from the reading that the previous one has selected.
+    """
+    sha_with_clients = _with_client_column(sha, options.client)
+    _reject_file_options(options)
+    # `options.amounts` is true if integer labels are regression targets rather than classes.
+    sha_with_targets = _with_label_type(sha_with_clients, is_regression=options.amounts)
+    return _with_mask_encoding(sha_with_targets, options._encoding)
+
+
+def _with_client_column(sha: str, column: str) -> str:
+    """Return the hash of the reading with the client IDs from `column`, if the user names one."""
+    if column and sha in _client_loaders:
+        return _client_loaders[sha](column)
+    return sha
+
+
+def _with_label_type(sha: str, is_regression: bool) -> str:
+    """Return the hash of the reading whose labels suit the task: classes or regression targets."""
+    if sha in _classification_errors and not is_regression:
+        raise BadDataError(_classification_errors[sha])
+    if is_regression and held[sha].metadata.labels_are == "classes":
+        return _regression_loaders[sha]()
+    return sha
+
+
+def _with_mask_encoding(sha: str, encoding: MaskEncoding) -> str:
+    """Return the hash of the reading that follows `data.mask_classes` and `data.mask_ignore`."""
+    explains_mask_values = bool(encoding.classes or encoding.ignore)
+    if explains_mask_values and sha in _mask_loaders:
+        return _mask_loaders[sha](encoding)
+    return sha
+
+
+def _reject_file_options(options: ReadOptions) -> None:
+    """Raise BadDataError for the settings that do not apply to Python objects."""
+    if options.layout:
+        raise BadDataError(NOT_A_FOLDER.format(options.layout))
+    if options.label:
+        raise BadDataError(
+            f"data.label={options.label} applies only to files, but the data is a Python object; "
+            "remove the setting, and either name the column 'label' or pass data=(samples, labels)"
+        )
+    if options.text:
+        raise BadDataError(
+            f"data.text={options.text} applies only to files, but the data is a Python object; "
+            "remove the setting, and either pass data=(texts, labels) or name the columns "
+            "'prompt' and 'completion'"
+        )
+
+
+def _resized(data: UserData, sha: str, options: ReadOptions) -> UserData:
+    """Return an in-memory dataset at the image size `options.side`; 0 keeps the original size.
+
+    A resized copy is cached in `held`, under the hash `sha` followed by the size.
+    """
+    if options.side and InputLayout.read(data.metadata.preprocessing):
+        raise BadDataError(
+            f"data.image_size={options.side} does not apply to samples with several inputs; "
+            "remove the setting and resize the images in the dataset"
+        )
+    if not options.side or data.items.shape[1:] == (options.side, options.side, 3):
+        return data
+    if isinstance(data.items, Texts):
+        raise BadDataError(TEXT_NOT_IMAGES.format(options.side))
+    key = f"{sha}-{options.side}"
+    if key not in held:
+        items = resize_to_square(data.items, options.side)
+        # `in_scale` says that the samples can be used without standardization.
+        metadata = replace(
+            data.metadata, shape=items.shape[1:], dtype=str(items.dtype), in_scale=True
+        )
+        held[key] = replace(data, items=items, metadata=metadata)
+        if data.targets is not None and metadata.labels_are == "masks":
+            held[key] = replace(
+                held[key], targets=fit_masks(data.targets, options.side, options.side)
+            )
+    return held[key]
+
+
+def _inspect_in_memory(name: str, options: ReadOptions) -> DatasetMetadata:
+    """Return the metadata of a dataset that `register_dataset` has named, and log its notes."""
+    sha = next((sha for sha in held if name == f"{ARRAYS_PREFIX}{sha[:12]}"), None)
+    if sha is None:
+        raise BadDataError(
+            "this dataset existed only in the memory of another process, so it cannot be "
+            "loaded by name; pass it again in Python with data=(samples, labels)"
+        )
+    metadata = _in_memory(sha, options).metadata
+    report_once("given in Python", held[sha].metadata, *metadata.notes)
+    return metadata
+
+
+def _check_masks(name: str, sha: str) -> None:
+    """Raise the deferred error of in-memory masks whose pixel values are still ambiguous.
+
+    The module `fedscale.data.component` calls this with the hash of a run's selected reading.
+    """
+    if sha in _mask_errors:
+        raise ValueError(f"data.name={name}: {_mask_errors[sha]}")
+
+
+# Inspection of datasets on disk and on Hugging Face
+
+
+class _Source(NamedTuple):
+    """A dataset that has been hashed, but not yet parsed.
+
+    Attributes:
+        seconds: the duration of a complete check for changes.
+        sha256: the hash of all of the dataset's content.
+        read: parses the training and test splits.
+        unchanged: a quick check for changes.
+        hash_read: takes the paths of the files that `read` has used, and returns their hash. Runs
+            record this hash, so that an unread file, such as a README, does not affect run IDs.
+    """
+
+    seconds: float
+    sha256: str
+    read: Callable[[], readers.Tables]
+    unchanged: Callable[[], bool] = lambda: True
+    hash_read: Callable[[frozenset[str]], str] | None = None
+
+
+class _Inspection(NamedTuple):
+    """The remembered result of `inspect_dataset` for one path.
+
+    Attributes:
+        expiry: the `time.monotonic()` at which the next complete check for changes is due.
+        unchanged: a quick check for changes, which is used until then.
+    """
+
+    expiry: float
+    unchanged: Callable[[], bool]
+    metadata: DatasetMetadata
+
+
+_checked: dict[tuple[str, ReadOptions, bool], _Inspection] = {}
+"""The latest inspection of each (path, options, natural) that `inspect_dataset` has been given."""
+_earlier_hashes: dict[str, str] = {}
+"""Maps the hash that earlier releases gave an inspected folder to its current hash. The two differ
+because those releases also hashed the files that they did not read."""
 
 
 def inspect_dataset(
@@ -318,17 +447,82 @@ def inspect_dataset(
     return metadata
 
 
-def _inspect_in_memory(name: str, options: ReadOptions) -> DatasetMetadata:
-    """Return the metadata of a dataset that `register_dataset` has named, and log its notes."""
-    sha = next((sha for sha in held if name == f"{ARRAYS_PREFIX}{sha[:12]}"), None)
-    if sha is None:
+def _open_files(
+    path: str,
+    options: ReadOptions,
+    select: Callable[[str], list[File]] = list_files,
+    natural: bool = False,
+) -> _Source:
+    """List a dataset's files with `select` and hash them, without parsing them."""
+    started = time.monotonic()
+    if not os.path.exists(path):
+        raise BadDataError("there is no such file or folder; check the path in data.name")
+    # `hash_files` adds each file's digest to this dict, so `hash_read` need not read it again.
+    digests: dict[str, bytes] = {}
+    try:
+        files = select(path)
+        # A later check for changes lists the files again, and finds their hash in a cache unless
+        # they have changed. It thus takes the time of the listing, plus about 2 ms for the look-up.
+        duration = time.monotonic() - started + 0.002
+        sha = hashing.hash_files(path, files, cached.root(), digests)
+    except OSError as error:
         raise BadDataError(
-            "this dataset existed only in the memory of another process, so it cannot be "
-            "loaded by name; pass it again in Python with data=(samples, labels)"
-        )
-    metadata = _in_memory(sha, options).metadata
-    report_once("given in Python", held[sha].metadata, *metadata.notes)
-    return metadata
+            f"the files cannot be read: {error.strerror or error}; check that the dataset's files "
+            "exist and that you have read permission"
+        ) from None
+    has_masks = options.masks or bool(options.mask_classes or options.mask_ignore)
+    read = partial(
+        readers.read_path,
+        path,
+        files,
+        options.label,
+        options.text,
+        has_masks,
+        options.client,
+        options.layout,
+        natural,
+    )
+
+    def hash_read(paths: frozenset[str]) -> str:
+        used = [file for file in files if file.path in paths]
+        # The reader of a single file reports no paths, which also means that everything was read.
+        if not used or len(used) == len(files):
+            return sha
+        return hashing.hash_files(path, used, cached.root(), digests)
+
+    # `_spot_check` returns a function that checks the sizes and change times of a sample of files.
+    return _Source(duration, sha, read, _spot_check(path, files), hash_read)
+
+
+def _open_named(name: str, options: ReadOptions) -> _Source:
+    """Locate or download a built-in dataset, and hash its files without parsing them."""
+    dataset = _named.NAMED[name]
+    for key in ("label", "text", "client"):
+        if value := getattr(options, key):
+            raise BadDataError(
+                f"data.{key}={value}: the columns of a built-in dataset are fixed; remove the "
+                "setting, or set data.name to the path of your own files"
+            )
+    try:
+        folder = sources.find(dataset.source) or sources.fetch(dataset.source)
+    except sources.DataUnavailableError as error:
+        raise BadDataError(str(error)) from None
+    # The files are hashed like a user's files, but the dataset has its own reader.
+    source = _open_files(str(folder), options, lambda _: _named.files_of(dataset, folder))
+    return source._replace(
+        # The tag distinguishes datasets that are read from the same files in different ways.
+        sha256=hashing.hash_text(f"{source.sha256} {dataset.reading.tag}"),
+        read=partial(_named.read, dataset, folder),
+        hash_read=None,
+    )
+
+
+def _open_hub(path: str, options: ReadOptions) -> _Source:
+    """Load a Hugging Face dataset and hash it. Unlike files, it has to be parsed to be hashed."""
+    started = time.monotonic()
+    tables = hub.read_splits(hub.load(path.removeprefix(HUB_PREFIX)), options.label, options.client)
+    sha = hashing.hash_splits(tables)
+    return _Source(time.monotonic() - started, sha, lambda: tables)
 
 
 def with_current_hashes(stored: Any) -> Any:
@@ -359,13 +553,10 @@ def with_earlier_hashes(settings: Mapping[str, Any]) -> list[dict[str, Any]]:
     return forms[1:]
 
 
-def _check_masks(name: str, sha: str) -> None:
-    """Raise the deferred error of in-memory masks whose pixel values are still ambiguous.
+# Messages about how a dataset was read
 
-    `data.component` calls this with the hash of the reading that a run's settings have selected.
-    """
-    if sha in _mask_errors:
-        raise ValueError(f"data.name={name}: {_mask_errors[sha]}")
+_logged: set[tuple[str, str]] = set()
+"""The (dataset hash, note) pairs that have already been logged."""
 
 
 def report_once(name: str, metadata: DatasetMetadata, *notes: str) -> None:
@@ -392,6 +583,9 @@ def omit_reported(warnings: str) -> str:
     return warnings.removesuffix("; ")
 
 
+# Loading by content hash
+
+
 def cached_metadata(sha: str, options: ReadOptions = DEFAULT_OPTIONS) -> DatasetMetadata | None:
     """Return the metadata of the dataset with content hash `sha`, or None if it is not cached."""
     if sha in held:
@@ -405,7 +599,10 @@ def cached_metadata(sha: str, options: ReadOptions = DEFAULT_OPTIONS) -> Dataset
 
 
 def _client_names(sha: str, options: ReadOptions) -> list[str] | None:
-    """Return the names of a dataset's natural clients, or None if it is not cached."""
+    """Return the names of a dataset's natural clients, or None if it is not cached.
+
+    The module `fedscale.data.component` calls this to look up clients by name.
+    """
     if cached_metadata(sha, options) is None:
         return None
     if sha in held:
@@ -456,141 +653,3 @@ def load(
             raise
         raise DataUnavailableError(f"data.name={name}: {_OUT_OF_MEMORY}") from None
     return data.dataset(name, train_size, test_size, test_clients)
-
-
-def _in_memory(sha: str, options: ReadOptions) -> UserData:
-    """Look up an in-memory dataset by content hash and apply the read options.
-
-    The options can resize the images or reinterpret integer labels as regression targets.
-    """
-    if options.client and sha in _client_loaders:
-        sha = _client_loaders[sha](options.client)
-    data = held[sha]
-    _reject_file_options(options)
-    is_regression = options.amounts
-    if sha in _classification_errors and not is_regression:
-        raise BadDataError(_classification_errors[sha])
-    if is_regression and data.metadata.labels_are == "classes":
-        sha = _regression_loaders[sha]()
-        data = held[sha]
-    # `_encoding` is the pair of settings `data.mask_classes` and `data.mask_ignore`.
-    explains_mask_values = any(options._encoding)
-    if explains_mask_values and sha in _mask_loaders:
-        sha = _mask_loaders[sha](options._encoding)
-        data = held[sha]
-    return _resized(data, sha, options)
-
-
-def _reject_file_options(options: ReadOptions) -> None:
-    """Raise BadDataError for the settings that do not apply to Python objects."""
-    if options.layout:
-        raise BadDataError(NOT_A_FOLDER.format(options.layout))
-    if options.label:
-        raise BadDataError(
-            f"data.label={options.label} applies only to files, but the data is a Python object; "
-            "remove the setting, and either name the column 'label' or pass data=(samples, labels)"
-        )
-    if options.text:
-        raise BadDataError(
-            f"data.text={options.text} applies only to files, but the data is a Python object; "
-            "remove the setting, and either pass data=(texts, labels) or name the columns "
-            "'prompt' and 'completion'"
-        )
-
-
-def _resized(data: UserData, sha: str, options: ReadOptions) -> UserData:
-    """Return an in-memory dataset at the image size `options.side`; 0 keeps the original size.
-
-    A resized copy is cached in `held`, under the hash `sha` followed by the size.
-    """
-    if options.side and InputLayout.read(data.metadata.preprocessing):
-        raise BadDataError(
-            f"data.image_size={options.side} does not apply to samples with several inputs; "
-            "remove the setting and resize the images in the dataset"
-        )
-    if not options.side or data.items.shape[1:] == (options.side, options.side, 3):
-        return data
-    if isinstance(data.items, Texts):
-        raise BadDataError(TEXT_NOT_IMAGES.format(options.side))
-    key = f"{sha}-{options.side}"
-    if key not in held:
-        items = resize_to_square(data.items, options.side)
-        # `in_scale` says that the samples can be used without standardization.
-        metadata = replace(
-            data.metadata, shape=items.shape[1:], dtype=str(items.dtype), in_scale=True
-        )
-        held[key] = replace(data, items=items, metadata=metadata)
-        if data.targets is not None and metadata.labels_are == "masks":
-            held[key] = replace(
-                held[key], targets=fit_masks(data.targets, options.side, options.side)
-            )
-    return held[key]
-
-
-def _open_files(
-    path: str,
-    options: ReadOptions,
-    select: Callable[[str], list[File]] = list_files,
-    natural: bool = False,
-) -> _Source:
-    """List a dataset's files with `select` and hash them, without parsing them."""
-    started = time.monotonic()
-    if not os.path.exists(path):
-        raise BadDataError("there is no such file or folder; check the path in data.name")
-    # `hash_files` adds each file's digest to this dict, so `hash_read` need not read it again.
-    digests: dict[str, bytes] = {}
-    try:
-        files = select(path)
-        # A later check for changes lists the files again, and finds their hash in a cache unless
-        # they have changed. It thus takes the time of the listing, plus about 2 ms for the look-up.
-        duration = time.monotonic() - started + 0.002
-        sha = hashing.hash_files(path, files, cached.root(), digests)
-    except OSError as error:
-        raise BadDataError(
-            f"the files cannot be read: {error.strerror or error}; check that the dataset's files "
-            "exist and that you have read permission"
-        ) from None
-    has_masks = options.masks or any(options._encoding)
-    settings = options.label, options.text, has_masks, options.client
-    read = partial(readers.read_path, path, files, *settings, options.layout, natural)
-
-    def hash_read(paths: frozenset[str]) -> str:
-        used = [file for file in files if file.path in paths]
-        # The reader of a single file reports no paths, which also means that everything was read.
-        if not used or len(used) == len(files):
-            return sha
-        return hashing.hash_files(path, used, cached.root(), digests)
-
-    # `_spot_check` returns a function that checks the sizes and change times of a sample of files.
-    return _Source(duration, sha, read, _spot_check(path, files), hash_read)
-
-
-def _open_named(name: str, options: ReadOptions) -> _Source:
-    """Locate or download a built-in dataset, and hash its files without parsing them."""
-    dataset = _named.NAMED[name]
-    for key in ("label", "text", "client"):
-        if value := getattr(options, key):
-            raise BadDataError(
-                f"data.{key}={value}: the columns of a built-in dataset are fixed; remove the "
-                "setting, or set data.name to the path of your own files"
-            )
-    try:
-        folder = sources.find(dataset.source) or sources.fetch(dataset.source)
-    except sources.DataUnavailableError as error:
-        raise BadDataError(str(error)) from None
-    # The files are hashed like a user's files, but the dataset has its own reader.
-    source = _open_files(str(folder), options, lambda _: _named.files_of(dataset, folder))
-    return source._replace(
-        # The tag distinguishes datasets that are read from the same files in different ways.
-        sha256=hashing.hash_text(f"{source.sha256} {dataset.reading.tag}"),
-        read=partial(_named.read, dataset, folder),
-        hash_read=None,
-    )
-
-
-def _open_hub(path: str, options: ReadOptions) -> _Source:
-    """Load a Hugging Face dataset and hash it. Unlike files, it has to be parsed to be hashed."""
-    started = time.monotonic()
-    tables = hub.read_splits(hub.load(path.removeprefix(HUB_PREFIX)), options.label, options.client)
-    sha = hashing.hash_splits(tables)
-    return _Source(time.monotonic() - started, sha, lambda: tables)
