@@ -2,8 +2,9 @@
 
 The orchestrator, the process that directs the run, calls the `ServerStages` methods `select`,
 `broadcast`, `train` and `aggregate` in this order. The last three start the functions
-`create_messages`, `train_cohort` and `update_server` on the workers. Every worker can train
-clients, and worker 0 also does the server's work.
+`create_messages`, `train_cohort` and `update_server` on the workers. The inherited method `finish`
+then gives every worker the new global model. Every worker can train clients, and worker 0 also does
+the server's work.
 
 Each worker stores a copy of the global model, and the private state of a range of clients. To
 balance the load, a worker may borrow another worker's clients for a round. It then fetches their
@@ -51,7 +52,8 @@ class Upload:
     Attributes:
         sums: the weighted sum of the clients' tensors by name, if they only need averaging.
         rows: each client's training loss, and its tensors if the aggregation needs them separately.
-            Each item of the list maps names to (client IDs, an array with one row per ID).
+            Each item is a `Rows` dict, which maps a name to (client IDs, one array row per ID).
+            For example, {"head.bias": ([3, 7], values)} has the bias of client 7 in `values[1]`.
         device: where the sum is computed.
     """
 
@@ -68,7 +70,8 @@ class Upload:
             self.rows.append(as_rows(models, ids))  # `as_rows` pairs each array with the IDs.
         else:
             tensors = blocks.views(models, self.device, len(ids))  # All become tensors on `device`.
-            # `exact` sums in float64, so that the mean does not depend on the number of workers.
+            # Runs of an `Algorithm` class sum in float64 (`exact`), so that their mean does not
+            # depend on how the clients are divided among workers.
             Mean._accumulate(self.sums, tensors, weights, exact=run.algorithm is not None)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -82,9 +85,59 @@ def _in_main_memory(rows: Rows) -> Rows:
     return {name: (ids, values[name]) for name, (ids, _) in rows.items()}
 
 
+def _needs_separate_clients(workers: Workers, step: Step) -> bool:
+    """Return whether a round must treat clients separately, so that one aggregate is not enough."""
+    run = workers.run
+    cohort_size = len(step.cohort.ids)
+    # `dense` is set if a custom component needs all of a worker's clients at once.
+    if workers.dense:
+        return True
+    # `mixing.row` is the vector of aggregation weights that all clients share, if there is one.
+    if step.mixing.row is None:
+        return True
+    # The order "adapt" averages the trained models. In the other order, each client averages the
+    # models from before training and then adds its own update.
+    if step.order != "adapt":
+        return True
+    # With `serves`, the server trains a final model from every client's model after the last round.
+    if step.round == run.total_steps and run.serves:
+        return True
+    # With `describe`, the round collects feature statistics, also from the unsampled clients.
+    return bool(step.describe and cohort_size < run.data.clients)
+
+
+def _has_aggregate(run: RunConfig, step: Step) -> bool:
+    """Return whether a round has sampled any client, or adds noise even without one."""
+    if len(step.cohort.ids):
+        return True
+    # Transforms are the privacy, compression and attack components. One that adds noise in an empty
+    # round, as differential privacy does, has the flag `_covers_message`.
+    return any(transform._covers_message for transform in transforms(run))
+
+
+def _peers_may_differ(run: RunConfig) -> bool:
+    """Return whether peers with equal aggregation weights may still end up with different models.
+
+    This happens if a component acts on each receiver separately.
+    """
+    has_receive_hook = run.trains and overrides_hook(run.local, "receive")
+    transforms_per_receiver = any(transform._per_receiver for transform in transforms(run))
+    # Without a server, each peer runs an algorithm's server hooks, such as `aggregate`, itself.
+    has_server_hooks = run.algorithm is not None and run.algorithm._has_server_hooks
+    # `needs_all_messages` is true if the aggregation is not a plain weighted mean.
+    return bool(
+        needs_all_messages(run) or has_receive_hook or transforms_per_receiver or has_server_hooks
+    )
+
+
 # The type argument is what `train` passes to `aggregate`: (uploads, borrowed clients' new state).
 class ServerStages(Stages[tuple[list[Future], list[Future]]]):
-    """The stages of a round in which all clients adopt the same aggregate."""
+    """The stages of a round in which all clients adopt the same aggregate.
+
+    The base class provides three attributes. `workers` starts calls on the worker processes, `step`
+    is the round's plan, and `reports` collects each call's losses, traffic and durations. A call
+    returns a `Future`, which arrives as its value when it is passed to a later call.
+    """
 
     @staticmethod
     def suits(workers: Workers, step: Step) -> bool:
@@ -93,44 +146,19 @@ class ServerStages(Stages[tuple[list[Future], list[Future]]]):
         `step` is the round's plan, with its sampled clients (`cohort`) and aggregation weights
         (`mixing`). A round that these stages do not suit is run as gossip, client by client.
         """
-        run = workers.run
-        cohort_size = len(step.cohort.ids)
-        if workers.dense:
-            return False  # A custom component needs all clients at once.
-        if step.mixing.row is None:
-            return False  # The clients do not share one row of aggregation weights.
-        if step.order != "adapt":
-            return False  # The clients average their models from before training.
-        if step.round == run.total_steps and run.serves:
-            return False  # The server trains a final model from every client's model.
-        if step.describe and cohort_size < run.data.clients:
-            return False  # The round collects feature statistics, also from unsampled clients.
-        # Transforms are the privacy, compression and attack components. A round without clients has
-        # an aggregate only if one of them still adds noise in it, as differential privacy does.
-        # Such a transform has the flag `_covers_message`.
-        if not cohort_size and not any(transform._covers_message for transform in transforms(run)):
+        if _needs_separate_clients(workers, step):
             return False
-        if run.regime.server:  # The communication protocol has a real server.
+        if not _has_aggregate(workers.run, step):
+            return False
+        if workers.run.regime.server:  # The communication protocol has a real server.
             return True
-
-        # The clients are peers that all have the same weights, as on a complete graph. They still
-        # end up with different models if a component acts on each receiver separately.
-        has_receive_hook = run.trains and overrides_hook(run.local, "receive")
-        transforms_per_receiver = any(transform._per_receiver for transform in transforms(run))
-        # The server hooks are `select`, `broadcast` and `aggregate`, which each peer runs itself.
-        has_server_hooks = run.algorithm is not None and run.algorithm._has_server_hooks
-        models_may_differ = (
-            needs_all_messages(run)
-            or has_receive_hook
-            or transforms_per_receiver
-            or has_server_hooks
-        )
-        return not models_may_differ
+        # The clients are peers that all have the same weights, as on a complete graph.
+        return not _peers_may_differ(workers.run)
 
     def select(self) -> list[np.ndarray]:
         """Assign the sampled clients to workers so that each gets a similar number of samples."""
         workers = self.workers
-        # An algorithm's `select` hook may replace the sampled clients.
+        # An `Algorithm` may have a hook that replaces the sampled clients.
         self.step = selected_step(workers, self.step, self.reports)
         # `workers.layout` has the range of client IDs that each worker stores. Starting from this
         # assignment, `balance` moves up to `max_moves` clients to less busy workers. No client
@@ -151,7 +179,7 @@ class ServerStages(Stages[tuple[list[Future], list[Future]]]):
         if algorithm is None or not (self.step.train and overrides_hook(algorithm, "broadcast")):
             return super().broadcast(cohort)
         # This starts `create_messages(worker, step, cohort)` on worker 0, and returns a future for
-        # each of its results. A future that is passed to a later call arrives there as its value.
+        # each of its results.
         report, *inboxes = self.workers.pool.call(
             0, create_messages, self.step, cohort, returns=1 + len(cohort)
         )
@@ -161,10 +189,13 @@ class ServerStages(Stages[tuple[list[Future], list[Future]]]):
     def train(
         self, cohort: list[np.ndarray], messages: list[Future]
     ) -> tuple[list[Future], list[Future]]:
-        """Start training; return futures of the uploads and of the borrowed clients' new state."""
+        """Start training; return futures of the uploads and of the borrowed clients' new state.
+
+        Worker `index` trains the clients `cohort[index]`, and gets the inbox `messages[index]`.
+        """
         workers = self.workers
-        # `fetch` calls `read` on the other workers that store some of the clients `ids`, so
-        # `borrowed[index]` is the state of the clients that worker `index` borrows.
+        # `fetch` calls the method `ClientWorker.read` on each other worker that stores some of the
+        # clients `ids`. `borrowed[index]` thus has the state that worker `index` borrows.
         borrowed = [workers.fetch("read", ids, recipient=index) for index, ids in enumerate(cohort)]
         is_empty_round = not len(self.step.cohort.ids)
         uploads = []
@@ -197,7 +228,10 @@ class ServerStages(Stages[tuple[list[Future], list[Future]]]):
 
 
 def create_messages(worker: ClientWorker, step: Step, cohort: list[np.ndarray]) -> tuple[Any, ...]:
-    """Call an algorithm's `broadcast` for every client; return a report and each worker's inbox."""
+    """Call an algorithm's `broadcast` for every client; return a report and each worker's inbox.
+
+    `cohort` has one array for each worker, with the IDs of the clients that it trains.
+    """
     assert worker.algorithm is not None
     report = StageReport()
     # `state.shared` has the values that all clients share: the global model and the server's state.
@@ -234,14 +268,13 @@ def train_cohort(
     returned: list[Rows] = []
     # A borrowed client's ID is below or above the range that this worker stores, `state.clients`.
     num_clients = weights.size
-    other_workers_clients = (range(state.clients.start), range(state.clients.stop, num_clients))
+    ids_below = range(state.clients.start)
+    ids_above = range(state.clients.stop, num_clients)
 
     def read(ids: np.ndarray) -> Block:
-        """Return the state of the clients `ids`, as named arrays with one row per client.
-
-        A client's private values come from this worker's store or from `borrowed`. Where it has no
-        private value, it gets the shared one.
-        """
+        """Return the state of the clients `ids`, as a dict of arrays with one row per client."""
+        # `assemble` takes a client's private values from this worker's store (`state.rows`) or from
+        # `borrowed`. Where a client has no private value, it gets the one in `state.shared`.
         return assemble(state.shared, ids, [state.rows(ids), *borrowed])
 
     def send(ids: np.ndarray, block: Block, result: LocalResult) -> None:
@@ -251,7 +284,8 @@ def train_cohort(
         training has changed since.
         """
         with error_context(f"round {step.round}, aggregation", ids), trainer.report.merging():
-            # This removes the sent tensors from `result.changed`, and leaves the private ones.
+            # `message` maps names to the tensors that the clients send. `take_message` removes them
+            # from `result.changed`, which leaves only the private tensors there.
             message = result.take_message(block)
             # If the upload keeps every client's message and the cohort has further groups, this
             # group's messages move to main memory to make room on the GPU.
@@ -263,8 +297,9 @@ def train_cohort(
             private = as_rows(blocks.arrays(result.changed), ids)
             state.write(private)  # The store ignores the rows of borrowed clients.
             # Those rows are collected instead, to be returned to the workers that store them.
-            for clients in other_workers_clients:
-                if rows := select(private, clients):
+            for id_range in (ids_below, ids_above):
+                # This is `records.state.select`, which keeps the rows with IDs in the range.
+                if rows := select(private, id_range):
                     returned.append(rows)
 
     # The trainer divides the cohort into groups that fit in memory, given the size of one client's
@@ -278,8 +313,8 @@ def update_server(worker: ClientWorker, step: Step, *uploads: Upload) -> tuple[B
     senders = step.cohort.ids
     report = StageReport()
     with error_context(f"round {step.round}, aggregation", senders), report.merging():
-        # Aggregation treats the server as a single receiver, which client 0 represents. That
-        # client's state supplies the old global model.
+        # The aggregation code is shared with gossip, in which each receiver is a client. Client 0
+        # therefore plays the server's part, and its state supplies the old global model.
         before = worker.state.read(np.arange(1))
         # `assemble` joins what the uploads hold separately for each client into one row per sender.
         received = assemble({}, senders, [rows for upload in uploads for rows in upload.rows])
@@ -290,15 +325,10 @@ def update_server(worker: ClientWorker, step: Step, *uploads: Upload) -> tuple[B
             # old values of the tensors that clients would have sent take the place of their mean.
             means = {name: before[name] for name in worker.context.sent_entries(step, before)}
             report.losses.append(np.empty(0, np.float32))
-        # Clients may send tensors that the server does not have yet. The receiver needs a row of
-        # its own for each tensor that it aggregates, so it takes the first one that has arrived.
-        created = {
-            name: rows[:1]
-            for name, rows in (received | means).items()
-            if name not in before and name != blocks.LOSS
-        }
-        # An `Exchange` holds the receiver's state before and after its local training. A server
-        # does not train, so the two differ only by the newly created tensors.
+        created = _new_tensors(before, arrived=received | means)
+        # An `Exchange` bundles the inputs of aggregation. It has the receiver's state from `before`
+        # and `after` its local training. A server does not train, so the two differ only by the
+        # tensors that it has just `created`.
         exchange = Exchange(
             receivers=range(1),
             senders=senders,
@@ -308,3 +338,16 @@ def update_server(worker: ClientWorker, step: Step, *uploads: Upload) -> tuple[B
             means=means,
         )
         return worker.aggregate(step, exchange, report), report
+
+
+def _new_tensors(server_state: Block, arrived: Entries) -> Entries:
+    """Return a starting value for each tensor that clients have sent but the server lacks so far.
+
+    Aggregation needs the receiver to have its own value of every tensor. For a new tensor, the
+    server takes the first row that has arrived. The clients' losses are not part of its state.
+    """
+    return {
+        name: rows[:1]
+        for name, rows in arrived.items()
+        if name not in server_state and name != blocks.LOSS
+    }

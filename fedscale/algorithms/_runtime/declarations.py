@@ -1,12 +1,13 @@
 """Read what an `Algorithm` class declares: its settings, hooks, exchanges and protocol.
 
 The first part of this file lets a class declare a setting without a type annotation. The functions
-of the second part inspect a subclass of `Algorithm`, which they call `kind`.
+of the second part inspect a subclass of `Algorithm`, which they receive as the argument `kind`.
 
 Fedscale gives a meaning to the names `select`, `metrics`, `exchanges` and `protocol`. A class that
 was written for an earlier release may use these names for purposes of its own, and must keep
-working. The functions therefore read the bytecode of the class's methods. For example, if a method
-reads `self.protocol`, then `protocol` is the class's own member and not a declaration.
+working. The two uses can be told apart by who reads the name. In `protocol = "gossip"`, the class
+normally leaves a declaration for fedscale to read. If one of its own methods reads `self.protocol`,
+the value is taken for an ordinary attribute instead. The methods' bytecode shows what they read.
 """
 
 from __future__ import annotations
@@ -87,6 +88,8 @@ class AlgorithmClass(ModelMetaclass):
 class LaterHook:
     """A descriptor that wraps `Algorithm`'s default of a later hook, and hides it from pydantic.
 
+    The module that defines `Algorithm` applies it to each of the `LATER_HOOKS`.
+
     If a subclass has a setting named `metrics`, pydantic looks for `Algorithm.metrics` and warns
     that the setting shadows it. The method cannot be hidden from all code, because a subclass may
     call `fs.Algorithm.metrics(self, ...)`. It therefore appears to be missing only to pydantic.
@@ -96,6 +99,7 @@ class LaterHook:
         self.__func__ = function
 
     def __get__(self, instance: Any, kind: type) -> Any:
+        # Frame 1 is the code that is looking up the attribute.
         calling_package = package_of(sys._getframe(1))
         if calling_package == "pydantic":
             raise AttributeError(self.__func__.__name__)
@@ -104,8 +108,9 @@ class LaterHook:
 
 def own_classes(kind: type) -> list[type]:
     """Return an algorithm's class and its bases, except for `Algorithm` and what that inherits."""
-    # `Algorithm` cannot be imported here, because its module imports this one. It is recognized as
-    # the first class in the method resolution order that defines the attribute `slot`.
+    # `Algorithm` cannot be imported here, because its module imports this one. It sets the class
+    # attribute `slot = "algorithm"`, which its subclasses only inherit. It is therefore the first
+    # class in the method resolution order that has `slot` in its own namespace.
     algorithm_base = next(cls for cls in kind.__mro__ if "slot" in vars(cls))
     return [cls for cls in kind.__mro__ if cls not in algorithm_base.__mro__]
 
@@ -164,7 +169,8 @@ def has_hook(kind: type, name: str) -> bool:
 def ignores_message(kind: type, name: str) -> bool:
     """Return whether the client's hook `name` certainly never changes its `message` argument.
 
-    An overridden hook qualifies only if its code never mentions that argument.
+    The engine can then pass the hook the model's tensors without copying them. The test is
+    conservative: an overridden hook passes only if its code ignores that argument entirely.
     """
     hook = getattr(kind, name)
     is_overridden = any(name in vars(cls) for cls in own_classes(kind))
@@ -188,27 +194,36 @@ def ignores_message(kind: type, name: str) -> bool:
 
 def protocol(kind: type) -> str:
     """Return the protocol that a class declares, such as "gossip", or "" if it declares none."""
-    declared = getattr(kind, "protocol", "")
-    # With an annotation, `protocol: str = "gossip"` is a pydantic field and no class attribute. Its
-    # default counts as a declaration only if it is a known protocol. The default may be unhashable,
-    # so it is looked up in a list.
+    value = _protocol_value(kind)
+    is_ordinary_attribute = "self.protocol" in attributes_read(kind) or not isinstance(value, str)
+    return "" if is_ordinary_attribute else value
+
+
+def _protocol_value(kind: type) -> Any:
+    """Return the value that a class assigns to `protocol`, or "" if it assigns none.
+
+    pydantic turns an annotated assignment, such as `protocol: str = "gossip"`, into a field and
+    removes the class attribute. A field's default counts only if it names a known protocol.
+    """
+    class_attribute = getattr(kind, "protocol", "")
     field = getattr(kind, "model_fields", {}).get("protocol")
+    # The default may be unhashable, so it is looked up in a list.
     if field is not None and field.default in list(PROTOCOLS):
-        declared = field.default
-    is_own_member = "self.protocol" in attributes_read(kind) or not isinstance(declared, str)
-    return "" if is_own_member else declared
+        return field.default
+    return class_attribute
 
 
 def reads_own_exchanges(kind: type) -> bool:
     """Return whether a class uses `self.exchanges` itself, so that the engine must ignore it.
 
     Normally, `exchanges = 3` asks the engine to repeat the hooks three times in each round. An
-    older class may instead read `self.exchanges` for a loop of its own.
+    older class may instead have its own loop, such as `for _ in range(self.exchanges)`.
     """
-    # A class relies on the engine's repetitions if it reads `client.exchange`, which is the number
-    # of the current repetition, or if it declares a protocol.
-    expects_repeated_hooks = "exchange" in names(kind) or bool(protocol(kind))
-    return "self.exchanges" in attributes_read(kind) and not expects_repeated_hooks
+    # A class that reads `client.exchange`, the number of the current repetition, relies on the
+    # engine to repeat its hooks. So does a class that declares a protocol.
+    if "exchange" in names(kind) or protocol(kind):
+        return False
+    return "self.exchanges" in attributes_read(kind)
 
 
 def exchanges(algorithm: Any) -> Any:
@@ -237,10 +252,11 @@ def warnings(kind: type, run: Any) -> list[str]:
 
 
 def _has_unapplied_preset(kind: type, run: Any) -> bool:
-    """Return whether the run differs from a user's `preset` that has no effect.
+    """Return whether a user's class has a `preset` that is ignored, although it would matter.
 
     A preset is a dict of default settings, such as {"graph.name": "ring"}. That of a user's class
-    is applied only if the class also declares a protocol.
+    is ignored unless the class also declares a protocol. This matters only if the run has another
+    value for one of these settings.
     """
     preset = _user_preset(kind)
     if not isinstance(preset, dict) or protocol(kind):

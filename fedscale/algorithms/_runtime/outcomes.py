@@ -8,7 +8,7 @@ that was discarded, and tensors that were trained but are evaluated with their i
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -23,9 +23,9 @@ from fedscale.part import overrides_hook
 from fedscale.updates._transform import transforms
 
 ROUNDING = 1e-6
-"""The relative change up to which a tensor counts as unchanged, since averaging rounds it."""
+"""The threshold up to which a tensor's relative change is only the rounding error of averaging."""
 TRAINED = 1e-4
-"""The relative change above which a tensor was surely trained."""
+"""The threshold above which a tensor's relative change proves that it was trained."""
 Changes = dict[str, float]
 """The relative distance of each tensor from its initial value, by state dict key."""
 _NOTHING_LEARNED = (
@@ -87,7 +87,11 @@ def left_untrained(changes: Changes, reference: Changes) -> list[str]:
 
 
 def has_values(item: Any) -> bool:
-    """Return whether a nested value holds an array, as opposed to only a few single numbers."""
+    """Return whether a nested value holds an array, as opposed to only a few single numbers.
+
+    An array that a client sends or stores may carry its training, as a gradient or a weight
+    difference does. A value such as {"loss": 0.3, "samples": 50} cannot.
+    """
     if isinstance(item, Mapping | list | tuple):
         items = item.values() if isinstance(item, Mapping) else item
         # A container with more than 16 items counts as an array.
@@ -98,10 +102,34 @@ def has_values(item: Any) -> bool:
 def _contains(encoded: np.ndarray, value: Tensor) -> bool:
     """Return whether a message or state, encoded as bytes, seems to hold the tensor `value`.
 
+    A tensor that is found there has merely been loaded by the client, and not trained or created.
     The test avoids decoding: it searches for the raw bytes of the tensor's first 16 elements.
     """
     first_bytes = value.detach().flatten()[:16].cpu().contiguous().view(torch.uint8)
     return first_bytes.numpy().tobytes() in encoded.tobytes()
+
+
+def _nearest_distances(
+    state: Mapping[str, Any],
+    key_by_name: Mapping[str, str],
+    untrained_states: Sequence[Mapping[str, Any]],
+) -> dict[str, float]:
+    """Return, by name, the distance of each tensor in `state` from its nearest untrained value.
+
+    The tensor `state[name]` is compared with the entry `key_by_name[name]` of each untrained state
+    dict. Its distance is infinite if none of them has such an entry with the same shape.
+    """
+    distances = {
+        (name, index): distance(state[name], untrained[key])
+        for name, key in key_by_name.items()
+        for index, untrained in enumerate(untrained_states)
+        if key in untrained and untrained[key].shape == state[name].shape
+    }
+    nearest = dict.fromkeys(key_by_name, np.inf)
+    # `to_host` moves all distances to the CPU together, which waits for the GPU only once.
+    for (name, _), value in to_host(distances).items():
+        nearest[name] = min(nearest[name], float(value))
+    return nearest
 
 
 class OutcomeChecker:
@@ -121,7 +149,7 @@ class OutcomeChecker:
         self._initial = [self.models.initial, dict(changed)]
 
     def watches(self, round: int) -> bool:
-        """Return True for the first call in each round, and False for all later ones.
+        """Record a call in this round, and return whether it is the round's first one.
 
         The engine calls this before a client trains, and stores the result as the client's
         `_activity.is_watched`. The expensive checks thus cover only one client per round.
@@ -141,26 +169,15 @@ class OutcomeChecker:
         shape gets an infinite distance, so it counts as trained.
         """
         untrained_states = [*map(self.models.state_dict, self._initial), *new_models]
-        # A name is a tensor's entry in `state`, and a key is its entry in the run's model. They
-        # differ if a module wraps that model: the name "module.fc.weight" has the key "fc.weight".
+        # The result uses the keys of the run's model. A tensor's name in `state` differs from its
+        # key if a module wraps that model: the name "module.fc.weight" has the key "fc.weight".
         key_by_name = self._model_keys(state, initial=untrained_states[0])
-
-        # Measure each tensor against each of its untrained values, and keep the smallest distance.
-        distances = {
-            (name, index): distance(state[name], untrained[key])
-            for name, key in key_by_name.items()
-            for index, untrained in enumerate(untrained_states)
-            if key in untrained and untrained[key].shape == state[name].shape
-        }
-        nearest = dict.fromkeys(key_by_name, np.inf)
-        # `to_host` moves all distances to the CPU together, which waits for the GPU only once.
-        for (name, _), value in to_host(distances).items():
-            nearest[name] = min(nearest[name], float(value))
+        distance_by_name = _nearest_distances(state, key_by_name, untrained_states)
 
         # If a wrapper holds several copies of the model, a key gets the largest of their changes.
         changes: Changes = {}
         for name, key in key_by_name.items():
-            keep_largest(changes, {key: nearest[name]})
+            keep_largest(changes, {key: distance_by_name[name]})
         return changes
 
     def _model_keys(
@@ -199,7 +216,7 @@ class OutcomeChecker:
             client: the client, after the call.
             received: the state dict with which its model started.
             sent: the state dict that it returned as "model"; empty if it returned none.
-            others: the other items that it returned, and its `state` if that changed.
+            others: the rest of its result, such as a gradient, and `client.state` if that changed.
             is_kept: whether the whole model is sent, or is stored for the round's next exchange.
         """
         # `client.model` is created on first use, so `vars` has it only if the hook has used it.
@@ -209,35 +226,48 @@ class OutcomeChecker:
         if client._activity.is_watched:
             keep_largest(self.seen.trained, self.changes(model.state_dict()))
 
-        # A client that sends a server part of its model may train the rest only for its own use.
-        sends_model_to_server = bool(sent and self.run.regime.server)
-        if is_kept or sends_model_to_server:
+        if is_kept or not self._discards_training(client, model, received, sent, others):
             self.seen.kept.add(client.round)
-            return
+        else:
+            self.seen.discarded.add(client.round)
 
+    def _discards_training(
+        self,
+        client: Client,
+        model: nn.Module,
+        received: Mapping[str, Tensor],
+        sent: Mapping[str, Tensor],
+        others: Any,
+    ) -> bool:
+        """Return whether a client that sends at most a part of `model` loses some training."""
+        # A client that sends a server part of its model may train the rest only for its own use.
+        if sent and self.run.regime.server:
+            return False
         unsent = {
             name: parameter
             for name, parameter in model.named_parameters()
             if parameter.requires_grad and name not in sent
         }
-        # If `others` has arrays, they may carry the training, for example as a weight difference.
-        if unsent and not has_values(others) and self._is_lost(client, unsent, received):
-            self.seen.discarded.add(client.round)
-        else:
-            self.seen.kept.add(client.round)
+        if not unsent:
+            return False
+        # Arrays that the call has returned or stored may carry the training in another form.
+        if has_values(others):
+            return False
+        return self._has_trained_any(client, unsent, received)
 
-    def _is_lost(
+    def _has_trained_any(
         self, client: Client, unsent: Mapping[str, Tensor], received: Mapping[str, Tensor]
     ) -> bool:
-        """Return whether one of the `unsent` parameters was trained and is not in the state."""
+        """Return whether this call of `client_update` has trained one of the `unsent` tensors."""
+        # A parameter starts from the received value, or else from the run's initial value.
         start = self.models.state_dict(self.models.initial) | dict(received)
         for name, parameter in unsent.items():
             if name not in start or parameter.shape != start[name].shape:
                 continue
-            was_trained = distance(parameter, start[name]) > TRAINED
-            # `_stored` is `client.state` from before the call, encoded as bytes. A parameter that
-            # it holds differs from `start` only because the client has loaded it from there.
-            if was_trained and not _contains(client._stored, parameter):
+            has_changed = distance(parameter, start[name]) > TRAINED
+            # A parameter also changes if the hook only loads it from `client.state`. It then occurs
+            # in `_stored`, which is that state from before the call, encoded as bytes.
+            if has_changed and not _contains(client._stored, parameter):
                 return True
         return False
 
@@ -293,8 +323,9 @@ def untrained_module_warnings(client: Client, message: np.ndarray | None) -> lis
     is the result of a custom `broadcast`, encoded as bytes, or None if there is no such result.
     """
     activity = client._activity  # It records what the client's call of `client_update` has done.
-    # `left_out` has the parameters that a loss used but `client.train` did not update, each with
-    # its `Tensor._version` at that time.
+    # A custom loss may use parameters outside the model, such as an extra projection head, which
+    # `client.train` does not update. `left_out` lists them, each with its `Tensor._version` from
+    # the time of the loss.
     if not activity.left_out:
         return []
     # `_stored` is `client.state` from before the call, encoded like the message.

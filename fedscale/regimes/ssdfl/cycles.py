@@ -4,9 +4,11 @@ A cycle has τ_a steps in which devices train and mix within their cluster (equa
 τ_r steps of mixing over the whole graph without training (equation 18). The baselines differ in
 which devices mix during training.
 
-Each step is one communication round. `Cycles` plans these rounds, and its subclasses choose the
-clusters. Equation numbers refer to the paper (arXiv:2606.06687), which calls a client a device, and
-a step with training an instance.
+Clients communicate once in each step, and `Step.round` numbers the steps of the whole run. The
+setting `rounds`, however, counts cycles. For example, rounds=10, tau_a=3 and tau_r=1 give 40 steps.
+
+`Cycles` plans the steps, and its subclasses choose the clusters. Equation numbers refer to the
+paper (arXiv:2606.06687), which calls a client a device, and a training step an instance.
 """
 
 from __future__ import annotations
@@ -38,6 +40,7 @@ class Cycles(Regime):
     A cycle has `tau_a` training steps and `tau_r` gossip steps, and `rounds` counts cycles.
     """
 
+    # This flag tells the engine and the other components that `run.rounds` counts cycles.
     cycles: ClassVar[bool] = True
     half_links: ClassVar[bool] = False
     """Whether each link is dropped with probability ½ during training steps."""
@@ -63,7 +66,7 @@ class Cycles(Regime):
         Examples are a graph that changes every round, and learning rate decay with
         `diagnostics=True`.
         """
-        # The survey measures each client's loss and gradient before round 1.
+        # `needs_survey` is true if the run uses SSD-FL's cluster formation or diagnostics.
         if run.data.clients > MAX_CLUSTERED_CLIENTS and self.needs_survey(run):
             raise ValueError(
                 f"data.clients={run.data.clients}: SSD-FL's cluster formation and diagnostics "
@@ -133,9 +136,10 @@ class Cycles(Regime):
         return self.tau_a
 
     def _releases(self, run: RunSettings, round: int) -> tuple[int, int]:
-        """Count the steps up to `round` that train, and those that send feature statistics.
+        """Count the steps up to `round` in which clients release information about their data.
 
-        Privacy accounting uses both numbers. These protocols never send statistics.
+        Privacy accounting calls this method. The result is the number of training steps, and the
+        number of steps that send feature statistics, which is always 0 for these protocols.
         """
         training_steps = self._training_steps(run)
         full_cycles, remaining_steps = divmod(round, training_steps + self.tau_r)
@@ -145,6 +149,9 @@ class Cycles(Regime):
 
     def needs_survey(self, run: RunSettings) -> bool:
         """Return whether clustering or diagnostics need the clients' initial gradients."""
+        # The survey is a measurement of all clients by `collect_client_stats`, before the first
+        # step. The subclass `SSDFL` forms its clusters from it. The baselines choose their clusters
+        # without it, and need it only to evaluate the convergence bounds (`diagnostics`).
         return isinstance(self, SSDFL) or run.diagnostics
 
     def collect_client_stats(self, clients: Clients) -> Payload:
@@ -184,14 +191,16 @@ class Cycles(Regime):
         clients = run.data.clients
         # With `mix_after="batch"`, this vector of ones limits each client to one mini-batch a step.
         one_batch = SparseVector(clients, np.arange(clients), np.ones(clients, np.int64))
+        # The engine has called `groups`, and stored each client's cluster index under "cluster".
+        cluster_of = client_stats["cluster"]
         # Training ("intra") steps use only the links within clusters, and gossip ("inter") steps
-        # use all links. `client_stats["cluster"]` has each client's cluster index.
-        intra_edges = _intra_cluster_edges(all_edges, client_stats["cluster"])
+        # use all links.
+        intra_edges = _intra_cluster_edges(all_edges, cluster_of)
         intra_weights = self._metropolis_weights(intra_edges)
         inter_weights = self._metropolis_weights(all_edges)
 
         for round in range(start, self.total(run) + 1):
-            # Rounds and cycles count from 1, and the position within a cycle from 0.
+            # Steps (`round`) and cycles count from 1, and the position within a cycle from 0.
             earlier_cycles, position = divmod(round - 1, cycle_length)
             cycle = earlier_cycles + 1
             is_training = position < training_steps
@@ -234,8 +243,21 @@ class SSDFL(Cycles):
     """SSD-FL: clusters are formed from the topology, data, optimizers and initial gradients."""
 
     key: ClassVar[str] = "ssdfl"
+    # With this flag, the configuration accepts rounds=0, which only computes the clusters.
     forms_clusters: ClassVar[bool] = True
 
+    # `formation.form_groups` passes the settings below to the clustering algorithm. It starts from
+    # the graph's connected components, and repeatedly splits one cluster in two: `order` decides
+    # which cluster, and `split` decides where. Every split gives a candidate clustering.
+    #
+    # A candidate is feasible if the conductance of each cluster, a measure of its connectivity,
+    # reaches a threshold. `threshold`, `threshold_size` and `tolerance` define that threshold.
+    # `clustering` selects one feasible candidate, and gives the values that "by_rule" stands for:
+    #
+    #   clustering   selects the candidate with                           split    order
+    #   planted      the fewest clusters                                  cut      cure
+    #   paper        the lowest mean convergence bound of clusters (28)   maxmin   literal
+    #   cycle        the lowest convergence bound of a whole cycle (33)   cut      cure
     clustering: Literal["planted", "paper", "cycle"] = "planted"
     """Clustering rule. `planted`: the fewest clusters that meet the conductance threshold. `paper`:
     Algorithms 1 and 2 as printed, scored by equation (28). `cycle`: split like `planted`, but
