@@ -7,7 +7,8 @@ A sweep's results are Parquet tables, of which `runs` has one row per run. The f
 translates that table as it is read, and `upgrade` migrates the files themselves.
 
 The functions that take `original` are adapters: `@backward_compatible` calls them in place of the
-decorated function, which it passes as `original`.
+decorated function, which it passes as `original`. For example, a call of `Ledger.pack` reaches the
+function `pack` below, which migrates the old files and then calls the original method.
 """
 
 from __future__ import annotations
@@ -46,35 +47,60 @@ if TYPE_CHECKING:
 
 def runs(original: Any, *args: Any) -> tuple[pa.Table, set[str]]:
     """Read the table of stored runs, updating column and method names written by older releases."""
+    # `original` is `records.reading._runs`. Its second result is passed on unchanged.
     rows, packed_run_ids = original(*args)
-    # `RENAMED` maps old setting keys to current ones. The `REUSED` keys, such as `server.lr`, are
-    # also valid today, so only the other keys prove that the table has old rows.
+    if _has_retired_columns(rows) and "config" in rows.column_names:
+        rows = _translate_first_release(rows)
+    else:
+        rows = _discard_old_values(rows)
+    # SSD-FL's settings `regime.rule` and `regime.accept` have become `regime.clustering`.
+    # `clusters.columns` returns the table with these columns translated.
+    return clusters.columns(rows), packed_run_ids
+
+
+def _has_retired_columns(rows: pa.Table) -> bool:
+    """Return whether a table has a column for a setting whose key is no longer valid."""
+    # `RENAMED` maps old keys to current ones, such as `local.momentum` to `optimizer.momentum`. The
+    # `REUSED` keys, `server.name` and `server.lr`, are still valid, although with another meaning.
     retired_keys = settings.RENAMED.keys() - settings.REUSED
-    has_retired_columns = not retired_keys.isdisjoint(rows.column_names)
-    # The `REUSED` keys configured distillation in the first release, and configure the server
-    # optimizer now. Their columns are set aside, because `_merge_old_column` drops them.
-    server_columns = {key: rows[key] for key in settings.REUSED if key in rows.column_names}
+    return not retired_keys.isdisjoint(rows.column_names)
+
+
+def _old_columns(rows: pa.Table) -> list[str]:
+    """Return the table's columns that are named after an old setting key."""
     # `OLD_SELECTORS` has the old keys that chose a component's class, such as `server.name`.
     old_keys = (*settings.RENAMED, *settings.OLD_SELECTORS)
-    old_columns = [key for key in old_keys if key in rows.column_names]
-    if not has_retired_columns:  # The `server.*` columns then have only their current meaning.
-        old_columns = [key for key in old_columns if key not in server_columns]
+    return [key for key in old_keys if key in rows.column_names]
 
+
+def _translate_first_release(rows: pa.Table) -> pa.Table:
+    """Give the first release's rows the current method names and setting columns."""
+    # `server.name` and `server.lr` configured distillation in the first release, and configure the
+    # server optimizer now. The loop below drops these columns, so they are set aside for newer
+    # rows.
+    server_columns = {key: rows[key] for key in settings.REUSED if key in rows.column_names}
+    old_columns = _old_columns(rows)
     # Rows of several releases may be mixed. The "config" column, a JSON text, tells them apart.
-    if has_retired_columns and "config" in rows.column_names:
-        is_first_release = pa.array(
-            [settings.is_first_release(settings.parse_config(t.as_py())) for t in rows["config"]]
-        )
-        rows = _rename_methods(rows, is_first_release)
-        for old_key in old_columns:
-            rows = _merge_old_column(rows, old_key, is_first_release)
-        rows = _restore_server_columns(rows, server_columns, is_first_release)
-    else:
-        # No row is known to come from the first release, so the old columns' values are discarded.
-        for old_key in old_columns:
-            rows = _merge_old_column(rows, old_key, is_first_release=pa.scalar(value=False))
-    # `clusters.columns` replaces the columns of SSD-FL's removed settings with `regime.clustering`.
-    return clusters.columns(rows), packed_run_ids
+    is_first_release = pa.array(
+        [settings.is_first_release(settings.parse_config(t.as_py())) for t in rows["config"]]
+    )
+    rows = _rename_methods(rows, is_first_release)
+    for old_key in old_columns:
+        rows = _merge_old_column(rows, old_key, is_first_release)
+    return _restore_server_columns(rows, server_columns, is_first_release)
+
+
+def _discard_old_values(rows: pa.Table) -> pa.Table:
+    """Remove the old columns from a table in which no row is known to be of the first release."""
+    old_columns = _old_columns(rows)
+    if not _has_retired_columns(rows):
+        # `server.name` and `server.lr` then have only their current meaning, so they stay.
+        old_columns = [key for key in old_columns if key not in settings.REUSED]
+    for old_key in old_columns:
+        # With a mask that selects no row, this drops the old column without moving any value. It
+        # still adds the current column, filled with nulls, if the table lacks that.
+        rows = _merge_old_column(rows, old_key, is_first_release=pa.scalar(value=False))
+    return rows
 
 
 def _rename_methods(rows: pa.Table, is_first_release: Any) -> pa.Table:
@@ -170,6 +196,15 @@ def upgrade(root: str, sweep: str) -> None:
     Raises:
         StoreError: a file cannot be read or written.
     """
+    _upgrade_runs(root, sweep)
+    # The journal lists the sweep's hyperparameter searches.
+    searches = journal.read(files.join(root, sweep))
+    if any(_is_old_search(search) for search in searches):
+        journal.write(files.join(root, sweep), [_upgrade_search(search) for search in searches])
+
+
+def _upgrade_runs(root: str, sweep: str) -> None:
+    """Copy each run that has the old file format to the current one, and delete its old files."""
     system, folder = folder_of(root, sweep)
     listing = list_results(system, folder)
     # A run in the current format starts with files of its own in the subfolder `LIVE`, and is later
@@ -184,28 +219,38 @@ def upgrade(root: str, sweep: str) -> None:
         (row,) = read_file(system, "runs", file).to_pylist()
         with suppress(ConfigError):  # A run whose settings are no longer valid is skipped.
             run = upgrade_configuration(settings.parse_config(row["config"]))
-            # A component's `correction` names a bug fix that has changed its results.
-            if any(part.correction for part in run.parts):
+            if _is_superseded(system, run, row, live_files, packed_ids):
                 continue
-            if run.run_id in packed_ids:  # A newer run already has this ID.
-                continue
-            if run.run_id in live_files:
-                # A live run with the same start time is the copy from an interrupted migration.
-                is_copy = row["start"] == _start_time(system, live_files[run.run_id])
-                if not is_copy:  # The live run is a newer one with the same ID.
-                    continue
-            else:
+            # An interrupted migration may have written the copy already.
+            if run.run_id not in live_files:
                 _move_checkpoint(root, sweep, old_id, run)
                 _write_rows(listing, old_id, row, run)
-            # The run now has a copy in the current format, so its old files can be deleted.
             for table in packs.ORDER:  # These are the names of all tables.
                 files.remove_folder(system, f"{folder}/{table}/run_id={old_id}")
 
-    # The journal lists the hyperparameter searches, each with its settings under "about". Only
-    # those of the first release have the setting `local.optimizer`.
-    searches = journal.read(files.join(root, sweep))
-    if any("local.optimizer" in search["about"] for search in searches):
-        journal.write(files.join(root, sweep), [_upgrade_search(search) for search in searches])
+
+def _is_superseded(
+    system: fs.FileSystem,
+    run: RunConfig,
+    row: Mapping[str, Any],
+    live_files: Mapping[str, RunFile],
+    packed_ids: set[str],
+) -> bool:
+    """Return whether a bug fix or a newer run keeps an old run from taking its current ID.
+
+    `run` is the old run's configuration in the current format, and `row` is its stored row of the
+    `runs` table.
+    """
+    # A component's `correction` names a bug fix that has changed its results.
+    if any(part.correction for part in run.parts):
+        return True
+    if run.run_id in packed_ids:
+        return True
+    if run.run_id in live_files:
+        # A live run with the same start time is not newer, but the copy from an earlier migration.
+        is_copy = row["start"] == _start_time(system, live_files[run.run_id])
+        return not is_copy
+    return False
 
 
 def _start_time(system: fs.FileSystem, file: RunFile) -> str:
@@ -220,7 +265,8 @@ def _write_rows(listing: Listing, old_id: str, row: Mapping[str, Any], run: RunC
     """
     tables = dict[str, pa.Table]()
     system = listing.system
-    for table in packs.ORDER[:-1]:  # These are all tables but `runs`.
+    # `packs.ORDER` has the names of all tables and ends with `runs`, which is handled below.
+    for table in packs.ORDER[:-1]:
         # This selects the run's files, leaving out those whose rounds another file contains.
         own_files = without_overlaps(listing.run_files[table], [old_id])
         if own_files:
@@ -233,7 +279,8 @@ def _write_rows(listing: Listing, old_id: str, row: Mapping[str, Any], run: RunC
         if row.get(name) is not None:
             run_row = run_row.append_column(name, pa.array([row[name]]))
     folder = f"{listing.folder}/{LIVE}/{run.run_id}"
-    # This writes one file per table into `folder`, and replaces `old_id` in the rows with `name`.
+    # `unpack_run` writes the rows of the run `old_id` into `folder`, as one file per table. In
+    # these files, the run ID is replaced by `name`.
     packs.unpack_run(system, folder, old_id, {**tables, "runs": run_row}, name=run.run_id)
 
 
@@ -243,7 +290,7 @@ ENTRIES = {
     "kept.moment.0.": "kept.moments.0.{}.",
     "kept.moment.1.": "kept.moments.0.v.",
 }
-"""The current prefix for each old prefix of the tensor names in a checkpoint.
+"""The current prefix for each old prefix of a checkpoint's entries, which are its named tensors.
 
 `{}` stands for the name of the optimizer's first moment buffer.
 """
@@ -275,11 +322,18 @@ def _move_checkpoint(root: str, sweep: str, old_id: str, run: RunConfig) -> None
     checkpoint.remove(root, sweep, old_id)
 
 
+def _is_old_search(search: Mapping[str, Any]) -> bool:
+    """Return whether the first release stored a hyperparameter search."""
+    # "about" has the search's settings. Only the first release has the key `local.optimizer`, which
+    # later releases call `optimizer.name`.
+    return "local.optimizer" in search["about"]
+
+
 def _upgrade_search(search: Mapping[str, Any]) -> dict[str, Any]:
     """Return a stored hyperparameter search with old setting keys replaced by current ones."""
-    about = search["about"]
-    if "local.optimizer" not in about:  # The search already has the current format.
+    if not _is_old_search(search):
         return dict(search)
+    about = search["about"]
     # `about` mixes the settings of the search with those of its runs.
     search_keys = ("metric", "seeds", "mode", "space")
     run = upgrade_configuration(

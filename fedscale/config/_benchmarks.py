@@ -5,7 +5,8 @@ the model and the number of rounds. A method adds only its own components and hy
 
 `starting_values` builds the fields of a `RunConfig` in a dict, which all its helpers call `values`.
 It starts from FedAvg, and then applies the benchmark's settings, the method's components, and the
-benchmark's hyperparameters for that method. The caller applies the user's overrides afterwards.
+benchmark's hyperparameters for that method. The user's overrides, `changes`, are only consulted
+here; the caller applies them afterwards.
 """
 
 from __future__ import annotations
@@ -84,9 +85,9 @@ def find(benchmark: Any) -> Benchmark:
         )
     # A scale, such as "offline" or "paper", selects a method's preset data and model. Runs record
     # their benchmark's name in the same field as a scale, so the names must differ. `SCALES` lists
-    # the scales of each family of methods, and the family "prompts" has all of them.
-    scale_names = SCALES["prompts"]
-    if not benchmark._is_built_in and benchmark.name in (*names(), *scale_names):
+    # the scales by family of methods, and the prompt tuning methods support every scale.
+    all_scales = SCALES["prompts"]
+    if not benchmark._is_built_in and benchmark.name in (*names(), *all_scales):
         raise ConfigError(
             f"benchmark={benchmark.name}: a built-in benchmark or scale has this name, so their "
             "results would be confused; give your benchmark another name"
@@ -125,6 +126,8 @@ def conditions(run: RunConfig) -> dict[str, Any]:
 
     As in run IDs, custom data is identified by the hash of its content instead of by its path.
     """
+    # `is_condition` is true for a key such as "rounds" or "data.clients", and false for a method's
+    # hyperparameter such as "local.lr". `content` returns the settings that the run ID hashes.
     return {key: value for key, value in run.content().items() if is_condition(key)}
 
 
@@ -146,21 +149,32 @@ def starting_values(
     """
     check_methods(benchmark, name)  # This reports misspelt method names in the benchmark.
     values = _benchmark_values(benchmark, name, changes)
-    # `parts` defines the method. It maps fields of `RunConfig` to components or plain values.
-    parts: Mapping[str, Any] = {"algorithm": algorithm} if algorithm else METHODS[name].parts
-    _add_method(values, parts, changes)
-    if tuned := benchmark._starting_values(name):  # the benchmark's hyperparameters for the method
-        # A custom class must be selected before its own settings can be applied.
-        if algorithm and any(key.startswith("algorithm.") for key in tuned):
-            tuned = {"algorithm.name": algorithm, **tuned}
-        try:
-            _apply(values, tuned)
-        except ConfigError as error:
-            raise ConfigError(
-                f"benchmark={benchmark.name}: a starting value of {name} is invalid ({error}); "
-                f"correct its hyperparameters, or delete {benchmark.file} if that is outdated"
-            ) from None
+    if algorithm:
+        _add_custom_algorithm(values, algorithm, changes)
+    else:
+        _add_built_in_method(values, METHODS[name].parts, changes)
+    _add_hyperparameters(values, benchmark, name, algorithm)
     return values
+
+
+def _add_hyperparameters(
+    values: dict[str, Any], benchmark: Benchmark, name: str, algorithm: type[Algorithm] | None
+) -> None:
+    """Apply the hyperparameters that the benchmark states, or has tuned, for the method `name`."""
+    hyperparameters = benchmark._starting_values(name)  # for example, {"local.mu": 0.1}
+    if not hyperparameters:
+        return
+    # A setting such as "algorithm.mu" exists only once the custom class is selected. The key
+    # "algorithm.name" selects it, and accepts the class itself in place of a name.
+    if algorithm and any(key.startswith("algorithm.") for key in hyperparameters):
+        hyperparameters = {"algorithm.name": algorithm, **hyperparameters}
+    try:
+        _apply(values, hyperparameters)
+    except ConfigError as error:
+        raise ConfigError(
+            f"benchmark={benchmark.name}: a starting value of {name} is invalid ({error}); "
+            f"correct its hyperparameters, or delete {benchmark.file} if that is outdated"
+        ) from None
 
 
 def _benchmark_values(
@@ -179,7 +193,8 @@ def _benchmark_values(
             target_type = task._target_type
             is_regression = target_type == "continuous"
             is_segmentation = target_type == "masks"
-            # `reading` returns a copy of the data settings that parses the labels accordingly.
+            # `reading` returns a copy of the data settings that reads integer labels as regression
+            # targets (first flag), or a folder of masks as the labels (second flag).
             values["data"] = values["data"].reading(is_regression, is_segmentation)
         _apply(values, settings)
     except ConfigError as error:
@@ -220,10 +235,10 @@ def _belongs_to_method(key: str) -> bool:
     return not is_condition(key) and key not in _LEARNING_RATES
 
 
-def _add_method(
+def _add_built_in_method(
     values: dict[str, Any], parts: Mapping[str, Any], changes: Mapping[str, Any]
 ) -> None:
-    """Add the components that define a method, `parts`, to those of a benchmark, `values`."""
+    """Add a built-in method, whose `parts` map fields of `RunConfig` to components or values."""
     name = values["method"]
     benchmark = values["scale"]
     is_one_shot = parts.get("rounds") == 1
@@ -233,28 +248,37 @@ def _add_method(
             f"method={name}: this method communicates only once, but the benchmark {benchmark} "
             f"has {values['rounds']} rounds; add rounds=1, or choose another method"
         )
+    # A built-in method is either one `Algorithm` instance or a set of components.
     if algorithm := parts.get("algorithm"):
-        _add_algorithm(values, algorithm, changes)
+        protocol = declarations.protocol(type(algorithm))
+        values["algorithm"] = algorithm
+        _add_preset(values, dict(algorithm.preset), protocol, changes)
     else:
         _add_components(values, parts, changes)
 
 
-def _add_algorithm(values: dict[str, Any], algorithm: Any, changes: Mapping[str, Any]) -> None:
-    """Add the communication protocol and the `preset` that an `Algorithm` declares.
+def _add_custom_algorithm(
+    values: dict[str, Any], algorithm: type[Algorithm], changes: Mapping[str, Any]
+) -> None:
+    """Add the protocol and the preset of a user's class, if it declares a protocol.
 
-    The preset holds the algorithm's defaults for the rest of the run: components by slot, and
-    single settings by dotted key.
-
-    A built-in `algorithm` is an instance, which is stored in `values`. A custom one is a class,
-    which the caller of `starting_values` selects later. Its preset is used only if it also declares
-    a protocol.
+    The class itself is not added, because the caller of `starting_values` selects it later.
     """
-    is_built_in = isinstance(algorithm, Algorithm)
-    algorithm_class = type(algorithm) if is_built_in else algorithm
-    protocol = declarations.protocol(algorithm_class)  # a name such as "gossip", or "" for none
-    preset: dict[str, Any] = dict(algorithm.preset) if is_built_in or protocol else {}
-    if is_built_in:
-        values["algorithm"] = algorithm
+    if protocol := declarations.protocol(algorithm):
+        _add_preset(values, dict(algorithm.preset), protocol, changes)
+
+
+def _add_preset(
+    values: dict[str, Any], preset: Mapping[str, Any], protocol: str, changes: Mapping[str, Any]
+) -> None:
+    """Add the defaults that an `Algorithm` declares for the rest of the run.
+
+    Args:
+        values: The fields of the `RunConfig`.
+        preset: The algorithm's components by slot, and its single settings by dotted key.
+        protocol: The name of its communication protocol, such as "gossip", or "" for none.
+        changes: The user's overrides.
+    """
     if regime_name := preset.get("regime.name", protocol):
         # `resolve_component` builds the protocol of this name as a replacement for a plain server.
         _set_protocol(values, resolve_component("regime", Server(), regime_name), changes)
@@ -270,6 +294,7 @@ def _add_components(
 ) -> None:
     """Add the components among `parts`, without the settings that the benchmark decides."""
     for slot, part in parts.items():
+        # A whole slot, such as "data" or "backbone", can be a condition that the benchmark decides.
         if not isinstance(part, Part) or is_condition(slot):
             continue
         # A component is a pydantic model, whose `model_fields_set` names its explicit settings.
@@ -301,28 +326,39 @@ def _set_protocol(values: dict[str, Any], needed: Any, changes: Mapping[str, Any
     prescribed = values["regime"]
     if type(needed) is type(prescribed):  # The method only adds its own settings.
         values["regime"] = combine(prescribed, needed)
-        return
-
-    # A benchmark may have a custom protocol, which has an `origin`. If the method only needs the
-    # plain protocol of the same kind, the custom one stays and takes the settings that both have.
-    plain_name = "server" if prescribed.server else "gossip"
-    if prescribed.origin and needed.key == plain_name:
+    elif _is_custom_variant(prescribed, needed):
+        # The benchmark's protocol stays, and takes those of the method's settings that it has too.
         common = needed.model_fields_set & type(prescribed).model_fields.keys()
         _apply(values, {f"regime.{setting}": getattr(needed, setting) for setting in common})
-        return
-
-    if needed.key == "centralized":  # Centralized training is allowed on every benchmark.
+    elif needed.key == "centralized":  # Centralized training is allowed on every benchmark.
         values["regime"] = needed
-        return
+    else:
+        _resolve_protocol_conflict(values, needed, changes)
 
-    # The protocols conflict, so the user has to choose. If the choice is not the method's protocol,
-    # nothing is done here, because the caller applies it later with all other overrides.
+
+def _is_custom_variant(prescribed: Any, needed: Any) -> bool:
+    """Return whether a benchmark's protocol is a user's variant of the plain one that is needed.
+
+    For example, a user's protocol with a server can run a method that needs `regime.name=server`.
+    """
+    plain_name = "server" if prescribed.server else "gossip"
+    is_custom = bool(prescribed.origin)  # Only a user's class records the file that it came from.
+    return is_custom and needed.key == plain_name
+
+
+def _resolve_protocol_conflict(
+    values: dict[str, Any], needed: Any, changes: Mapping[str, Any]
+) -> None:
+    """Require the user to choose a protocol, because the method and the benchmark disagree."""
     user_choice = changes.get("regime.name", changes.get("regime"))
-    if user_choice == needed.key:
-        values |= {"regime": needed, "overridden": "regime.name"}
-    elif user_choice is None:
+    if user_choice is None:
+        prescribed = values["regime"]
         raise ConfigError(
             f"method={values['method']}: this method uses {needed.as_setting}, but the benchmark "
             f"{values['scale']} has {prescribed.as_setting}; choose another method or benchmark, "
             "or set regime.name"
         )
+    # The method's protocol is installed here, so that it keeps the method's settings. Any other
+    # choice is applied later, together with the user's other overrides.
+    if user_choice == needed.key:
+        values |= {"regime": needed, "overridden": "regime.name"}

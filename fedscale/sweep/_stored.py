@@ -44,6 +44,7 @@ def load(benchmark: Benchmark | None) -> Baselines:
             f"{_OPTION}: stored baselines belong to a benchmark; add --benchmark NAME (in Python: "
             "benchmark=NAME), with a name from `fedscale benchmarks`"
         )
+    # `_stored` reads the benchmark's file. Without `with_runs`, it returns only the summary.
     stored = benchmark._stored(with_runs=True)
     if stored is None:
         name = benchmark.name if benchmark._is_built_in else "FILE.py:NAME"
@@ -101,7 +102,7 @@ def comparable(plan: Plan) -> Baselines | None:
 
     stored = load(request.benchmark)
     assert request.benchmark is not None
-    shown = _rows_to_show(plan, stored)
+    shown = _baselines_to_show(plan, stored)
     if stale := outdated(request.benchmark, shown):
         raise ConfigError(
             f"{_OPTION}: {_describe_change(plan, stored)} since the results of {', '.join(stale)} "
@@ -110,29 +111,37 @@ def comparable(plan: Plan) -> Baselines | None:
     if conflict := next(_conflicts(plan, stored), None):
         raise ConfigError(f"{_OPTION}: {conflict}")
 
-    runs = _with_sweep_conditions(plan, shown)
-    # The table's caption gives the scores of the stored rows that are not comparable, and names the
-    # baselines that a second hyperparameter search has clearly improved.
+    runs = _with_sweep_conditions(plan, shown.runs)
+    # Stored results that change the experiment, such as those with IID clients, get no row in the
+    # table. Its caption mentions their scores instead: "For reference, … scores …".
     caption = list(_board_text.reference_notes(stored, request.seeds, method_title))
+    # The caption also names each baseline that a second hyperparameter search has clearly improved.
     caption += _board_text.undertuned_notes(shown, method_title)
     if not runs:
         return None
     return replace(shown, runs=runs, notes=caption)
 
 
-def _rows_to_show(plan: Plan, stored: Baselines) -> Baselines:
+def _baselines_to_show(plan: Plan, stored: Baselines) -> Baselines:
     """Return the comparable baselines that the sweep does not train, at the sweep's seeds."""
     seeds = plan.request.seeds
-    # `stored.scores` has a row for each method and for each control. A control, such as centralized
-    # training, puts the scores in context. It is comparable only if it keeps the conditions.
-    incomparable = [name for name, keeps in stored.controls.items() if not keeps]
-    comparable_names = [name for name in stored.scores if name not in incomparable]
-    shown = stored.rows(name for name in comparable_names if name not in plan.sweep.methods)
+    not_trained = [name for name in _comparable_names(stored) if name not in plan.sweep.methods]
+    shown = stored.rows(not_trained)  # This copy has only the results with these names.
     runs_at_seeds = [run for run in shown.runs if run["seed"] in seeds]
     return replace(shown, seeds=list(seeds), runs=runs_at_seeds)
 
 
-def _with_sweep_conditions(plan: Plan, stored: Baselines) -> list[dict[str, Any]]:
+def _comparable_names(stored: Baselines) -> list[str]:
+    """Return the names of the stored results that come from the benchmark's unchanged experiment.
+
+    Besides methods, a benchmark stores controls, which put the methods' scores in context. Some
+    controls change the experiment, for example by giving the clients IID data.
+    """
+    changed = [name for name, is_comparable in stored.controls.items() if not is_comparable]
+    return [name for name in stored.scores if name not in changed]
+
+
+def _with_sweep_conditions(plan: Plan, runs: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the stored runs, with the sweep's conditions written into their configurations.
 
     The same data and model can have other paths on this machine. A report would then treat the
@@ -144,7 +153,7 @@ def _with_sweep_conditions(plan: Plan, stored: Baselines) -> list[dict[str, Any]
     # "overridden" lists the settings in which a run departs from its benchmark. A stored baseline
     # has none, because its tuned hyperparameters count as part of the benchmark.
     shared["overridden"] = ""
-    return [{**run, "config": run["config"] | shared} for run in stored.runs]
+    return [{**run, "config": run["config"] | shared} for run in runs]
 
 
 def _differing_keys(current: Mapping[str, object], stored: Mapping[str, object]) -> list[str]:
@@ -176,8 +185,8 @@ def _conflicts(plan: Plan, stored: Baselines) -> Iterator[str]:
         yield f"the baselines have only the seeds {seeds}, so none can be added; remove --until"
     if not set(request.seeds) <= set(stored.seeds):
         yield f"runs are paired by seed, and the baselines have only {seeds}; use --seeds {seeds}"
-    # A sweep may define cases, which are named groups of settings under which its methods run, and
-    # references, which are additional runs with labels of their own.
+    # A `Sweep` may add labelled runs of its own (`references`), or repeat its methods under several
+    # named groups of settings (cases). The stored runs have no counterpart of either.
     if plan.sweep.references or plan.sweep.cases_at(request.scale):
         yield "the stored runs belong to no case or reference; compare plain methods with them"
     are_baselines_tuned = bool(stored.trials)  # `trials` is the number of tuning trials per method.
@@ -197,7 +206,8 @@ def _setting_conflicts(plan: Plan, stored: Baselines) -> Iterator[str]:
     # `fill_added_settings` supplies the settings that did not exist yet when the run was stored.
     stored_settings = fill_added_settings(stored.runs[0]["config"])
     stored_conditions = with_current_hashes(stored.conditions)
-    for run in plan.every:  # These are the configurations of the planned runs.
+    # `plan.every` has the sweep's unfinished grid runs, and samples from its search space.
+    for run in plan.every:
         differing = _differing_keys(conditions(run), stored_conditions)
         settings = run.flat()
         # One override can change several settings. The message names the settings that the user
@@ -244,17 +254,25 @@ def notes(plan: Plan, shown: Baselines | None) -> Iterator[str]:
             f"warning: the baselines had {shown.trials} tuning trials each, so --tune "
             f"{request.tune} favours the sweep's own methods"
         )
-    # With `_starts_tuned`, a method that is among the stored baselines starts from its tuned
-    # hyperparameters, `stored.selections`. This also applies without `--baselines stored`.
+    # A method starts from the hyperparameters that were tuned for its stored baseline, even without
+    # `--baselines stored`. A benchmark whose `_starts_tuned` is false has this turned off.
     if benchmark and benchmark._starts_tuned and (stored := benchmark._stored()):
-        tuned = [name for name in plan.sweep.methods if name in stored.selections]
-        if tuned:
-            yield f"starting from the benchmark's tuned hyperparameters: {', '.join(tuned)}"
-        untuned = [name for name in plan.sweep.methods if name not in tuned]
-        # An untuned method is at a disadvantage if the sweep trains or shows a tuned one.
-        has_tuned_rivals = stored.trials > 0 and bool(tuned or shown)
-        if untuned and has_tuned_rivals and not request.tune:
-            yield f"not tuned, unlike the others: {', '.join(untuned)}; add --tune {stored.trials}"
+        yield from _starting_point_notes(plan, stored, shows_baselines=bool(shown))
+
+
+def _starting_point_notes(plan: Plan, stored: Baselines, shows_baselines: bool) -> Iterator[str]:
+    """Yield lines that say which of a sweep's methods start from tuned hyperparameters."""
+    # `stored.selections` has the outcome of tuning, by method name.
+    tuned = [name for name in plan.sweep.methods if name in stored.selections]
+    if tuned:
+        yield f"starting from the benchmark's tuned hyperparameters: {', '.join(tuned)}"
+    if plan.request.tune:  # With `--tune`, the sweep tunes the other methods itself.
+        return
+    untuned = [name for name in plan.sweep.methods if name not in tuned]
+    # An untuned method is at a disadvantage if the sweep trains or shows a tuned one.
+    has_tuned_rivals = stored.trials > 0 and (bool(tuned) or shows_baselines)
+    if untuned and has_tuned_rivals:
+        yield f"not tuned, unlike the others: {', '.join(untuned)}; add --tune {stored.trials}"
 
 
 def save(folder: str, stored: Baselines | None) -> None:
