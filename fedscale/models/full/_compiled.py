@@ -4,9 +4,12 @@ PyTorch caches compiled code by the model's structure and the batch shape, so a 
 other seeds, learning rates and optimizers. Smaller last batches run without compilation.
 
 `CompiledPasses` inherits the training step from `DirectPasses`, which trains without vmap, and
-replaces only the forward pass. It runs the model through the wrapper `_Compiled`, which calls the
-compiled function `_call`. Dropout noise is drawn beforehand and passed in (`_DrawnDropout`), so
-that compiled and uncompiled passes use the same masks.
+replaces only the forward pass. Compiled and uncompiled passes must use the same dropout masks, so a
+compiled pass has three steps:
+
+1. `CompiledPasses._logits` draws the random numbers (the noise) of all dropout calls in advance.
+2. The wrapper `_Compiled` passes the model and the noise to the compiled function `_call`.
+3. `_call` runs the model inside `_DrawnDropout`, which gives each dropout call its noise.
 """
 
 from __future__ import annotations
@@ -39,8 +42,9 @@ class _DrawnDropout(ClientDropout):
     """
 
     def __init__(self, noise: list[Tensor]) -> None:
-        # `ClientDropout` is a context that replaces PyTorch's dropout functions, and gets the
-        # random numbers of each call from `_noise`. It needs no seeds (`keys`) here.
+        # `ClientDropout` is a context that replaces PyTorch's dropout functions. Its arguments say
+        # how the method `_noise` draws random numbers. This class overrides that method and draws
+        # nothing, so it passes empty arguments.
         super().__init__(keys=(), place=None)
         self.noise = list(noise)
 
@@ -82,12 +86,14 @@ class CompiledPasses(DirectPasses):
     """Computes the gradients of batches of `batch_size` samples with compiled kernels."""
 
     def __init__(self, learner: Any, batch_size: int) -> None:
-        # The learner is the object that trains all clients' copies of a model. The base class keeps
-        # it as `learner`, and its `network`, which holds the module that all clients share.
-        super().__init__(learner, together=False)  # Each forward pass has a single client.
+        """Prepare the passes for `learner`, the object that trains all clients' models."""
+        # With `together=False`, each forward pass has a single client. The base class sets
+        # `self.learner` and `self.network`. The network holds the one `module` that all clients
+        # share, and its method `call` runs that module with a given client's tensors.
+        super().__init__(learner, together=False)
         self.batch_size = batch_size
         self.wrapper = _Compiled(self.network.module)
-        # The shape of the noise in each dropout call of a forward pass, once it has been observed
+        # This is the shape of the noise in each dropout call. The first pass with dropout sets it.
         self.dropout_shapes: list[tuple[int, ...]] | None = None
 
     def _logits(
@@ -95,23 +101,25 @@ class CompiledPasses(DirectPasses):
     ) -> tuple[Tensor, list[Factors]]:
         """Return one client's logits for the batch `x`, and an empty list.
 
-        `keys` has the client's dropout seed, or is empty for a model without dropout. In
-        `DirectPasses`, the second result lists the layers whose weight gradients are computed
-        without autograd. There are none here.
+        `keys` is a list of the client's one dropout seed, or is empty for a model without dropout.
+        The base class expects a second result, which lists the layers whose weight gradients it
+        must compute without autograd. Here, autograd computes all gradients.
         """
-        # This context seeds the dropout masks with `keys`. `place` is only needed under vmap.
-        dropout = ClientDropout(keys, place=None)
-        if len(x) != self.batch_size:  # Another shape would be compiled again, so it runs eagerly.
-            with dropout if keys else nullcontext():
-                # `network.call` runs the shared module with this client's parameters and buffers.
+        # A batch of another size would need another compilation, so it runs uncompiled.
+        if len(x) != self.batch_size:
+            # `ClientDropout` draws the masks from the seed. `place=None` means that the model runs
+            # without vmap.
+            with ClientDropout(keys, place=None) if keys else nullcontext():
                 return self.network.call(params, buffers, x).logits, []
 
         if keys and self.dropout_shapes is None:
             self.dropout_shapes = self._observe_dropout_shapes(params, buffers, x, keys)
         shapes = self.dropout_shapes or []
-        # Draw the numbers that `dropout` would draw during an uncompiled pass, in the same order.
-        self.wrapper.noise = [dropout._noise(shape, x.device) for shape in shapes]
-        # With `wrapper`, the module is called through `_Compiled.forward`.
+        # In an uncompiled pass, `ClientDropout` calls its `_noise` once per dropout call. Making
+        # the same calls here, in the same order, gives the same random numbers.
+        noise_source = ClientDropout(keys, place=None)
+        self.wrapper.noise = [noise_source._noise(shape, x.device) for shape in shapes]
+        # Given a `wrapper`, the network calls that instead of calling the module directly.
         return self.network.call(params, buffers, x, wrapper=self.wrapper).logits, []
 
     def _observe_dropout_shapes(
@@ -126,25 +134,36 @@ class CompiledPasses(DirectPasses):
         return dropout.shapes
 
     def obstacle(self) -> str:
-        """Compile the model in a trial step, and return why it cannot be used, or "" if it can."""
-        learner = self.learner
+        """Return why training cannot use compiled passes, or "" if it can.
+
+        If nothing else rules them out, the model is compiled to find out whether that succeeds.
+        """
         network = self.network
-        # The learner's uncompiled `DirectPasses` may run several clients in one forward pass. They
-        # do so (`together`) only for a model of linear layers on a CPU.
-        uncompiled = learner._direct
+        # `learner._direct` has the learner's uncompiled `DirectPasses`, or is None. Their flag
+        # `together` is set only for a model of linear layers on a CPU.
+        uncompiled = self.learner._direct
         if uncompiled and uncompiled.together:
             return "a model of linear layers trains faster on a CPU without it"
-        has_lora = bool(network.low)  # `low` lists the weights that have low-rank adapters.
+        # `network.low` lists the weights that have LoRA adapters. `network.deep` is set if only the
+        # output layer runs, on cached features of the frozen layers.
+        has_lora = bool(network.low)
         trains_on_cached_features = bool(network.deep)
         if has_lora or trains_on_cached_features:
             return f"backbone.train={network.train} does not support it"
         log.warning("compile=true: preparing the compiled model; the first time can take minutes")
-        # The probe supplies two dummy clients with the initial weights, and dummy labels. It takes
-        # example samples before and after preprocessing, but only counts the latter.
+        return self._trial_step_error()
+
+    def _trial_step_error(self) -> str:
+        """Compile the model by taking one trial step; return its error message, or "" if none."""
+        learner = self.learner
+        # The probe supplies the weights and the labels of the trial. `learner.examples` has a few
+        # training samples. The argument `x` is meant for the same samples after preprocessing, but
+        # the probe only counts them, so the unprocessed ones will do.
         probe = ModelProbe(learner, cached=learner.examples, x=learner.examples)
-        # The trial uses the first dummy client. The entry `DRAWS` is an arbitrary dropout seed.
+        # `probe.payload` is a dict of the initial weights, with one row for each of two clients.
+        # The trial takes the first row, and adds an arbitrary dropout seed under the key `DRAWS`.
         payload = probe.payload.at(slice(1)) | {DRAWS: torch.tensor([1])}
-        # The learner's few example samples are repeated to fill a batch.
+        # The few example samples are repeated to fill a batch.
         rows = torch.arange(self.batch_size, device=learner.device) % len(learner.examples)
         inputs = learner.examples[rows]
         labels = probe._trial_labels()[rows]

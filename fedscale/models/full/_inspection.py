@@ -38,8 +38,9 @@ from fedscale.models.full import _operations as known
 from fedscale.models.full.network import Network
 
 _CONSTANTS = type(None), type(...), bool, int, float, str, slice, range
+"""The types of Python's constants, which the model's code gets without a stand-in."""
 _OPTIONS = torch.dtype, torch.device, torch.memory_format
-"""The model's code gets values of these types and of `_CONSTANTS` as they are."""
+"""The types of PyTorch's tensor options, which need no stand-in either."""
 _BUILTINS = range, zip, enumerate, reversed, list, tuple, dict, int, float, sum, min, max, getattr
 """The built-in functions that the model's code may call, besides `len` and `super`."""
 _CONTAINERS = nn.Sequential, nn.ModuleList, nn.ModuleDict, nn.ParameterList, nn.ParameterDict
@@ -85,26 +86,35 @@ def inspect_model(network: Network, module: nn.Module, inputs: Any) -> Findings:
     # The real layers only supply shapes, so they stay in eval mode. The model's code reads
     # `self.training` from the stand-ins.
     network.set_mode(training=False, batch=batch_size)
-    # `entries` has the paths of the parameters that clients train, such as "fc.weight", and `low`
-    # those of the weights with LoRA adapters. Both kinds count as trained.
-    paths = *network.entries.values(), *network.low
-    trained = {id(network.module.get_parameter(path)): path for path in paths}
-    head = network._head_module if network.head else None  # the output layer
-    # If only the head is trained, the model never leaves eval mode.
-    modes = [False] if network.train == "head" else [False, True]
-    for training in modes:
-        tracer = _Tracer(module, trained, findings, training)
+    trained = _trained_parameters(network)
+    # `network.head` is set if the model has a known output layer, and `_head_module` is that layer.
+    head = network._head_module if network.head else None
+
+    # Clients evaluate in eval mode. They train in training mode, unless they train only the head.
+    tracer = _Tracer(module, trained, findings, training=False)
+    prediction = _trace_prediction(tracer, module, inputs, network.shape)
+    if network.train != "head":
+        tracer = _Tracer(module, trained, findings, training=True)
         prediction = _trace_prediction(tracer, module, inputs, network.shape)
-        head_outputs = [output for layer, output in tracer.calls if layer is head]
-        is_head_output = len(head_outputs) == 1 and head_outputs[0] is prediction
-        # `_modified` means that an in-place operation has changed the head's output afterwards.
-        findings.ends_with_head = is_head_output and not prediction._modified
-    # `prediction` is now that of the last mode, which is the one in which clients train. Its
-    # `_sources` are the IDs of the trained parameters that would get a gradient from it.
+
+    # The remaining checks concern the last trace, which is that of the mode in which clients train.
+    head_outputs = [output for layer, output in tracer.calls if layer is head]
+    is_head_output = len(head_outputs) == 1 and head_outputs[0] is prediction
+    # `_modified` means that an in-place operation has changed the head's output afterwards.
+    findings.ends_with_head = is_head_output and not prediction._modified
+    # `_sources` has the IDs of the trained parameters that get a gradient from the prediction.
     unused = [path for weight_id, path in trained.items() if weight_id not in prediction._sources]
     if unused:
         raise UnknownModelError(f"the prediction does not use {min(unused)}")
     return findings
+
+
+def _trained_parameters(network: Network) -> dict[int, str]:
+    """Map the ID of each parameter that clients train to its path, such as "fc.weight"."""
+    directly_trained_paths = network.entries.values()
+    lora_paths = network.low  # A weight with a LoRA adapter counts as trained too.
+    paths = *directly_trained_paths, *lora_paths
+    return {id(network.module.get_parameter(path)): path for path in paths}
 
 
 def _trace_prediction(
@@ -132,7 +142,10 @@ def _trace_prediction(
 
 
 def _check_hooks(root: nn.Module) -> None:
-    """Reject hooks, tensor subclasses, parametrizations and replaced methods of PyTorch layers."""
+    """Reject hooks, parametrizations, replaced methods and tensor subclasses on the CPU.
+
+    Each of these can run custom code outside the `forward` methods that the inspection follows.
+    """
     if has_global_hooks():
         raise UnknownModelError("global hooks are registered")
     for path, module in root.named_modules(prefix="self"):
@@ -303,7 +316,11 @@ class _Value(_StandIn):
 
 
 def _define_operators() -> None:
-    """Give `_Value` methods such as `__add__`, which Python does not find through `__getattr__`."""
+    """Give `_Value` its operators, so that `x + y` becomes `call_function("add", add, x, y)`.
+
+    Python looks for a method such as `__add__` on the class and never asks `__getattr__`. This
+    function therefore adds these methods to the class, once, when this module is imported.
+    """
 
     def method(name: str, reflected: bool) -> Callable[..., _Value]:
         function = getattr(operator, name)
@@ -339,6 +356,15 @@ def _real(tree: object) -> Any:
 
 class _Tracer:
     """Interprets a model in training or in eval mode, and adds what it learns to `findings`.
+
+    The user's code is run with stand-ins, whereas PyTorch's code is checked against a rule and then
+    run on real tensors. For example, a `forward` that returns `F.relu(self.fc(x))` is traced thus:
+
+        call_layer(model, x)                 `forward` is the user's code, so it is interpreted
+          interpret(forward, self, x)        `wrap` supplies the stand-ins for `F` and `self.fc`
+            call_layer(fc, x)                `forward` is PyTorch's code
+              _call_torch_layer(fc, …)       checks the rule of `nn.Linear`, and runs the layer
+            call_function("relu", F.relu, …) checks the rule of "relu", and runs the function
 
     Attributes:
         trained: the paths of the trained parameters, by their IDs.
@@ -409,15 +435,16 @@ class _Tracer:
         return result
 
     def call_method(self, module: Any, function: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Run the method `function` of a layer, checking PyTorch's and interpreting the user's."""
-        if function is nn.Sequential.forward:
+        """Run the method `function` of the layer `module`, such as its `forward`."""
+        if function is nn.Sequential.forward:  # Its layers are traced one after the other.
             (x,) = args
             for layer in module:
                 x = self.call_layer(layer, x)
             return x
-        if not function.__module__.startswith("torch."):
-            return self.interpret(function, self.layers[id(module)], *args, **kwargs)
-        return self._call_torch_layer(module, function, args, kwargs)
+        if function.__module__.startswith("torch."):
+            return self._call_torch_layer(module, function, args, kwargs)
+        self_stand_in = self.layers[id(module)]  # The user's method gets this as `self`.
+        return self.interpret(function, self_stand_in, *args, **kwargs)
 
     def _call_torch_layer(
         self, module: Any, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -482,7 +509,9 @@ class _Tracer:
         self, values: list[_Value], options: dict[str, Any], has_batch: bool
     ) -> _Value:
         """Record a call of a dropout function, without drawing random numbers."""
-        self.findings.dropout |= self.training and options.get("training", True)
+        # The call drops values in training unless the model's code passes `training=False`.
+        drops_in_training = self.training and options.get("training", True)
+        self.findings.dropout |= drops_in_training
         if not has_batch:
             raise self.unknown("dropout on weights")
         result = values[0]._tensor.clone()  # Only its shape matters.
@@ -544,47 +573,64 @@ class _Tracer:
         # A nested function `make.<locals>.block` is called `block` in messages.
         self.place = function.__qualname__.rpartition("<locals>.")[2]
         self._check_code(code, outside=set(code.co_freevars))
-        free_variables: dict[str, Any] = {}  # the variables of enclosing functions
-        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-            is_assigned = bool(contents(cell))  # `contents` returns [] for an empty cell.
-            free_variables[name] = cell.cell_contents if is_assigned else None
-
-        def traced_super(*given: Any) -> _Namespace:
-            # In `super(Class, self)`, `Class` is a stand-in, on which `_wrap_variable` has stored
-            # the real class as `_class`. For `super()`, Python provides the variable `__class__`.
-            owner = given[0]._class if given else free_variables["__class__"]
-            parent = super(owner, args[0]._module)  # `args[0]` is the stand-in for `self`.
-            return _Namespace(self, "super()", partial(getattr, parent))
-
-        def traced_len(value: Any) -> int | _BatchSize:
-            return value.shape[0] if isinstance(value, _Value) else len(value)
-
-        builtins: dict[str, object] = {builtin.__name__: builtin for builtin in _BUILTINS}
-        builtins |= {"len": traced_len, "super": traced_super}
+        free_variables = _free_variables(function)
+        builtins = self._traced_builtins(args, free_variables)
         traced = self._with_stand_ins(function, free_variables, builtins)
         result = traced(*args, **kwargs)
         self.place = caller
         return result
 
+    def _traced_builtins(
+        self, args: tuple[Any, ...], free_variables: dict[str, Any]
+    ) -> dict[str, object]:
+        """Return the built-in functions, by name, for a function that is called with `args`.
+
+        `len` and `super` are replaced by versions that work on stand-ins.
+        """
+
+        def traced_len(value: Any) -> int | _BatchSize:
+            return value.shape[0] if isinstance(value, _Value) else len(value)
+
+        def traced_super(*super_args: Any) -> _Namespace:
+            # In `super(Net, self)`, the variable `Net` is a stand-in, on which `_wrap_variable` has
+            # stored the real class as `_class`. For `super()` without arguments, Python gives the
+            # method its class as the free variable `__class__`.
+            owner = super_args[0]._class if super_args else free_variables["__class__"]
+            self_stand_in = args[0]
+            parent = super(owner, self_stand_in._module)
+            return _Namespace(self, "super()", partial(getattr, parent))
+
+        builtins: dict[str, object] = {builtin.__name__: builtin for builtin in _BUILTINS}
+        builtins |= {"len": traced_len, "super": traced_super}
+        return builtins
+
     def _with_stand_ins(
         self, function: FunctionType, free_variables: dict[str, Any], builtins: dict[str, object]
     ) -> FunctionType:
-        """Return a copy of `function` whose globals, closure and defaults are stand-ins."""
+        """Return a copy of `function` that runs the same bytecode, but sees only stand-ins.
+
+        Besides its arguments, a function can read its globals, the variables of enclosing functions
+        (its closure) and its default arguments. The copy gets stand-ins for all three.
+        """
         code = function.__code__
-        # `names` becomes the globals of the copy, with an entry for every name that its code uses.
-        # The empty `__builtins__` hides Python's own built-in functions.
-        names: dict[str, Any] = {"__builtins__": {}}
+        # The new globals have an entry for every name that the code uses, including the allowed
+        # built-in functions. The empty `__builtins__` hides Python's own.
+        new_globals: dict[str, Any] = {"__builtins__": {}}
         for name in referenced_names(code):
             if name in function.__globals__:
-                names[name] = self._wrap_variable(function.__globals__[name], name)
+                new_globals[name] = self._wrap_variable(function.__globals__[name], name)
             else:
-                names[name] = builtins.get(name) or _StandIn(self, name)
+                new_globals[name] = builtins.get(name) or _StandIn(self, name)
+
+        # A closure is a tuple with one cell for each variable of the enclosing functions.
         closure = tuple(
             CellType(self._wrap_variable(value, name)) for name, value in free_variables.items()
         )
+
+        # Python stores the defaults of keyword-only arguments apart from the other defaults.
         defaults = self.wrap(function.__defaults__, "a default argument")
         keywords = function.__kwdefaults__ or {}
-        copy = FunctionType(code, names, argdefs=defaults, closure=closure)
+        copy = FunctionType(code, new_globals, argdefs=defaults, closure=closure)
         copy.__kwdefaults__ = {name: self.wrap(value, name) for name, value in keywords.items()}
         return copy
 
@@ -592,7 +638,7 @@ class _Tracer:
         """Wrap the value of a global or enclosing variable."""
         wrapped = self.wrap(value, name)
         if isinstance(value, type):
-            wrapped._class = value  # `traced_super` reads this for `super(Class, self)`.
+            wrapped._class = value  # `traced_super` needs the real class for `super(Net, self)`.
         return wrapped
 
     def _check_code(self, code: CodeType, outside: set[str]) -> None:
@@ -611,6 +657,15 @@ class _Tracer:
         for inner in code.co_consts:
             if isinstance(inner, CodeType):  # a nested function, lambda or comprehension
                 self._check_code(inner, outside)
+
+
+def _free_variables(function: FunctionType) -> dict[str, Any]:
+    """Return the variables that a function takes from enclosing functions; None if unassigned."""
+    variables: dict[str, Any] = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        is_assigned = bool(contents(cell))  # `contents` returns [] for an empty cell.
+        variables[name] = cell.cell_contents if is_assigned else None
+    return variables
 
 
 def _is_in_place(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:

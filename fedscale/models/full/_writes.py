@@ -15,7 +15,6 @@ import dis
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import lru_cache
-from itertools import islice
 from types import CodeType, FunctionType
 
 from torch import nn
@@ -29,8 +28,12 @@ _VIEWS = {"data", "T", "mT", "detach", "view", "flatten", "narrow", "squeeze", "
 """The attributes and methods of a tensor whose results may share its memory."""
 _READS = {"requires_grad_"}
 """The methods that are named like in-place operations, but leave the values unchanged."""
+_ATTRIBUTE_LOADS = "LOAD_ATTR", "LOAD_METHOD"
+"""The instructions that read an attribute or a method of the object on top of the stack."""
 _PUSHES = "LOAD_FAST", "LOAD_CONST", "LOAD_GLOBAL", "LOAD_DEREF", "PUSH_NULL", "DUP_TOP", "COPY"
 """Prefixes of the instructions that only add to the interpreter's stack."""
+_INDICES_OF_STORE = {"STORE_SUBSCR": 1, "STORE_SLICE": 2}
+"""The instructions for `value[i] = x` and `value[i:j] = x`, with their numbers of indices."""
 
 
 def written_tensors(root: nn.Module) -> Iterator[str]:
@@ -41,13 +44,7 @@ def written_tensors(root: nn.Module) -> Iterator[str]:
         written = set(written_anywhere)
         for kind in type(layer).__mro__:
             written |= written_by_class[kind]
-        max_norm = getattr(layer, "max_norm", None)
-        if not max_norm:
-            # Most layers have a weight and a bias, so these names do not identify a layer.
-            written -= {"weight", "bias"}
-        elif isinstance(layer, nn.Embedding | nn.EmbeddingBag):
-            # An embedding with `max_norm` rescales its weight in the forward pass.
-            written.add("weight")
+        written = _correct_weight_and_bias(layer, written)
         frozen = {
             name: value
             for name, value in layer._parameters.items()
@@ -56,6 +53,21 @@ def written_tensors(root: nn.Module) -> Iterator[str]:
         for name, value in (layer._buffers | frozen).items():
             if name in written and value is not None:
                 yield f"{path}.{name}".lstrip(".")
+
+
+def _correct_weight_and_bias(layer: nn.Module, written: set[str]) -> set[str]:
+    """Return the names in `written`, with special rules for the layer's "weight" and "bias".
+
+    Most layers have these two attributes, so a single write such as `self.fc.weight.mul_(2)` would
+    mark the weights of all layers. The two names are therefore ignored, except in a layer with a
+    `max_norm`, which indicates that the layer rescales its weight.
+    """
+    if not getattr(layer, "max_norm", None):
+        return written - {"weight", "bias"}
+    if isinstance(layer, nn.Embedding | nn.EmbeddingBag):
+        # PyTorch's own code rescales this weight, and the search does not cover that code.
+        return written | {"weight"}
+    return written
 
 
 def _custom_methods(root: nn.Module) -> dict[str, list[tuple[type, FunctionType]]]:
@@ -164,58 +176,90 @@ def _is_in_place(method: str) -> bool:
 def _is_modified(instructions: list[dis.Instruction], start: int) -> bool:
     """Follow the value that instruction `start` loads; return whether it is changed in place.
 
-    The loop tracks how deep the value lies in the interpreter's stack until an instruction uses it.
-    For `self.queue[i] = x`, it starts after `LOAD_ATTR queue`:
+    Python's instructions take their operands from a stack. The loop counts the entries that lie
+    above the value, until an instruction uses the value. For `self.queue[i] = x`, it starts after
+    `LOAD_ATTR queue`:
 
         LOAD_FAST i     one entry, the index, now lies above the value
         STORE_SUBSCR    writes to the entry below the index, which is the value: True
 
-    In `table[i] = self.queue`, both `table` and `i` lie above the value, so it is only read.
+    A write to a view also changes the value. If a view replaces the value on the stack, the loop
+    therefore goes on with the view. For `self.queue.view(-1).zero_()`, it sees:
+
+        LOAD_METHOD view    replaces the value by two entries, so the count is 1
+        LOAD_CONST -1       pushes the argument, so the count is 2
+        CALL                replaces all three entries by the view, so the count is 0
+        LOAD_METHOD zero_   is an in-place method of the view: True
     """
     above = 0  # The number of stack entries on top of the value
-    for index, instruction in enumerate(islice(instructions, start + 1, None), start + 1):
+    for index in range(start + 1, len(instructions)):
+        instruction = instructions[index]
         opname = instruction.opname
-        is_on_top = above == 0
 
-        # Case 1: an attribute or a method of the value is accessed, as in `value.add_(x)`.
-        if is_on_top and opname in ("LOAD_ATTR", "LOAD_METHOD"):
-            if instruction.argval not in _VIEWS:
-                return _is_in_place(instruction.argval)
-            # A write to a view also changes the value, so the view is followed from here on. In
-            # `value.data.add_(x)`, the next instruction already uses it. A call such as
-            # `value.view(-1)` goes to case 5, which counts its arguments until the view is on top.
-            if instructions[index + 1].opname in ("LOAD_METHOD", "LOAD_ATTR", "STORE_ATTR"):
+        if above == 0:
+            if _is_view_in_attribute_chain(instructions, index):  # value.data.add_(x)
                 continue
-
-        # Case 2: the value is assigned to a local variable, as in `alias = value`.
-        if is_on_top and opname.startswith("STORE_FAST"):
-            return _alias_is_modified(instructions, index)
-
-        # Case 3: in `value += x`, only `x` lies above the value.
-        if _is_augmented_assignment(instruction) and above == 1:
+            if opname in _ATTRIBUTE_LOADS and instruction.argval not in _VIEWS:  # value.add_(x)
+                return _is_in_place(instruction.argval)
+            if opname.startswith("STORE_FAST"):  # alias = value
+                return _alias_is_modified(instructions, index)
+        if above == 1 and _is_augmented_assignment(instruction):  # value += x
             return True
 
-        # Case 4: a store writes to the value if nothing but its indices lies above the value.
-        # In `value[i] += x`, the index and the sum lie above it, until a SWAP or ROT instruction
-        # moves the sum below it. `above` does not record that move, so it is then one too high.
-        follows_move = instructions[index - 1].opname.startswith(("SWAP", "ROT_"))
-        above_at_store = above - 1 if follows_move else above
-        if opname == "STORE_ATTR" and above_at_store == 0:  # value.data = x
-            return bool(instruction.argval == "data")
-        if opname == "STORE_SUBSCR":  # value[i] = x
-            return above_at_store == 1
-        if opname == "STORE_SLICE":  # value[i:j] = x
-            return above_at_store == 2
+        # A store writes to the value if nothing but the store's indices lies above it. In
+        # `table[i] = value`, both `table` and `i` lie above the value, so it is only read.
+        if opname in _INDICES_OF_STORE:
+            return _entries_above_at_store(instructions, index, above) == _INDICES_OF_STORE[opname]
+        if opname == "STORE_ATTR" and _entries_above_at_store(instructions, index, above) == 0:
+            return bool(instruction.argval == "data")  # value.data = x
 
-        # Case 5: the instruction is not a write. Its stack effect is the number of entries that it
-        # pushes minus the number that it pops. If this leaves nothing above the value's place, the
-        # place may now hold a result: `value[i]` may be a view, but `value + x` is a new tensor.
+        # The stack effect is the number of entries that an instruction pushes minus those it pops.
         above += dis.stack_effect(instruction.opcode, instruction.arg, jump=False)
-        is_popped = above < 0
-        is_replaced = above == 0 and not _may_keep_value(opname)
-        if is_popped or is_replaced:
+        if _has_consumed_value(opname, above):
             return False
     return False
+
+
+def _is_view_in_attribute_chain(instructions: list[dis.Instruction], index: int) -> bool:
+    """Return whether instruction `index` loads a view whose attribute the next one accesses.
+
+    An example is `.data` in `value.data.add_(x)`, where the view simply takes the value's place.
+    """
+    instruction = instructions[index]
+    loads_view = instruction.opname in _ATTRIBUTE_LOADS and instruction.argval in _VIEWS
+    return loads_view and instructions[index + 1].opname in (*_ATTRIBUTE_LOADS, "STORE_ATTR")
+
+
+def _entries_above_at_store(instructions: list[dis.Instruction], store: int, counted: int) -> int:
+    """Return how many entries lie above the value at instruction `store`, given the count so far.
+
+    The count is one too high in `value[i] += x`. Python computes the sum on top of the stack, and
+    then moves it below the value with a SWAP or ROT instruction, which leaves the count unchanged:
+
+        before the move:  value, i, sum
+        after the move:   sum, value, i
+    """
+    follows_move = instructions[store - 1].opname.startswith(("SWAP", "ROT_"))
+    return counted - 1 if follows_move else counted
+
+
+def _has_consumed_value(opname: str, above: int) -> bool:
+    """Return whether neither the value nor a view of it is left on the stack after an instruction.
+
+    `above` is the number of entries that then lie above the value's place.
+    """
+    if above > 0:  # The instruction has worked on the entries above the value.
+        return False
+    if above < 0:  # The instruction has popped the value.
+        return True
+    # The value's place is now the top of the stack. An instruction that only pushes does not use
+    # the value. Neither does PRECALL, which only prepares the CALL after it in Python 3.11.
+    if opname == "PRECALL" or opname.startswith(_PUSHES):
+        return False
+    # Any other instruction has put its result in that place. The result of indexing, of an
+    # attribute or of a call may be a view, whereas a result such as `value + x` is a new tensor.
+    may_view = opname in ("BINARY_SUBSCR", "BINARY_SLICE", "LOAD_ATTR") or opname.startswith("CALL")
+    return not may_view
 
 
 def _is_augmented_assignment(instruction: dis.Instruction) -> bool:
@@ -223,13 +267,6 @@ def _is_augmented_assignment(instruction: dis.Instruction) -> bool:
     if instruction.opname == "BINARY_OP":  # From Python 3.11; `argrepr` is the operator.
         return "=" in instruction.argrepr
     return instruction.opname.startswith("INPLACE_")
-
-
-def _may_keep_value(opname: str) -> bool:
-    """Return whether an instruction leaves a value on the stack, or may replace it by a view."""
-    may_view = opname in ("BINARY_SUBSCR", "BINARY_SLICE", "LOAD_ATTR") or opname.startswith("CALL")
-    # In Python 3.11, a PRECALL instruction precedes each CALL.
-    return may_view or opname == "PRECALL" or opname.startswith(_PUSHES)
 
 
 def _alias_is_modified(instructions: list[dis.Instruction], store: int) -> bool:

@@ -94,11 +94,13 @@ class ClientDropout(TorchFunctionMode):
 
     One instance serves one forward pass, which has one of three forms:
 
-    - Under vmap, the model runs for all clients at once, and sees the shape of one client's batch.
-    - Without vmap, the clients' equally large batches are concatenated along dimension 0.
-    - In plain training, a single client trains an ordinary module, also without vmap. It may divide
-      a mini-batch into parts (micro-batches), and must get the same masks whether these run in one
-      forward pass or in separate ones.
+    - `ClientDropout([7, 8], place=indices)` is for vmap. The model runs for two clients at once,
+      with the seeds 7 and 8, and sees the shape of one client's batch.
+    - `ClientDropout([7, 8], place=None)` is for a pass without vmap, in which the clients' equally
+      large batches are concatenated along dimension 0.
+    - `ClientDropout([7], place=None, parts=(10, 4))` is for plain training, in which one client
+      trains an ordinary module. Its batch of 10 samples consists of micro-batches of up to 4, which
+      must get the same masks whether they run in one forward pass or in separate ones.
     """
 
     def __init__(
@@ -108,9 +110,10 @@ class ClientDropout(TorchFunctionMode):
 
         Args:
             keys: each client's dropout seed.
-            place: under vmap, a batched tensor with each client's index in `keys`; otherwise None.
-            parts: in plain training, (batch size, micro-batch size), where a micro-batch size of 0
-                means that the batch is not divided. The other two forms pass (0, 0).
+            place: under vmap, the current client's index in `keys`, as a scalar tensor over which
+                vmap maps. It is None without vmap.
+            parts: (batch size, micro-batch size), which only plain training passes. A micro-batch
+                size of 0 means that the batch is not divided.
         """
         super().__init__()
         self.keys = keys
@@ -129,7 +132,7 @@ class ClientDropout(TorchFunctionMode):
         if not training or not p:
             return x
         batch_size, _ = self.parts
-        plain_training = batch_size > 0  # Only plain training passes a batch size.
+        plain_training = batch_size > 0  # The other two forms leave the batch size at 0.
         if plain_training and _is_checkpointed():
             # Checkpointing repeats this call in the backward pass and must get the same mask. It
             # restores only the global generator, so PyTorch's own dropout has to draw the mask.
@@ -141,48 +144,55 @@ class ClientDropout(TorchFunctionMode):
             shape = shape[:2] + (1,) * (x.ndim - 2)
         noise = self._noise(shape, x.device)
         keep_probability = max(1 - p, _MIN_KEEP_PROBABILITY)
-        if plain_training:
-            # This is the formula of the last line with in-place operations, which save two copies.
-            # They are used only here, where neither vmap nor `torch.compile` is involved.
-            mask = noise.ge_(p).to(x.dtype)
-            return (x * mask).div_(keep_probability)
-        return x * (noise >= p) / keep_probability
+        if not plain_training:
+            return x * (noise >= p) / keep_probability
+        # Plain training involves neither vmap nor `torch.compile`, so it can compute the same
+        # result with in-place operations, which save two copies.
+        mask = noise.ge_(p).to(x.dtype)
+        return (x * mask).div_(keep_probability)
 
     def _noise(self, shape: tuple[int, ...], device: torch.device) -> Tensor:
         """Draw uniform random numbers of the given shape for the next dropout call.
 
-        They are drawn in pieces, each with its own seed. There is one piece per client, or one per
-        micro-batch if the batch is divided.
+        They are drawn in pieces, each from its own generator. There is one piece per client, or one
+        per micro-batch if plain training divides the batch.
         """
         self.shapes.append(shape)
         call_number = len(self.shapes)
-        client_shape = shape
-        if self.place is None:  # Without vmap, each client has an equal share of dimension 0.
-            client_shape = (shape[0] // len(self.keys), *shape[1:])
 
-        batch_size, part_size = self.parts
-        is_divided = 0 < part_size < batch_size
-        pieces: list[tuple[int, tuple[int, ...]]] = []  # (key, shape)
+        # Under vmap, `shape` is that of one client's noise. Without vmap, it covers all clients,
+        # each of which has an equal share of dimension 0.
+        is_under_vmap = self.place is not None
+        client_shape = shape if is_under_vmap else (shape[0] // len(self.keys), *shape[1:])
+
+        batch_size, micro_batch_size = self.parts
+        has_micro_batches = 0 < micro_batch_size < batch_size
+        pieces: list[tuple[int, tuple[int, ...]]] = []  # the seed and the shape of each piece
         # A tensor can be cut into micro-batches only if its dimension 0 is the batch.
-        if is_divided and client_shape[0] == batch_size:
-            # When micro-batches run separately, the caller seeds each pass with the client's key
-            # plus the index of its first sample. The same keys are used here. With key 100, 10
-            # samples and micro-batches of 4, the keys 100, 104 and 108 draw 4, 4 and 2 rows.
-            for start in range(0, batch_size, part_size):
-                samples = min(part_size, batch_size - start)
-                pieces.append((self.keys[0] + start, (samples, *client_shape[1:])))
+        if has_micro_batches and client_shape[0] == batch_size:
+            # When micro-batches run separately, the caller seeds each pass with the client's seed
+            # plus the index of its first sample. The same seeds are used here. With the seed 100,
+            # 10 samples and micro-batches of 4, the seeds 100, 104 and 108 draw 4, 4 and 2 rows.
+            client_seed = self.keys[0]  # Plain training has only one client.
+            for start in range(0, batch_size, micro_batch_size):
+                samples = min(micro_batch_size, batch_size - start)
+                pieces.append((client_seed + start, (samples, *client_shape[1:])))
         else:
-            pieces = [(key, client_shape) for key in self.keys]
+            pieces = [(seed, client_shape) for seed in self.keys]
 
         noise = []
-        for key, piece_shape in pieces:
-            seed = (key + call_number * _SEED_STRIDE) % 2**63
-            rng = torch.Generator(device).manual_seed(seed)
+        for piece_seed, piece_shape in pieces:
+            call_seed = (piece_seed + call_number * _SEED_STRIDE) % 2**63
+            rng = torch.Generator(device).manual_seed(call_seed)
             noise.append(torch.rand(piece_shape, generator=rng, device=device))
-        if self.place is None:
+
+        if self.place is None:  # Without vmap, the pieces follow each other along dimension 0.
             return torch.cat(noise) if len(noise) > 1 else noise[0]
-        # Under vmap, each client selects its own piece, as in `torch.stack(noise)[self.place]`.
-        return torch.stack(noise).index_select(0, self.place.view(1))[0]
+        # Under vmap, each client selects its own piece. `index_select` needs a 1-D index and keeps
+        # dimension 0, so `[0]` removes that dimension afterwards.
+        all_pieces = torch.stack(noise)  # (clients, *shape)
+        own_piece = all_pieces.index_select(0, self.place.view(1))  # (1, *shape)
+        return own_piece[0]
 
 
 def _is_checkpointed() -> bool:
