@@ -46,7 +46,13 @@ copying the senders' rows."""
 
 
 class GossipStages(Stages[None]):
-    """The stages of a round in which each client computes its own aggregate."""
+    """The stages of a round in which each client computes its own aggregate.
+
+    The orchestrator calls `select`, `train` and `aggregate` in this order. They start calls on the
+    workers and add the futures to `self.reports`, from which the orchestrator later reads metrics
+    and errors. The arguments `messages` and `updates` are unused. They carry models to and from a
+    server in other protocols, whereas in gossip the models stay on the workers.
+    """
 
     def select(self) -> list[np.ndarray]:
         """Return the IDs of each worker's clients, including those that the round does not sample.
@@ -67,16 +73,18 @@ class GossipStages(Stages[None]):
         """Aggregate every client's neighbourhood, and return the tensors that all clients adopt.
 
         Each worker handles one group of receivers at a time, so it holds only the models that this
-        group needs. The result is a list of one dict, which the inherited `finish` stores. The dict
-        is empty unless the run ends with a common final model.
+        group needs.
+
+        The result is a list of one item, which the inherited method `finish` stores on every
+        worker. It is the future of a common final model if the run ends with one, and otherwise {}.
         """
         workers = self.workers
         step = self.step
         run = workers.run
         final_model = {}
         # `run.serves` means that a component builds a final model from all clients' trained models,
-        # for example by distillation. A round may have several exchanges of messages, and this
-        # happens only in the last exchange (`is_last`) of the last round.
+        # for example by distillation. It does so at the very end of the run. A round may exchange
+        # messages several times, and `_position.is_last` marks the last exchange of a round.
         if run.serves and step.round == run.total_steps and step._position.is_last:
             # Every worker's `snapshot` returns its trained models, and worker 0 combines them.
             final_model = workers.pool.call(0, "finalize", *workers.call_all("snapshot"))
@@ -121,7 +129,7 @@ def train_all(worker: ClientWorker, step: Step, clients: np.ndarray) -> StageRep
     trainer = worker.trainer(step)
     worker.step = step  # `mix` reads the step from here.
     worker.outbox = ClientStore(state.clients)
-    avoids_copies = _avoids_copies(worker, step)
+    uses_views = _avoids_copies(worker, step)
 
     def store(ids: np.ndarray, block: Block, result: LocalResult) -> None:
         """Write the messages of the group of clients `ids` to the outbox.
@@ -131,43 +139,51 @@ def train_all(worker: ClientWorker, step: Step, clients: np.ndarray) -> StageRep
         names of the tensors that the clients send.
         """
         changed = blocks.arrays(result.changed)  # This converts tensors to NumPy arrays.
-        # A store normally copies what is written to it. It may instead keep the arrays of trainable
-        # parameters (`blocks.trained`) that training has newly allocated.
+
+        # `worker.sent` maps each name in a message to the outbox entry from which `send` takes it.
+        # This is normally the entry of the same name, but a transform (a privacy, compression or
+        # attack component) may substitute another. For example, compression maps the name of each
+        # parameter to the entry that holds the neighbours' estimate of that parameter.
+        message_names = [*result.sent, blocks.LOSS]  # A message also has the training loss.
+        worker.sent = {name: name for name in message_names}
+        for transform in transforms(run):
+            worker.sent |= transform._stand_ins(run, step, result.sent)
+
+        if step.order == "combine":
+            # The trained models go to `state`. `as_rows` pairs each array with the client IDs.
+            state.write(as_rows(changed, ids))
+            # The outbox gets the models from before training, and so no training loss. Only two
+            # kinds of entries get their new values: those that a transform has substituted, and
+            # what an algorithm uploads besides its model (`UPLOADS`).
+            entries_with_new_values = {
+                entry
+                for message_name, entry in worker.sent.items()
+                if entry != message_name or message_name.startswith(UPLOADS)
+            }
+            block |= {
+                entry: value for entry, value in changed.items() if entry in entries_with_new_values
+            }
+            worker.outbox.write(as_rows(block, ids))
+            return
+
+        # In the order "adapt", the outbox gets the trained models. It copies their arrays, except
+        # for those named in `adoptable_names`, which it may keep. These are the trainable
+        # parameters (`blocks.trained`) for which training has allocated new memory.
         adoptable_names = []
-        if avoids_copies:
+        if uses_views:
             adoptable_names = [
                 name
                 for name, value in blocks.trained(changed).items()
                 if name in block and not np.may_share_memory(value, block[name])
             ]
-
-        # `worker.sent` tells `send` which outbox entry supplies each tensor of a message. Normally,
-        # that is the entry of the same name. A message also carries the client's training loss.
-        worker.sent = {name: name for name in [*result.sent, blocks.LOSS]}
-        # A transform (a privacy, compression or attack component) may substitute another entry. For
-        # example, compression sends its estimate of a parameter under that parameter's name.
-        for transform in transforms(run):
-            worker.sent |= transform._stand_ins(run, step, result.sent)
-
-        if step.order == "combine":  # Clients send the models that they had before training.
-            state.write(as_rows(changed, ids))  # `as_rows` pairs each array with the client IDs.
-            # Two kinds of entries are still sent with their values from after training: those that
-            # a transform substitutes, and what an algorithm uploads besides its model.
-            sent_after_training = {
-                source
-                for name, source in worker.sent.items()
-                if name != source or name.startswith(UPLOADS)
-            }
-            block |= {name: value for name, value in changed.items() if name in sent_after_training}
-        else:  # Clients send their trained models.
-            block |= changed
-            if step.train:
-                block[blocks.LOSS] = result.loss
+        block |= changed
+        if step.train:  # It is False in a round that only aggregates.
+            block[blocks.LOSS] = result.loss
         worker.outbox.write(as_rows(block, ids), adoptable_names)
 
     # The trainer divides the clients into groups that fit in memory, given the size of one client's
     # state (`row_bytes`). For each group, it calls `read`, trains the clients and calls `store`.
-    read = partial(state.read, copy=not avoids_copies)
+    read = partial(state.read, copy=not uses_views)
     trainer.train(clients, state.row_bytes, read, store)
     return trainer.report
 
@@ -178,7 +194,7 @@ def send(worker: ClientWorker, ids: np.ndarray, copy: bool = True) -> Rows:
     The result maps each tensor's name to (client IDs, an array with one row per ID).
     """
     rows = worker.outbox.rows(ids, worker.sent.values(), copy)
-    return {name: rows[source] for name, source in worker.sent.items() if source in rows}
+    return {name: rows[entry] for name, entry in worker.sent.items() if entry in rows}
 
 
 def mix(worker: ClientWorker, receivers: range, senders: np.ndarray, *others: Rows) -> StageReport:
@@ -194,29 +210,30 @@ def mix(worker: ClientWorker, receivers: range, senders: np.ndarray, *others: Ro
     ids = np.asarray(receivers)
     report = StageReport()
     with error_context(f"round {step.round}, aggregation", ids), report.merging():
-        copy = not _avoids_copies(worker, step)
+        uses_views = _avoids_copies(worker, step)
         # These are the receivers' own models before and after local training.
-        before = worker.state.read(ids, copy=copy)
-        after = worker.outbox.read(ids, copy=copy)
+        before = worker.state.read(ids, copy=not uses_views)
+        after = worker.outbox.read(ids, copy=not uses_views)
         if step.order == "combine":  # `train_all` has put the older models into the outbox.
             before, after = after, before
         after.pop(blocks.LOSS, None)  # The training loss is part of the message, not of the state.
 
         # Selecting some rows of the outbox copies them, whereas reading all rows gives a view.
-        # Where possible, `senders` is therefore extended to all of the worker's clients. The result
-        # stays the same, because the additional senders have the mixing weight 0.
+        # Where possible, all of the worker's clients therefore count as senders. The result stays
+        # the same, because the additional senders have the mixing weight 0.
         all_senders_are_local = not others
-        if not copy and all_senders_are_local and _can_read_whole_outbox(worker, step):
-            senders = worker.context.ids
-        # `assemble` joins the messages from this worker and the others into one row per sender. Its
-        # first argument would supply default values for senders without a row.
-        received = assemble({}, senders, [send(worker, senders, copy), *others])
+        if uses_views and all_senders_are_local and _can_read_whole_outbox(worker, step):
+            senders = worker.context.ids  # the IDs of all clients of this worker
+        # `assemble` joins the messages from all workers into one array per tensor, with one row per
+        # sender. Its first argument is for default values, of which there are none here.
+        received = assemble({}, senders, [send(worker, senders, copy=not uses_views), *others])
         exchange = Exchange(receivers, senders, before, after, received)
         merged = worker.aggregate(step, exchange, report)
+
         # The aggregated entries (`merged`) replace the receivers' own, and all other entries keep
         # their values from after training. As in `train_all`, the store may keep new parameter
         # arrays instead of copying them.
-        adoptable_names = () if copy else blocks.trained(merged)
+        adoptable_names = blocks.trained(merged) if uses_views else ()
         worker.state.write(as_rows(after | merged, ids), adoptable_names)
     return report
 

@@ -120,21 +120,18 @@ class RoundOrchestrator:
         self.pool = pool
         self.sink = sink
         self.layout = run.blocks()  # For each worker, the range of clients whose state it stores
-        # `_set_up_workers` replaces this placeholder with the first worker's description.
+        # This describes the first worker's hardware for the `runs` table. The values stay None
+        # until `_set_up_workers` replaces the dict.
         self.machine: dict[str, Any] = dict.fromkeys(("device", "threads", "precision"))
-        # `past` is the run's progress, which every checkpoint stores and a resumed run restores.
+        # `past` is the run's history, which every checkpoint stores and a resumed run restores. It
+        # starts with these four entries. `_commit` and the methods that it calls add further ones.
         self.past: dict[str, Any] = {
             "start": provenance.now(),
             "seconds": 0.0,
             "notes": [],  # warnings that are repeated whenever the run resumes
-            # A worker usually processes its clients in small groups. Some custom components need
-            # all of them at once, which is the dense layout. This is the reason for it, or "".
+            # A worker usually processes its clients in small groups. A run is called dense if a
+            # custom component needs all of them at once. This text says why, or is "" otherwise.
             "dense": dense_reason(run),
-            # These entries may be added later:
-            # - "best": with early stopping, the best round so far, as the fields of `Best`;
-            # - "last_round": the round at which the run stopped early or ran out of simulated time;
-            # - "applied", "violated" and "has_trained": which training settings took effect;
-            # - "precision" and "versions": those with which the checkpoint was written.
         }
         self.since = time.perf_counter()  # `past["seconds"]` counts the time up to this moment.
         # For each result table, the rows that have been recorded since the run started or resumed.
@@ -142,15 +139,18 @@ class RoundOrchestrator:
             table: [] for table in schemas.SCHEMAS if table != "runs"
         }
         self.committed = 0  # The last round whose results have been recorded
-        self.data_layout = dataset.layout  # The pattern of paths by which a data folder was read
+        # The `runs` table records the pattern of file paths by which a data folder was read.
+        self.data_layout = dataset.layout
         self.warnings: list[str] = []
         self.client_names: list[str] = []  # This stays empty if the clients have only numbers.
         self.location = (sink.root or sink.scratch, sink.sweep, run.run_id)
         self.checkpoints = Checkpointer(pool, self.layout, self.location)
 
         with self._record_failure():
-            self._partition(dataset)
-            self._set_up_workers(problem)
+            self._partition(dataset)  # This sets the attributes that describe the clients.
+            self._set_up_workers(problem)  # This sets `self.workers`.
+            # `_start` sets `self.executor`, which runs rounds on the workers, and `self.steps`,
+            # which yields the plan of each round.
             start = partial(self._start, resume)
             self._with_recovery(start, retry=start)
         self._count_seconds()
@@ -163,10 +163,12 @@ class RoundOrchestrator:
     def _partition(self, dataset: Dataset) -> None:
         """Partition the training data and choose the clients to evaluate."""
         run = self.config
-        # `self.parts` has the indices of each client's training samples. `client_stats` has each
-        # client's number of "samples" and its count of each of the "labels".
+        # `self.parts` is the partition, with the indices of each client's training samples.
+        # `client_stats` has each client's number of "samples" and its count of each of the
+        # "labels". The communication protocol plans with it, and `_form_clusters` may extend it.
         self.parts, self.client_stats = problems.partition_data(run, dataset)
-        # `shares` keeps only these counts, whereas `_form_clusters` adds more to `client_stats`.
+        # `shares` is a copy that always has only those two counts. The workers and the checkpoints
+        # get this copy.
         self.shares = dict(self.client_stats)
         self.client_names = client_names(run.data, dataset, self.parts)
         self.evaluated = problems.evaluated_clients(run)  # an array of client IDs
@@ -197,7 +199,8 @@ class RoundOrchestrator:
     def _add_initial_warnings(self, dataset: Dataset) -> None:
         """Add the warnings that follow from the configuration and the partition."""
         run = self.config
-        components = run.parts  # the model, the optimizer, the communication protocol, and so on
+        # The parts of a configuration are its components, such as the model and the optimizer.
+        components = run.parts
         self.warnings += [
             f"{component.as_setting}: batched=False processes one client at a time, which is slower"
             for component in components
@@ -216,8 +219,9 @@ class RoundOrchestrator:
         # `all` calls the named method of every worker, each with its own arguments. `guarded`
         # replaces any worker that dies meanwhile, and then retries.
         self.machines = self.workers.guarded(lambda: self.workers.all("setup", setups))
-        # Each worker describes its device and, under "samples", the data. Checkpoints store the
-        # first worker's description of the data, so the clients' names are added there.
+        # Each worker has returned a dict that describes its hardware and its warnings. The entry
+        # "samples" of that dict describes the dataset. `_save_checkpoint` stores this entry of the
+        # first worker, so the clients' names are added to it.
         self.machine = self.machines[0]
         if 0 < len(self.client_names) <= MAX_SAVED_NAMES:
             self.machine["samples"]["client_names"] = self.client_names
@@ -231,13 +235,17 @@ class RoundOrchestrator:
     def _with_recovery(self, work: Callable[[], _Result], retry: Callable[[], _Result]) -> _Result:
         """Call `work` and return its result, falling back to `retry` after a recoverable error.
 
-        An error is recoverable if a worker died, or if a custom hook was called on a subset of the
-        clients but needs all of them at once.
+        There are two recoverable errors:
+
+        - A worker dies. `workers.guarded` replaces it and calls `retry`, several times if needed.
+        - A custom hook gets a group of clients, but turns out to need all of them at once. It
+          raises `DenseLayoutError`, and the run is then retried once as a dense run.
         """
         try:
-            return self.workers.guarded(work, retry)  # This handles the death of a worker.
+            return self.workers.guarded(work, retry)
         except DenseLayoutError as error:
-            self.past["dense"] = str(error)  # `retry` then chooses the dense layout.
+            # `retry` calls `_create_executor`, which reads this reason and makes the run dense.
+            self.past["dense"] = str(error)
         return self.workers.guarded(retry)
 
     def _start(self, resume: bool) -> None:
@@ -280,7 +288,7 @@ class RoundOrchestrator:
         )
 
     def _accept_checkpoint(self, saved: checkpoint.Checkpoint) -> checkpoint.Checkpoint | None:
-        """Restore the run's progress from a compatible checkpoint and return the checkpoint.
+        """Restore the run's history from a compatible checkpoint and return the checkpoint.
 
         If the checkpoint has a different precision or model shapes, delete the partial results and
         return None. This can happen under the same run ID when an installed package or a file that
@@ -288,6 +296,7 @@ class RoundOrchestrator:
         """
         payload = PopulationPayload.of(saved.payload)  # all clients' saved tensors, by name
         saved = replace(saved, payload=payload)
+        # The history has a "last_round" if the run has stopped before its planned end.
         is_complete = saved.round >= saved.past.get("last_round", self.config.total_steps)
         if is_complete:  # Nothing is left to compute, so nothing can conflict.
             self.machine["precision"] = saved.past["precision"]
@@ -297,7 +306,7 @@ class RoundOrchestrator:
             return None
 
         self.committed = saved.round
-        # Adopt the saved progress, but keep the choice of the dense layout that is already in use.
+        # Adopt the saved history, except for "dense", for which the executor is already set up.
         self.past |= {**saved.past, "dense": self.past["dense"]}
         saved_versions = saved.past.get("versions", provenance.versions())
         if changed := provenance.changed_versions(saved_versions):
@@ -347,9 +356,10 @@ class RoundOrchestrator:
     def _restore(self, saved: checkpoint.Checkpoint | None) -> None:
         """Restore the workers' state to the last round whose results were recorded.
 
-        The workers load the checkpoint `saved` and then repeat any later rounds up to that one.
+        That round is `self.committed`. If it is 10 and the checkpoint `saved` is from round 8, for
+        example, the workers load the checkpoint and repeat the rounds 9 and 10.
         """
-        # A checkpoint from beyond that round would skip rounds whose results are still missing.
+        # A checkpoint from after `self.committed` would skip rounds whose results are missing.
         # The workers then start from their initial state, as they do without a checkpoint.
         if saved and saved.round > self.committed:
             saved = None
@@ -363,6 +373,10 @@ class RoundOrchestrator:
         if isinstance(self.executor, TimedExecutor):
             self.executor.restore(self.client_stats, saved, self.devices)
             self.clock = self.executor.clock
+        self._replay_after(restored_round)
+
+    def _replay_after(self, restored_round: int) -> None:
+        """Plan the rounds after `restored_round`, and repeat those that are already recorded."""
         # Some protocols need new measurements from the clients, such as their losses, to plan each
         # round. `steps` calls the function `survey` to get them.
         survey = self.executor.collect_client_stats if self.config.regime.survey_each_step else None
@@ -439,24 +453,19 @@ class RoundOrchestrator:
         `step`; it receives the evaluation's metrics and is returned.
         """
         record = records[-1]
-        progress: dict[str, Any] = {}  # These entries are added to `self.past` at the end.
-        if self.clock and self.clock.out_of_time:
-            progress["last_round"] = step.round
-            # The run ends here, so it is evaluated like the planned last round, on all test data.
-            evaluation_round = self.config.total_steps
-        else:
-            evaluation_round = step.round
-        progress |= self._validate(record)  # Early stopping may add "best" and "last_round".
-        best_round = progress["best"].round if "best" in progress else None
-        is_last = "last_round" in progress or evaluation_round == self.config.total_steps
+        is_out_of_time = bool(self.clock and self.clock.out_of_time)
 
-        # `reports` has each worker's per-client metrics, and `overall` the metrics of all clients
-        # together, such as the averaged model's score.
-        reports, overall = self.executor.evaluate(evaluation_round, self.evaluated)
-        # `new_warnings` returns the workers' warnings, plus one if the training loss has exploded.
-        self.warnings += rows.new_warnings([*reports, overall], self.warnings, records)
-        record |= rows.finetuning_columns(reports, record)  # the cost of fine-tuning in evaluation
-        record |= rows.evaluation_columns(reports, overall)  # the mean score and other summaries
+        # `new_history` collects the entries that are added to `self.past` once all is saved. The
+        # entry "last_round" ends the run before its planned end, and "best" has the best round.
+        new_history: dict[str, Any] = {"last_round": step.round} if is_out_of_time else {}
+        new_history |= self._validate(record)  # Early stopping may add both entries.
+        best_round = new_history["best"].round if "best" in new_history else None
+        is_last = "last_round" in new_history or step.round == self.config.total_steps
+
+        # The workers use all test data in the planned last round. A run that has used up its
+        # simulated time ends here, so its models are evaluated as if this were that round.
+        evaluation_round = self.config.total_steps if is_out_of_time else step.round
+        reports, overall = self._evaluate(evaluation_round, records)
         self._note_conditions(records, is_last)
         metric_name = overall["measure"]  # such as "accuracy"
         client_rows = rows.client_rows(step.round, reports, metric_name, self.client_columns)
@@ -469,24 +478,44 @@ class RoundOrchestrator:
                 store.write_rows(*self.location, table, new_rows)
             write_answers(*self.location, reports)  # the text that a language model has generated
         if self.sink.root or self.sink.scratch:
-            self._save_checkpoint(step.round, progress, is_best=best_round == step.round)
+            self._save_checkpoint(step.round, new_history, is_best=best_round == step.round)
 
-        # A worker can be lost while the checkpoint is saved, so the progress changes only now.
+        # A worker can be lost while the checkpoint is saved, and the rounds are then repeated. They
+        # therefore count as recorded only from here on.
         for table, new_rows in new_tables.items():
             self.tables[table] += new_rows
-        self.past |= progress
+        self.past |= new_history
         self.committed = step.round
-        self.workers.losses = 0  # The limit on lost workers applies between two checkpoints.
+        # `losses` counts the workers that have died. A run fails after too many deaths between two
+        # checkpoints, so the count starts again.
+        self.workers.losses = 0
         return record
 
-    def _save_checkpoint(self, round: int, progress: dict[str, Any], is_best: bool) -> None:
-        """Save the workers' state, with `self.past` as it will be once `progress` is added."""
+    def _evaluate(
+        self, round: int, records: list[dict[str, Any]]
+    ) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+        """Evaluate the models, and add a summary of the metrics to the last of `records`.
+
+        Return each worker's report of per-client metrics, and the metrics of all clients together,
+        such as the averaged model's score.
+        """
+        record = records[-1]
+        reports, overall = self.executor.evaluate(round, self.evaluated)
+        # `new_warnings` returns the workers' warnings, plus one if the training loss has exploded.
+        self.warnings += rows.new_warnings([*reports, overall], self.warnings, records)
+        record |= rows.finetuning_columns(reports, record)  # the cost of fine-tuning in evaluation
+        record |= rows.evaluation_columns(reports, overall)  # the mean score and other summaries
+        return reports, overall
+
+    def _save_checkpoint(self, round: int, new_history: dict[str, Any], is_best: bool) -> None:
+        """Save the workers' state, with `self.past` as it will be once `new_history` is added."""
         self._count_seconds()
+        # A resumed run compares these two entries with its own, in `_accept_checkpoint`.
         environment = {"precision": self.machine["precision"], "versions": provenance.versions()}
         simulation = self.executor.state() if isinstance(self.executor, TimedExecutor) else {}
         self.checkpoints.save(
             round,
-            past=self.past | environment | progress,
+            past=self.past | environment | new_history,
             samples=self.machine["samples"],
             client_stats=self.shares,
             simulation=simulation,
@@ -519,14 +548,16 @@ class RoundOrchestrator:
     def _note_conditions(self, records: list[dict[str, Any]], is_last: bool) -> None:
         """Record in `self.past` which conditions the rounds in `records` have applied.
 
-        Conditions are training settings, such as weight decay or random flips, that an algorithm's
-        own code may fail to apply. The last round (`is_last`) adds a warning about those.
+        A condition is a training setting, such as weight decay or random flips, that an algorithm's
+        own code may fail to apply. For example, a run may set a weight decay while the algorithm
+        builds an optimizer without one. The last round (`is_last`) warns about such settings.
         """
         # This column is None in rounds whose local training is absent or was not observed.
         if all(record["gradient_samples"] is None for record in records):
             return
-        # `effort` is the workers' account of local training. It has the number of `samples`, the
-        # conditions that were `applied`, and those that were seen to be undone (`violated`).
+        # The workers watch local training, and `effort` sums up what they have seen: the number of
+        # `samples` trained on, the conditions that were `applied`, and those that the algorithm's
+        # code has undone (`violated`). `self.past` accumulates these over the whole run.
         effort = self.executor.effort
         applied = sorted({*self.past.get("applied", ()), *effort.applied})
         violated = sorted({*self.past.get("violated", ()), *effort.violated})

@@ -5,8 +5,12 @@ models stay on the worker's device, each as one flat vector, which is called a `
 
 By default, `_average` gives each node the weighted mean of its senders' models. If the user's
 `Algorithm` overrides the hook `aggregate`, `_call_all_hooks` calls that hook once per node instead.
-Each node then acts as its own server, and the hook gets copies of the updates that reach the node.
-A hook that calls `super().aggregate()` ends up in `_apply_default`.
+Each node then acts as its own server, and one call has these steps:
+
+1. `_updates` copies the updates that reach the node.
+2. `_call_hook` passes them to the hook, which works on `server.model`, an ordinary `nn.Module`.
+3. If the hook calls `super().aggregate()`, `_apply_default` loads their mean into that module.
+4. `_call_hook` copies the module's tensors back into the node's flat vector, `node.weights`.
 """
 
 from __future__ import annotations
@@ -44,9 +48,12 @@ Senders = list[tuple[int, float]]
 _HookCall = tuple[Server, int, bool]
 """A finished call of `aggregate`: (the node's server, its ID, whether it now holds a state)."""
 
-# `LiveNodes.scratch(n)` returns the n-th of a list of reusable, model-sized buffers. In one call of
-# `aggregate`, buffer 0 holds the mean, and the following ones hold the copies of the senders'
-# models. After those come the models that `_apply_default` assembles from changed updates.
+# `LiveNodes.scratch(n)` returns the n-th of a list of reusable `FlatModel` buffers. A call of
+# `aggregate` with three senders, for example, uses them as follows:
+#
+#     buffer 0        the mean, which `_apply_default` computes
+#     buffers 1 to 3  the copies of the senders' models, which `_updates` makes
+#     buffers 4 to 6  one more per update, in case `_apply_default` must complete or rebuild it
 _MEAN_BUFFER = 0
 _FIRST_COPY_BUFFER = 1
 
@@ -68,8 +75,10 @@ class LiveMixing:
             report: collects the logs and costs for the round's results.
         """
         self.live = live
-        self.runner = live.runner  # It calls the hooks of the run's `Algorithm`.
-        self.models = live.runner.models  # It checks and converts the state dicts that hooks use.
+        # The runner manages the run's `Algorithm`. Its `hooks` object calls the algorithm's methods
+        # and checks their results, and its `models` object checks and converts their state dicts.
+        self.runner = live.runner
+        self.models = live.runner.models
         self.step = step
         self.messages = messages
         self.report = report
@@ -152,8 +161,9 @@ class LiveMixing:
     def _updates(self, node: Node) -> list[Update]:
         """Return new copies of the updates that reach a node.
 
-        An update is the dict that a sender's `client_update` has returned. Its message stores the
-        sent tensors in `message.model` and the rest in `message.items`, so the two are joined here.
+        An update is the dict that a sender's `client_update` has returned, such as
+        {"model": state_dict, "steps": 5}. Its message stores the model's tensors in `message.model`
+        and everything else in `message.items`, so the two are joined again here.
         """
         arrivals = []
         self._copies = {}
@@ -165,11 +175,14 @@ class LiveMixing:
             if items is None:
                 continue
             if "model" in items:
+                # So far, this item has no tensors. It only lists which frozen (never trained)
+                # weights the sender's state dict included.
                 frozen_keys = items["model"]
-                copy = self.live.scratch(_FIRST_COPY_BUFFER + len(self._copies))
-                self._copies[sender] = copy
-                # `hand_out` fills the buffer, and returns the sent tensors as a state dict.
-                state = copy.hand_out(message.model, message.names)
+                buffer = self.live.scratch(_FIRST_COPY_BUFFER + len(self._copies))
+                self._copies[sender] = buffer
+                # `hand_out` copies the sender's model into the buffer, and returns the sent tensors
+                # as a state dict of views of the buffer.
+                state = buffer.hand_out(message.model, message.names)
                 if frozen_keys:  # All nodes share the frozen weights, so these are not copied.
                     state = self.models.with_frozen(state, frozen_keys)
                 items["model"] = state
@@ -180,10 +193,13 @@ class LiveMixing:
     def _delivered_items(self, sender: int, receiver: int) -> dict[Any, Any] | None:
         """Copy the items of a sender's update that reach a receiver; return None if none do.
 
-        In the result, "model" is a placeholder that `_updates` completes. It has only the keys of
-        the frozen weights that the update's state dict included.
+        The result lacks the model's tensors. For the update {"model": state_dict, "steps": 5}, it
+        is {"model": {}, "steps": 5}. If the state dict included a frozen weight "embed.weight", the
+        item "model" is {"embed.weight": None} instead.
         """
-        # Items are stored in a packed form, whose `copy` copies all tensors except the frozen ones.
+        # A message holds its items in a packed form. `pack` converts a dict to that form, `unpack`
+        # converts it back, and `copy` copies its tensors. The frozen weights are never packed or
+        # copied, so both conversions need them as an argument.
         packed = self.messages[sender].items
         if packed is None:  # The update has nothing but a model.
             return {"model": {}}
@@ -191,13 +207,16 @@ class LiveMixing:
         if sender not in self._unpacked:
             self._unpacked[sender] = packed.unpack(frozen)
         all_items = self._unpacked[sender]
-        # With `fs.To`, a hook can address items to chosen receivers. The update then lists them
-        # under the key `RECEIVERS`, and `delivered` selects the items for this receiver.
+
+        # An item such as `fs.To({3: a, 5: b})` sends `a` only to node 3 and `b` only to node 5. An
+        # update with such items has the key `RECEIVERS`, and `delivered` selects a receiver's part.
         if RECEIVERS in all_items:
             selected = delivered(all_items, receiver, is_sender=sender == receiver)
             if selected is None:
                 return None
             packed = pack(selected, "update", frozen)  # Error messages would call it "update".
+
+        # The receiver's hook may change the items in place, so it gets its own copy.
         items: dict[Any, Any] = packed.copy().unpack(frozen)
         return items
 
@@ -207,6 +226,8 @@ class LiveMixing:
         """Call a node's `aggregate`, and keep the model and the state that the hook leaves."""
         live = self.live
         runner = self.runner
+        # This is the hook's argument `server`. When the hook first reads `server.model`, the node's
+        # reusable module (`node.module`) is loaded with `node.weights` and returned.
         server = live.server(node, self.step, "aggregate")
         has_models = any(update.get("model") for update in updates)
         # The hook may change the updates' weights. `graph_weights` has the original ones by sender,
@@ -219,9 +240,11 @@ class LiveMixing:
             self._apply_default(node, server, model_updates(chosen))
             applied_weights.append(weights_of(chosen))
 
-        # 1. Call the hook. `super().aggregate()` calls `server._aggregate`. If the hook creates
-        # optimizers, they continue from `server._moments`, the state that earlier calls have left.
-        optimizer_state = node.kept[NODE_OPTIMIZERS]
+        # 1. Call the hook. The server needs two private attributes for that: `_aggregate` is the
+        # function that `super().aggregate()` calls, and `_moments` is the state with which the
+        # hook's optimizers start, if it creates any. A server refuses ordinary assignments to these
+        # attributes, so they are set through `vars`.
+        optimizer_state = node.kept[NODE_OPTIMIZERS]  # It holds that state between hook calls.
         vars(server).update(_aggregate=default_aggregate, _moments=optimizer_state.value())
         runner.hooks.call_among_many("aggregate", server, seed, updates)
 
@@ -232,15 +255,18 @@ class LiveMixing:
         if has_models or is_only_exchange:
             self.report.has_own_weights |= replaces_weights(runner, graph_weights, applied_weights)
 
-        # 3. Store what the hook has put in `server.state`, and the state of its optimizers.
+        # 3. Keep `server.state` in the node, and the new state of the hook's optimizers in
+        # `optimizer_state`. `has_state` says whether the hook has used a state that is not empty.
         has_state = live.keep_server_state("aggregate", server)
         live.keep_moments("aggregate", server, optimizer_state)
 
-        # 4. Copy `server.model`, on which the hook has worked, to `node.weights`. Until then, those
-        # still hold the old model, which the check for an unchanged model needs.
+        # 4. The hook has changed only the module `server.model`, so `node.weights` still has the
+        # old model. Save that for step 5 if necessary, and then overwrite it with the new one.
         before = node.weights.vector.clone() if warns_if_unchanged and has_models else None
-        has_used_model = "model" in vars(server)  # `server.model` is a cached property.
+        # `server.model` is a cached property, so it is in `vars` only if the hook has used it.
+        has_used_model = "model" in vars(server)
         if has_used_model:
+            # `server_entries` checks the module and returns its tensors by name.
             node.weights.write(live.server_entries(node, "aggregate", server))
 
         # 5. Warn if the hook has stored its result neither in the model nor in the state.
@@ -259,13 +285,15 @@ class LiveMixing:
 
     def _apply_default(self, node: Node, server: Server, updates: list[Update]) -> None:
         """Load the weighted mean of the updates' models into `server.model`."""
-        # Flat models have other names for the tensors than a state dict has. `factory.to_entries`
-        # converts a state dict to those names, and `factory.to_state` converts it back.
+        # A flat model may name a tensor differently than a state dict does, such as "head.weight"
+        # for "fc.weight". `factory.to_entries` converts a state dict to the flat model's names, and
+        # `factory.to_state` converts it back.
         factory = self.models.factory
 
-        # 1. Get the node's own tensors. Usually, `server.model` is still `node.module`, whose
-        # tensors are known. If the hook has replaced or restructured it, `module_tensors` is None,
-        # and the slower way through the state dict is needed.
+        # 1. Get the current tensors of `server.model`, under the flat model's names. Usually, that
+        # is still the node's reusable module, and `node.module.entries` returns its tensors at
+        # once. It returns None if the hook has replaced the module or changed its structure, and
+        # the tensors must then be taken from a state dict, which is slower.
         module_tensors = node.module.entries(server.model)
         if module_tensors:
             own = module_tensors
@@ -277,18 +305,23 @@ class LiveMixing:
         terms: list[tuple[FlatModel, float]] = []
         names: set[str] = set()  # the tensors that at least one update contains
         for update in updates:
+            # `_updates` has copied the sender's model into a buffer. `holds` tests whether the
+            # update's state dict still consists of exactly the views of that whole buffer.
             model = self._copies.get(update.client_id)
             if model is not None and model.holds(update["model"]):
-                # The update still consists of views of the whole copy that `_updates` has made.
-                names.update(own)
+                names.update(own)  # The buffer can be used as it is, and it has every tensor.
             else:
-                # The update is partial, or the hook has replaced some of its tensors. It is checked
-                # against the model's keys and shapes, and is assembled in an unused buffer.
+                # The update is partial, or the hook has replaced some of its tensors, so it is
+                # rebuilt in a spare buffer. `checked` raises an error for an unknown key or a wrong
+                # shape. With `like={}`, it expects the shapes of the initial model.
                 state = self.models.checked(update["model"], name='update["model"]', like={})
                 sent = factory.to_entries(state)
                 names.update(sent)
-                model = self.live.scratch(_FIRST_COPY_BUFFER + len(self._copies) + len(terms))
+                first_spare_buffer = _FIRST_COPY_BUFFER + len(self._copies)
+                model = self.live.scratch(first_spare_buffer + len(terms))
                 model.write(own | sent)  # The node's own tensors fill the update's gaps.
+            # If the hook has made the weights sum to 0, the mean is undefined and becomes NaN.
+            # `_call_all_hooks` raises an error if such values end up in the node's weights.
             weight = float(update.weight) / total_weight if total_weight else math.nan
             terms.append((model, weight))
         if not names:
@@ -297,7 +330,7 @@ class LiveMixing:
         # 3. Compute the mean, and load those of its tensors that some update contains.
         mean = self.live.scratch(_MEAN_BUFFER)
         mean.set_to_sum(terms)
-        if module_tensors:
+        if module_tensors:  # These share the module's memory, so copying into them changes it.
             targets = [module_tensors[name] for name in names]
             copy_all(targets, [mean.entries[name] for name in names])
         else:
