@@ -62,10 +62,15 @@ UNRESERVED = {
 }
 """Current name → earlier name, for the hooks whose current name is not reserved for them.
 
-A hook is a component's method that the engine calls. A custom class that was written before the
-hook `share` became `split` may have an unrelated field or helper named `split`, which the engine
-must not call. The engine therefore still looks these hooks up under their earlier names (see
-`lookup_name`). For the same reason, these earlier names are not deprecated, unlike the others.
+A hook is a component's method that the engine calls. The engine calls most hooks by their current
+names, but it calls these by their earlier names. For example, the hook `share` became `split`:
+
+- An older custom class may have an unrelated field or helper named `split`. The engine must not
+  call that, so it still calls `share`.
+- A newer custom class may override `split` as the hook. `compat.members` then copies the override
+  to `share` when the class is created, so that the engine finds it.
+
+These earlier names therefore remain in use, and are not deprecated like the others.
 """
 
 EARLIER_ARGUMENTS = {"clients": "me", "client_stats": "facts", "neighbourhood": "near"}
@@ -104,7 +109,8 @@ def bind(member: Any, instance: Any, cls: type) -> Any:
 class RenamedMember:
     """Descriptor for a member of a built-in component that a subclass may override by either name.
 
-    If a subclass overrides the earlier name, reading the current name returns that override.
+    It is stored under the current name. If a custom subclass of `Part` defines `fits`, for example,
+    reading `check_labels` returns that method instead of the built-in one.
 
     Attributes:
         owner: the built-in class that defines the member.
@@ -119,27 +125,32 @@ class RenamedMember:
         self.value = vars(owner)[name]
 
     def __get__(self, instance: Any, cls: Any) -> Any:
-        # When pydantic creates a custom class, it objects to a field that shadows an inherited
-        # attribute. An unreserved name may be used for a field, so the member hides from pydantic.
-        # Frame 1 is the code that reads the attribute.
+        # Components are pydantic models. A custom class may have a field with an unreserved name,
+        # such as `split`, but pydantic objects if the base class has an attribute of that name. The
+        # attribute therefore appears to be missing if its reader (frame 1) is pydantic.
         if self.name in UNRESERVED and package_of(sys._getframe(1)) == "pydantic":
             raise AttributeError(self.name)
 
-        # Look for an override under the earlier name. The loop goes from the owner's child down to
-        # `cls`, so the most derived override wins.
+        # The loop visits the subclasses from the owner's child down to `cls`, and keeps the last
+        # override of the earlier name. It stops at a subclass that defines the current name:
+        #
+        #     class A(Part): defines `fits`
+        #     class B(A):    defines `check_labels`, which calls `super().check_labels()`
+        #     class C(B):    defines `fits`
+        #
+        # For an instance of C, Python finds `B.check_labels` first, so only the `super()` call in B
+        # reaches this descriptor. That call must get `A.fits`, which B inherits, and not `C.fits`.
         member = self.value
         subclasses = cls.__mro__[: cls.__mro__.index(self.owner)]
         for subclass in reversed(subclasses):
-            # If a subclass defines the current name, Python finds that before this descriptor, so
-            # the lookup must come from a `super()` call in that subclass. Such a call sees only the
-            # classes that the loop has already visited.
             if self.name in vars(subclass):
                 break
             # A pydantic field with the earlier name is a setting, not an override.
             if self.earlier in vars(subclass) and self.earlier not in cls.model_fields:
                 member = vars(subclass)[self.earlier]
 
-        # The values of this member were renamed too, so takes = "classes" reads as "multiclass".
+        # The current name `target_type` always gives a current value. If a subclass has set
+        # `takes = "classes"`, its `target_type` is "multiclass".
         if self.name == "target_type" and isinstance(member, str):
             return TARGET_TYPES.get(member, member)
         return bind(member, instance, cls)
@@ -158,7 +169,8 @@ def link_builtin_component(cls: type) -> None:
 
 def _link_member(cls: type, name: str, earlier: str) -> None:
     """Let subclasses of `cls` read and override its member `name` under the name `earlier` too."""
-    # The earlier name becomes an alias of the built-in definition.
+    # The earlier name becomes an alias of the built-in definition. The alias of `target_type` also
+    # has the earlier value, so `target_type = "multiclass"` adds `takes = "classes"`.
     member = vars(cls)[name]
     alias = earlier_value(member) if name == "target_type" else member
     setattr(cls, earlier, alias)
@@ -173,7 +185,8 @@ def _link_member(cls: type, name: str, earlier: str) -> None:
 
 def with_earlier_names(cls: Definition) -> Definition:
     """Decorate a dataclass so that it also has the earlier names of its members and arguments."""
-    untyped: Any = cls  # This is the same class, typed so that mypy allows replacing `__init__`.
+    # `Definition` is a type variable, for which mypy would not allow replacing `__init__`.
+    untyped: Any = cls
     names = dict(earlier_names(untyped))
     for name, earlier in names.items():
         member = vars(untyped).get(name)

@@ -71,8 +71,8 @@ class _LayerPlan:
         self.id = id(layer)
         self.kind = type(layer)
         self.attributes = dict(layer.__getstate__())  # type: ignore[no-untyped-call, unused-ignore]
-        # Copies share the constants. The three groups below hold all other attributes.
-        self.empty: dict[str, Any] = {}  # empty containers, which are created anew
+        # Copies share the constant attributes. Each other attribute goes into one of three dicts.
+        self.empty: dict[str, Any] = {}  # empty dicts and sets, which each copy creates anew
         self.registries: dict[str, dict[str, Any]] = {}  # parameters, buffers and submodules
         self.others: dict[str, Any] = {}  # left to `deepcopy`
         for name in _REGISTRIES:
@@ -89,7 +89,7 @@ class _LayerPlan:
 
 
 class ModuleCopier:
-    """Returns a deep copy of a module that does not change between calls.
+    """Makes deep copies of one original module, which must not change after it has been inspected.
 
     Most attributes of a layer are constants and empty dicts of hooks, which need no traversal.
     Layers that define how they are copied are left to `deepcopy`, and modules that define how they
@@ -101,12 +101,13 @@ class ModuleCopier:
         layers = list(module.modules())
         self.plans = [_LayerPlan(layer) for layer in layers if _copies_by_default(layer)]
         all_planned = len(self.plans) == len(layers)
-        # These are the empty containers of all layers, which are mostly dicts of hooks.
+        # This list joins the empty dicts and sets of all plans. Most of them are dicts of hooks.
         self.empty = [value for plan in self.plans for value in plan.empty.values()]
 
-        # If two attributes refer to the same container, their copies must do so too. `_assemble`
-        # takes care of that only if `shares_containers` is set. The objects that are left to
-        # `deepcopy` are not inspected, so they are assumed to refer to some of the containers.
+        # A container is an empty dict or set, or a registry such as `_parameters`. If it is shared,
+        # as after `b._forward_hooks = a._forward_hooks`, it must be shared within a copy too. The
+        # objects that are left to `deepcopy` are not inspected, so they may also refer to one.
+        # `shares_containers` tells `_assemble` whether it must take the time to preserve sharing.
         has_repeats = len({id(container) for container in self.empty}) < len(self.empty)
         uses_deepcopy = not all_planned or any(plan.others for plan in self.plans)
         self.shares_containers = has_repeats or uses_deepcopy
@@ -168,24 +169,13 @@ class ModuleCopier:
         return {plan.id: object.__new__(plan.kind) for plan in self.plans}
 
     def _replaceable_tensors(self) -> dict[str, Tensor]:
-        """Return the entries of the state dict for which `_add_state` gives the same as `deepcopy`.
+        """Return the entries of the state dict that `_add_state` may replace by plain clones.
 
-        `_add_state` creates each tensor with its own memory and without Python attributes.
-        `deepcopy` does the same for parameters. For buffers, however, it preserves attributes,
-        `requires_grad` and memory that is shared with other tensors.
+        A clone has its own memory and no Python attributes. `deepcopy` gives the same for a
+        parameter. For a buffer, however, `deepcopy` preserves attributes, `requires_grad` and
+        shared memory, so a buffer is replaceable only if it has none of these.
         """
-        # A trial copy shows whether any copied tensors share memory. Mapping each parameter to
-        # itself in the memo saves copying the parameters.
-        parameters = {id(parameter): parameter for parameter in self.module.parameters()}
-        memo = self._blank_layers() | parameters
-        self._assemble(memo)
-        # `memo` now holds every copied object. Only dense (strided) tensors have a storage.
-        storages = [
-            value.untyped_storage().data_ptr()
-            for key, value in memo.items()
-            if isinstance(value, Tensor) and key not in parameters and value.layout == torch.strided
-        ]
-        shares_memory = len(set(storages)) < len(storages)
+        shares_memory = self._copy_has_shared_memory()
 
         def is_replaceable(value: Any) -> bool:
             is_buffer = type(value) is Tensor
@@ -198,20 +188,44 @@ class ModuleCopier:
         state = self.module.state_dict(keep_vars=True)
         return {key: value for key, value in state.items() if is_replaceable(value)}
 
+    def _copy_has_shared_memory(self) -> bool:
+        """Return whether two tensors of a copy, other than its parameters, would share memory.
+
+        For example, a layer may keep `self.first = self.running_mean[:1]`. Such a view can be
+        nested in any attribute, so this method makes a trial copy and examines all of its tensors.
+        """
+        # The parameters need not be copied, so the memo says that each is its own copy.
+        parameters_by_id = {id(parameter): parameter for parameter in self.module.parameters()}
+        memo = self._blank_layers() | parameters_by_id
+        self._assemble(memo)  # This adds every object that it copies to `memo`.
+        copied_tensors = [
+            value
+            for original_id, value in memo.items()
+            if isinstance(value, Tensor) and original_id not in parameters_by_id
+        ]
+        addresses = [
+            tensor.untyped_storage().data_ptr()
+            for tensor in copied_tensors
+            if tensor.layout == torch.strided  # A sparse tensor has no storage.
+        ]
+        return len(set(addresses)) < len(addresses)
+
     def _assemble(self, memo: dict[int, Any]) -> nn.Module:
         """Give the blank layers in `memo` their attributes, and return the copy of the module."""
 
         def duplicate(value: Any) -> Any:
             return memo[id(value)] if id(value) in memo else copy.deepcopy(value, memo)
 
-        # If attributes may share containers, each new container is created once, in `memo`, where
-        # both the loop below and `deepcopy` find it. Otherwise, the loop creates them directly.
+        # If containers may be shared, each one gets a single new counterpart in `memo`, which all
+        # references to it then use. Otherwise, the main loop skips `memo` for containers and simply
+        # creates a new one for each attribute, which is faster.
         if self.shares_containers:
             memo |= {id(container): type(container)() for container in self.empty}
             for plan in self.plans:
                 for registry in plan.registries.values():
                     memo[id(registry)] = {}
-        # In reverse order, submodules are complete before their parents are filled in.
+        # The plans list parents before their submodules. The loop goes backwards, so that a layer's
+        # submodules are no longer blank when `deepcopy` copies attributes that refer to them.
         for plan in reversed(self.plans):
             attributes = vars(memo[plan.id])
             # Start with the original's attributes, and then replace all that are not constants.

@@ -137,24 +137,25 @@ def _from_folders(
 ) -> tuple[RawSplit, RawSplit | None]:
     """Read images whose classes, and perhaps splits and clients, are guessed from their folders."""
     # This removes the outer folders that all names share: pets/cat/1.png becomes cat/1.png.
-    images = strip_enclosing_folders(image_files)
+    stripped_images = strip_enclosing_folders(image_files)
     try:
-        # The simple layouts are CLASS/FILE and clients/CLIENT/CLASS/FILE, with or without splits.
+        # `guess` is an `Assignment` with the likely roles of each image. The simple layouts are
+        # CLASS/FILE and clients/CLIENT/CLASS/FILE, with or without splits.
         guess, is_simple_layout = guess_samples(image_files, files, client, natural)
         has_only_class_folders = is_simple_layout and CLIENT not in guess.pattern
         if has_only_class_folders:
-            guess = _check_class_folders(guess, files, images)
+            guess = _check_class_folders(guess, files, stripped_images)
     except LayoutError as error:
         # `offer` returns the end of the message, which lists the patterns that fit the files.
         raise BadDataError(f"{error}{offer(image_files, 'images')}") from None
 
-    # `assign_roles` reviews the guess. It adds a warning, or raises an error, if the guess is
-    # doubtful, for example because some classes are named like splits.
+    # Without a layout, `assign_roles` calls the function `guess` and reviews its result. It adds a
+    # warning, or raises an error, if some classes are named like splits, for example.
     roles = assign_roles(image_files, kind="images", layout=None, guess=lambda: guess)
     # `read_samples` calls `_read_split` with the entries of each split, and adds their clients.
     train, test = read_samples(roles, _read_split)
     if has_only_class_folders and not test:
-        return _find_test_set(train, images, tables)
+        return _find_test_set(train, stripped_images, tables)
     return train, test
 
 
@@ -168,13 +169,13 @@ def _find_test_set(
         return train, None
     with suppress(BadDataError):  # The error means that no table labels the unused images.
         # The unused images are read as a dataset of their own, whose first split is the test set.
-        test, _ = _from_label_tables(unused, tables, label="")
-        # Early releases read these images only if they were in a subfolder of the test folder, such
-        # as test/images/, which is where `split_files` looks. In any other case, `corrected` gives
-        # the dataset a new hash, so that the runs of those releases are not reused.
+        test, _ = _read_listed_images(unused, tables, label="")
+        # Setting `corrected` changes the dataset's hash, so that runs of early releases are not
+        # reused. Those releases missed the test images, unless they were in a subfolder of the test
+        # folder, such as test/images/. `split_files` returns None if there is no such subfolder.
         _, images_in_test_subfolders = split_files(images)
-        was_read_differently = images_in_test_subfolders is None
-        return replace(train, corrected=was_read_differently), test
+        was_missed_by_early_releases = images_in_test_subfolders is None
+        return replace(train, corrected=was_missed_by_early_releases), test
     note = f"{len(unused):,} images outside {TRAINS[0]}/ have no label and are ignored"
     return replace(train.with_notes(note), files=paths_of(images)), None
 
@@ -183,26 +184,35 @@ def _from_tables(
     image_files: Sequence[File], tables: Sequence[File], label: str, client: str
 ) -> tuple[RawSplit, RawSplit | None] | None:
     """Read images whose labels are in tables, or return None if their folders are the classes."""
-    # The first possibility is that each top-level folder is a client with its own tables.
-    if splits := _from_site_tables(image_files, tables, label, client):
+    # Each top-level folder may be a client with its own tables, such as north/labels.csv.
+    if splits := _from_sites(image_files, tables, label, client):
         return splits
-    images = strip_enclosing_folders(image_files)
-    training_images, _ = split_files(images)  # Their names lose a leading train/.
+    stripped_images = strip_enclosing_folders(image_files)
+    training_images, _ = split_files(stripped_images)  # Their names lose a leading train/.
     top_folders = {_top_folder(file).lower() for file in training_images}
     has_client_folders = top_folders == {CLIENTS_FOLDER.strip("/")}  # clients/CLIENT/CLASS/FILE
-    if not images or has_client_folders:
+    if not stripped_images or has_client_folders:
         return None
 
     # The tables are used if the user names one of their columns, or if there are no class folders.
+    # `client` names a column unless it asks for detection (""), no clients or a folder level.
     names_client_column = client not in ("", NO_CLIENTS, *LEVELS)
     class_folders = top_folders - GENERIC_FOLDERS - {""}
     if label or names_client_column or len(class_folders) < 2:
-        return _from_label_tables(images, tables, label, client)
+        return _read_listed_images(stripped_images, tables, label, client)
+    return _override_class_folders(stripped_images, tables, label, client)
 
-    # There are both class folders and tables. The tables are used only if they label most of the
-    # images and disagree with the folders.
+
+def _override_class_folders(
+    images: Sequence[File], tables: Sequence[File], label: str, client: str
+) -> tuple[RawSplit, RawSplit | None] | None:
+    """Read the labels from tables although there are class folders, or else return None.
+
+    The tables win only if they label most of the images and disagree with the folders. For example,
+    the folders may be batch1/ and batch2/, while a table lists cats and dogs in each of them.
+    """
     with suppress(BadDataError):
-        train, test = _from_label_tables(images, tables, label, client)
+        train, test = _read_listed_images(images, tables, label, client)
         labelled_count = len(train.labels) + (len(test.labels) if test else 0)
         if 2 * labelled_count > len(images) and _contradicts_folders(train):
             note = f"the classes come from column {train.label}, not from the folder names"
@@ -225,10 +235,11 @@ def _from_layout(
     layout: Layout,
 ) -> tuple[RawSplit, RawSplit | None]:
     """Read the images that match a pattern. Without a {label}, tables give their labels."""
-    # Given a layout, `assign_roles` matches the paths against it and never calls `guess`.
+    # Given a layout, `assign_roles` matches the paths against it. It then never calls its required
+    # argument `guess`, so that function is only a placeholder.
     roles = assign_roles(images, kind="images", layout=layout, guess=lambda: Assignment([]))
     if not layout.has(LABEL):
-        return _label_by_tables(roles, images, tables, label, layout)
+        return _from_layout_without_label(roles, images, tables, label, layout)
     if not layout.has(SPLIT):
         roles = _with_listed_splits(roles, images, files)
     return read_samples(roles, _read_split)
@@ -258,10 +269,14 @@ def _with_listed_splits(
     return replace(roles, entries=entries, lists=list_paths)
 
 
-def _label_by_tables(
+def _from_layout_without_label(
     roles: Assignment, images: Sequence[File], tables: Sequence[File], label: str, layout: Layout
 ) -> tuple[RawSplit, RawSplit | None]:
-    """Read the images of `roles` with labels from tables, which may also give their splits."""
+    """Read the images that match a pattern without a {label}, such as {client}/*.
+
+    `roles` has what the pattern says about each image. The tables add the labels, and also the
+    splits if the pattern has no {split}. Images that no table lists are dropped.
+    """
     label_by_path: dict[str, Any] = {}
     split_by_path: dict[str, str] = {}
     notes = []
@@ -391,7 +406,7 @@ def _read_split(entries: Sequence[Entry]) -> tuple[RawSplit, Sequence[int]]:
     return RawSplit(images, labels, files=frozenset(paths)), range(len(paths))
 
 
-def _from_site_tables(
+def _from_sites(
     images: Sequence[File], tables: Sequence[File], label: str, client: str
 ) -> tuple[RawSplit, RawSplit | None] | None:
     """Read a dataset with one site per client, or return None if it is not arranged in this way.
@@ -402,7 +417,9 @@ def _from_site_tables(
     stripped_images = strip_enclosing_folders(images)
     sites = _files_by_site([*stripped_images, *tables])
     has_generic_name = any(site.lower() in GENERIC_FOLDERS for site in sites)
-    asks_for_other_clients = client not in ("", "1")  # The sites are the folders of level 1.
+    # Sites can be the clients if `client` asks for detection ("") or for the top-level folders,
+    # which are level "1".
+    asks_for_other_clients = client not in ("", "1")
     if len(sites) < 2 or has_generic_name or asks_for_other_clients:
         return None
 
@@ -410,17 +427,13 @@ def _from_site_tables(
     errors = []
     for site, (own_images, own_tables) in sites.items():
         try:
-            splits_by_site[site] = _from_label_tables(own_images, own_tables, label, NO_CLIENTS)
+            splits_by_site[site] = _read_listed_images(own_images, own_tables, label, NO_CLIENTS)
         except BadDataError as error:
             errors.append(f"{site}: {error}")
     if 2 * len(splits_by_site) < len(sites):
         return None  # Most folders have no usable table.
-    site_labels = [set(train.labels.tolist()) for train, _ in splits_by_site.values()]
-    site_count = len(site_labels)
-    has_one_label_per_site = sum(len(labels) for labels in site_labels) == site_count
-    all_labels = set().union(*site_labels)
-    if has_one_label_per_site and len(all_labels) == site_count:
-        return None  # Each folder has a label that no other has, so the folders are classes.
+    if _sites_are_classes([train for train, _ in splits_by_site.values()]):
+        return None
     if errors:
         raise BadDataError(errors[0])
     # `join_clients` concatenates the sites' splits, and gives each sample its site as the client.
@@ -429,10 +442,23 @@ def _from_site_tables(
         {site: testing for site, (_, testing) in splits_by_site.items() if testing},
     )
 
-    # The roles record how the folder was read. `describe` returns the training set with their
-    # pattern of paths, their revision and any warning for the user attached.
+    # `describe` returns a copy of `train` that also records how the folder was read: the pattern of
+    # paths, and any warning for the user.
     roles = _site_roles(images, stripped_images)
     return roles.describe(train), test
+
+
+def _sites_are_classes(training_sets: Sequence[RawSplit]) -> bool:
+    """Return whether each site has a single label that no other site has.
+
+    For example, cat/labels.csv may list only cats, and dog/labels.csv only dogs. Such folders are
+    classes rather than clients.
+    """
+    site_count = len(training_sets)
+    labels_by_site = [set(train.labels.tolist()) for train in training_sets]
+    has_one_label_per_site = sum(len(labels) for labels in labels_by_site) == site_count
+    all_labels = set().union(*labels_by_site)
+    return has_one_label_per_site and len(all_labels) == site_count
 
 
 def _files_by_site(files: Sequence[File]) -> dict[str, tuple[list[File], list[File]]]:
@@ -462,15 +488,16 @@ def _site_roles(images: Sequence[File], stripped_images: Sequence[File]) -> Assi
         # `literal` replaces the characters that have a meaning in patterns with a wildcard.
         pattern = f"{literal(outer_folders)}{CLIENT}/*"
         entries.append(Entry(stripped, split=TRAINS[0], client=site, label="", pattern=pattern))
-    # Early releases did not read sites as clients, so `revision` gives the dataset a new hash.
-    # `level` records that the clients are the folders of level 1.
+    # `revision` is the number of the fix that made sites clients. Like the flag `corrected`, which
+    # marks the unnumbered earliest fixes, it changes the dataset's hash so that older runs are not
+    # reused. `level` records that the clients are the top-level folders.
     guess = Assignment(entries, revision=LAYOUT_REVISION, level="1")
     # `assign_roles` reviews the guess, for example for sites that are named like splits. The kind
     # is "unlabelled" because the classes come from tables, not from the paths.
     return assign_roles(images, kind="unlabelled", layout=None, guess=lambda: guess)
 
 
-def _from_label_tables(
+def _read_listed_images(
     images: Sequence[File], tables: Sequence[File], label: str, client: str = ""
 ) -> tuple[RawSplit, RawSplit | None]:
     """Read the training and test images from CSV files that list file names and labels.
@@ -551,7 +578,8 @@ def _read_label_table(
 ) -> RawSplit:
     """Read a CSV file of image names, labels and optionally clients."""
     cells, notes, _ = delimited.read_cells(file.path, label)  # a PyArrow table of strings
-    # `client` is a folder level such as "1", unless the table has a column of that name.
+    # A `client` of "1" or "2" (`LEVELS`) takes the clients from the folders at that depth, unless
+    # the table has a column of that name.
     is_folder_level = client in LEVELS and client not in cells.column_names
     # A training table must have the column that `client` names, but a test table may lack it.
     is_test_table = split_from_name(os.path.basename(file.name)) in TESTS
