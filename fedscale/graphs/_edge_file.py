@@ -23,12 +23,15 @@ from fedscale.data._text_tables import Line, TextTable, split_header, to_number
 from fedscale.data.custom.table import join_first
 from fedscale.data.settings_files import read_unchanged
 
-_END_TITLES = (
-    {"sender", "source", "src", "from", "origin", "tail", "start", "tx", "u", "i", "1"},
-    {"receiver", "recipient", "target", "destination", "dest", "dst", "to", "head", "end", "rx"}
-    | {"v", "j", "2"},
-)
-"""The words that name the sender's column and the receiver's column."""
+_SENDER_WORDS = {
+    "sender", "source", "src", "from", "origin", "tail", "start", "tx", "u", "i", "1",
+}  # fmt: skip
+"""A title with one of these words names the sender's column, as "from node" and "node 1" do."""
+_RECEIVER_WORDS = {
+    "receiver", "recipient", "target", "destination", "dest", "dst", "to", "head", "end", "rx", "v",
+    "j", "2",
+}  # fmt: skip
+"""A title with one of these words names the receiver's column, as "to node" and "node 2" do."""
 
 
 class NodeNames(NamedTuple):
@@ -59,7 +62,8 @@ def _end_columns(header: list[str]) -> list[int]:
             if words & end_words and not header[position].isdecimal()
         ]
 
-    senders, receivers = map(columns_with, _END_TITLES)
+    senders = columns_with(_SENDER_WORDS)
+    receivers = columns_with(_RECEIVER_WORDS)
     is_unambiguous = len(senders) == len(receivers) == 1 and senders != receivers
     return [*senders, *receivers] if is_unambiguous else []
 
@@ -69,8 +73,10 @@ def _complete_header(header: list[str], rows: list[Line]) -> tuple[list[str], li
 
     Each row is a pair of its line number and its cells.
     """
+    # pandas writes the header ",0,1" for unnamed columns. That line has two numbers, so it has been
+    # taken for the first row of data.
     first_cells = rows[0][1] if rows else []
-    if first_cells == ["", "0", "1"]:  # This is the header with which pandas numbers its columns.
+    if first_cells == ["", "0", "1"]:
         header = ["", "sender", "receiver"]
         rows = rows[1:]
     # R starts each row with its number, from 1, and writes no title for that column.
@@ -124,7 +130,7 @@ def _parse(table: TextTable, to_clients: Callable[[list[str]], list[int]], row_n
     for line_number, cells in rows:
         end_cells = [cells[index] if index < len(cells) else "" for index in end_columns]
         try:
-            pairs += to_clients(end_cells)
+            pairs.append(to_clients(end_cells))
         except ValueError as error:
             raise ValueError(f"in the edge list, {row_noun} {line_number} {error}") from None
         # Any other cell must be empty, NetworkX's empty attributes "{}", or a weight of 1.
@@ -136,21 +142,42 @@ def _parse(table: TextTable, to_clients: Callable[[list[str]], list[int]], row_n
                     f"({cell[:40]!r}{column}); remove weights and attributes, and keep only the "
                     "two client IDs"
                 )
-    return np.array(pairs, np.int64).reshape(-1, 2), notes
+    return np.array(pairs, np.int64).reshape(-1, 2), notes  # Without edges, the shape is (0, 2).
+
+
+def _may_be_thousands(cell: str, end_cells: list[str]) -> bool:
+    """Return whether `cell`, one of an edge's two `end_cells`, may have a thousands separator.
+
+    In the edge ("1.000", "2.000"), both clients are written as floats, so they are 1 and 2. In the
+    edge ("1.000", "999"), the other client is a plain integer, so "1.000" may also mean 1000.
+    """
+    ends_in_three_zeros = bool(re.fullmatch(r"[1-9]\d{0,2}[.,]000", cell))
+    return ends_in_three_zeros and any(map(str.isdecimal, end_cells))
+
+
+def _is_header_alone(table: TextTable) -> bool:
+    """Return whether a table without rows comes from a file with only a line like "source,target".
+
+    Such a file is a valid list of no edges. A file of clients' names also gives a table without
+    rows, because no line has two numbers, and `split_header` then takes a line of names for the
+    header. This function tells the two apart.
+    """
+    if table.notes:  # The notes report skipped lines, so the file has more than a header.
+        return False
+    if re.search(r"\d", "".join(table.header)):  # A line like "client_1,client_2" may be an edge.
+        return False
+    return bool(_end_columns(table.header))
 
 
 def _by_number(content: list[Line] | str, clients: int) -> _Edges:
-    """Read the edges of a file's lines or of a text, with clients given by number."""
+    """Read the edges of a file's lines or of a text, with clients numbered 0 to `clients` − 1."""
 
     def to_clients(end_cells: list[str]) -> list[int]:
         numbers = []
         for cell in end_cells:
             # `to_number` also reads forms such as "3.0" and "3,0"; it returns None for other text.
             value = int(cell) if cell.isdecimal() else to_number(cell)
-            # The edge ("1.000", "2.000") joins clients 1 and 2. Beside a plain integer, as in
-            # ("1.000", "999"), the cell "1.000" may also mean a thousand, so it is rejected.
-            may_be_thousands = re.fullmatch(r"[1-9]\d{0,2}[.,]000", cell)
-            is_ambiguous = may_be_thousands and any(map(str.isdecimal, end_cells))
+            is_ambiguous = _may_be_thousands(cell, end_cells)
             if is_ambiguous or value is None or value % 1 or not 0 <= value < clients:
                 raise ValueError(
                     f"must have two client IDs from 0 to {clients - 1}, but has {cell[:40]!r}; "
@@ -162,20 +189,15 @@ def _by_number(content: list[Line] | str, clients: int) -> _Edges:
     if isinstance(content, str):
         rows = [(n, edge.split("-")) for n, edge in enumerate(content.split(), 1)]
         return _parse(TextTable(header=[], rows=rows, notes=[]), to_clients, "edge")
-    # `split_header` looks for the header above the first line with two numbers, and prefers a line
-    # that `is_header` accepts. It skips the lines above the header, and says so in `table.notes`.
+    # `split_header` looks for the header above the first line with two numbers. It prefers a line
+    # in which `_end_columns` finds the sender's and the receiver's title.
     table = split_header(content, is_header=_end_columns)
-    # A file without rows is valid only if it consists of a header such as "source,target". Any
-    # other such file probably has clients' names, such as "client_1,client_2", so that its last
-    # line was taken for the header and the others were skipped.
-    header_names_ends = _end_columns(table.header) and not re.search(r"\d", "".join(table.header))
-    is_only_header = header_names_ends and not table.notes
-    if not table.rows and not is_only_header:
-        raise ValueError(
-            f"no line has two client IDs from 0 to {clients - 1}; number the clients, or set "
-            "data.partition=natural to use their names"
-        )
-    return _parse(table, to_clients, "line")
+    if table.rows or _is_header_alone(table):
+        return _parse(table, to_clients, "line")
+    raise ValueError(
+        f"no line has two client IDs from 0 to {clients - 1}; number the clients, or set "
+        "data.partition=natural to use their names"
+    )
 
 
 def _split_names(edge: str, index: NameIndex) -> list[str]:
@@ -207,8 +229,8 @@ def _by_name(content: list[Line] | str, clients: int, names: NodeNames) -> _Edge
         return bool(_end_columns(cells)) and all(index.find(cell) is None for cell in cells)
 
     def as_number(cell: str) -> float | None:
-        # `split_header` starts the data at the first line with two numbers, so a client's name
-        # must count as a number too.
+        # `split_header` takes the first line with two numbers for the start of the data. This
+        # function converts names to client numbers, so that a line like "oslo,rome" qualifies too.
         found = index.find(cell)
         return to_number(cell) if found is None else found
 
@@ -219,15 +241,23 @@ def _by_name(content: list[Line] | str, clients: int, names: NodeNames) -> _Edge
         pairs, notes = _parse(split_header(content, is_header, as_number), to_clients, "line")
     if not len(pairs):
         raise ValueError(f"no line names two clients; choose from {join_first(index.names, 12)}")
-    # A name's position is its client number only if the run trains all of `names.training`.
-    # Otherwise, each seed selects a different subset of them.
+    return _among_training_clients(pairs, clients, names), notes
+
+
+def _among_training_clients(pairs: np.ndarray, clients: int, names: NodeNames) -> np.ndarray:
+    """Return the edges whose two ends are both among the run's `clients` training clients.
+
+    `pairs` holds positions in the list of all names, in which the held-out clients come last.
+    """
+    # The positions are the run's client numbers only if the run trains every client in
+    # `names.training`. If it trains 10 of 50, for example, its seed decides which name is client 0.
     if len(names.training) != clients:
         raise ValueError(
             f"the edges name clients, but each seed trains another {clients:,} of the "
             f"{len(names.training):,}; remove data.clients and data.unseen_clients, or use numbers"
         )
-    # The held-out clients have the numbers from `clients` on, and their edges are dropped.
-    return pairs[(pairs < clients).all(axis=1)], notes
+    both_ends_train = (pairs < clients).all(axis=1)
+    return pairs[both_ends_train]
 
 
 def _by_number_or_name(content: list[Line] | str, clients: int, names: NodeNames) -> _Edges:

@@ -104,30 +104,43 @@ def read_path(  # noqa: PLR0917 (released signature)
     settings = _Settings(label, text, masks, client, layout, natural)
     if os.path.isdir(place):
         train, test = _read_folder(files, settings)
-        read_paths = train.files | test.files if test else train.files
+        read_paths = (train.files | test.files) if test else train.files
         return train.with_notes(unread_note(files, read_paths)), test  # Warn of the other files.
     ending = delimited.file_extension(place)
     if ending in (".zip", ".tar", ".tgz"):
         return _read_archive(place, settings)
     if ending == ".npz":
         return named_arrays.read_named_arrays(load_npz(place), label, client=client)
-    # A CSV file for next-character prediction has three columns: the client, a window of text, and
-    # the next character. `find_columns` returns their names, or None for any other file.
-    if ending == ".csv" and (names := _next_character.find_columns(place)):
-        _, _, character_column = names
-        # This is the column that `label` names or that has a usual name such as "y", if any.
-        label_column = columns.find_column(names, [name_key(label)] if label else LABELS)
-        # The file is an ordinary table if the user or its header names another label or a text.
-        has_named_columns = label_column or label or text
-        if label_column == character_column or not has_named_columns:
+    if ending == ".csv":
+        # A file for next-character prediction has three columns: the client, a window of text, and
+        # the next character. `find_columns` returns their names, or None for any other file.
+        names = _next_character.find_columns(place)
+        if names and _label_is_next_character(names, label, text):
             return _next_character.read_csv(place, names, client)
     if ending == text_files.EXTENSION and not label and text_files.is_prose(place):
         return text_files.read(files)
     if ending == ".json" and leaf.is_leaf(place):  # the format of the LEAF benchmark
+        # The file's size and change time are placeholders.
         return leaf.read([File(os.path.basename(place), place, size=0, changed=0)])
     table, notes = table_files.read_table(place, label, text, client)
     train, test = columns.to_splits(table, label, client)
     return train.with_notes(*notes), test
+
+
+def _label_is_next_character(names: tuple[str, str, str], label: str, text: str) -> bool:
+    """Return whether a table with the columns (client, window, character) predicts the character.
+
+    It does unless the settings `label` and `text`, or its header, make it an ordinary table.
+    """
+    _, _, character_column = names
+    # This is the column that `label` names or that has a usual name such as "y", or else None.
+    label_column = columns.find_column(names, [name_key(label)] if label else LABELS)
+    if label_column == character_column:
+        return True
+    if label_column:  # One of the other two columns holds the labels.
+        return False
+    user_names_a_column = bool(label or text)
+    return not user_names_a_column
 
 
 def _read_images(files: Sequence[File], settings: _Settings, layout: Layout | None) -> Tables:
@@ -135,12 +148,9 @@ def _read_images(files: Sequence[File], settings: _Settings, layout: Layout | No
     images = [file for file in files if file.name.lower().endswith(IMAGE_EXTENSIONS)]
     if settings.masks:
         return _read_segmentation(images, settings.client, layout)
-    # The task is classification, but the folder may be meant for segmentation. Pairing the images
-    # with masks gives None for a folder without masks, and fails if some image lacks its mask.
-    try:
-        with_masks = read_pairs(images, settings.client, layout)
-    except BadDataError:
-        with_masks = None
+    # The task is classification. If every image has a mask, however, the user has probably
+    # forgotten to choose segmentation, and is told so in one of the two ways below.
+    with_masks = _pairs_or_none(images, settings.client, layout)
     try:
         train, test = image_folders.read(
             files, label="", client=settings.client, layout=layout, natural=settings.natural
@@ -156,6 +166,14 @@ def _read_images(files: Sequence[File], settings: _Settings, layout: Layout | No
         "segmentation, set task.name=segmentation (data.masks=true in `fedscale data show`)"
     )
     return train.with_notes(note if with_masks else ""), test
+
+
+def _pairs_or_none(images: list[File], client: str, layout: Layout | None) -> Tables | None:
+    """Read images with their masks, or return None unless they form pairs."""
+    try:
+        return read_pairs(images, client, layout)  # This is None for a folder without masks.
+    except BadDataError:  # For example, one image lacks its mask.
+        return None
 
 
 def _read_segmentation(images: list[File], client: str, layout: Layout | None) -> Tables:
@@ -209,11 +227,11 @@ def _no_match_message(files: list[File], layout: Layout) -> str:
         kind = "texts"
     else:
         kind = "tables"
+    # `offer` returns a text such as "; the files fit data.layout=PATTERN", or "" if none fits.
     return (
         f"data.layout={layout.text} matches none of the paths inside the folder, such as "
         f"{join_first([file.name for file in examples], 2)}; correct it, and declare unusual names "
-        "of splits as in {split:train=NAME:test=NAME}"
-        + offer(examples, kind)  # This lists the patterns that would fit the files, if any.
+        "of splits as in {split:train=NAME:test=NAME}" + offer(examples, kind)
     )
 
 
@@ -227,8 +245,8 @@ def _read_folder(listed: Sequence[File], settings: _Settings) -> Tables:
     non_images = [file for file in selected if not file.name.lower().endswith(IMAGE_EXTENSIONS)]
     json_files = _having(non_images, ".json")
 
-    # The first three readers get all files, because they may need some that the pattern does not
-    # select, such as a table of labels or the masks.
+    # The readers of LEAF files and of images get `all_files`, because they may need files that the
+    # pattern does not select, such as a table of labels or the masks.
     if leaf.is_dataset(json_files, beside_images=has_images):
         return leaf.read(json_files, all_files, layout)
     if has_images and settings.label:  # A table holds the images' labels.
@@ -241,45 +259,76 @@ def _read_folder(listed: Sequence[File], settings: _Settings) -> Tables:
 
 
 def _read_without_images(files: list[File], settings: _Settings, layout: Layout | None) -> Tables:
-    """Read a folder's files as tables, texts or arrays."""
-    label = settings.label
-    client = settings.client
+    """Read a folder's files as tables, texts or arrays, in this order of preference."""
     texts = _having(files, text_files.EXTENSION)
-    tables = _choose_tables(files, texts, label)
+    tables = _choose_tables(files, texts, settings.label)
     arrays = _having(files, ".npz") or _having(files, ".npy")
-    if not (tables or arrays or texts):
-        # The image reader fails here, with an error that describes what the folder contains.
-        return image_folders.read(files, label)
-
-    # JSON or text files beside arrays may be only a description of the arrays. If they cannot be
-    # read as a dataset, the arrays are therefore read instead.
     if tables:
-        try:
-            return table_folders.read_folder(tables, label, settings.text, client, layout)
-        except BadDataError:
-            tables_are_json = tables == _having(files, ".json")
-            if not (arrays and tables_are_json):
-                raise
-    elif texts and len(texts) >= len(arrays):
-        try:
-            return text_files.read(files, client, layout, settings.natural)
-        except BadDataError:
-            # If the folder has JSON files, they are the description, and the texts are the data.
-            if not arrays or _having(files, ".json"):
-                raise
-    return _array_folders.read_folder(arrays, label, client, layout)
+        return _read_tables_or_arrays(files, tables, arrays, settings, layout)
+    if texts and len(texts) >= len(arrays):
+        return _read_texts_or_arrays(files, arrays, settings, layout)
+    if arrays:
+        return _read_arrays(arrays, settings, layout)
+    # No file has a supported format. The image reader is called only for the error that it raises,
+    # which describes what the folder contains.
+    return image_folders.read(files, settings.label)
 
 
 def _choose_tables(files: list[File], texts: list[File], label: str) -> list[File]:
     """Return the files to read as tables, given the .txt files among them as `texts`."""
     if usual_tables := _having(files, *TABLE_EXTENSIONS):  # CSV, Parquet or Arrow files
         return usual_tables
-    other_tables = _having(files, *table_files.JSON_LINES, ".data") or _having(files, ".json")
-    if label:  # The user has named a column, so even .txt files must be tables.
-        return other_tables or texts
-    if len(texts) > len(other_tables):  # The texts are the data, and these files describe them.
+    # JSON Lines, .data and JSON files may be tables, but they may also only describe other files.
+    possible_tables = _having(files, *table_files.JSON_LINES, ".data") or _having(files, ".json")
+    if label:  # The user has named a column, so the data is a table, even if it is in .txt files.
+        return possible_tables or texts
+    if len(texts) > len(possible_tables):  # The more numerous kind of file is taken for the data.
         return []
-    return other_tables
+    return possible_tables
+
+
+def _read_tables_or_arrays(
+    files: list[File],
+    tables: list[File],
+    arrays: list[File],
+    settings: _Settings,
+    layout: Layout | None,
+) -> Tables:
+    """Read a folder's `tables`, or its `arrays` if the tables turn out to be JSON descriptions.
+
+    For example, a folder has x.npy, y.npy and info.json. Reading info.json as a dataset fails, so
+    the arrays are read instead. An error in a table of any other format is reported.
+    """
+    try:
+        return table_folders.read_folder(
+            tables, settings.label, settings.text, settings.client, layout
+        )
+    except BadDataError:
+        tables_may_describe_arrays = arrays and tables == _having(files, ".json")
+        if not tables_may_describe_arrays:
+            raise
+    return _read_arrays(arrays, settings, layout)
+
+
+def _read_texts_or_arrays(
+    files: list[File], arrays: list[File], settings: _Settings, layout: Layout | None
+) -> Tables:
+    """Read a folder's .txt files, or its `arrays` if the texts turn out to be descriptions.
+
+    If the texts cannot be read as a dataset, they are assumed to describe the arrays. A folder with
+    JSON files already has a description, so its texts are the data, and their error is reported.
+    """
+    try:
+        return text_files.read(files, settings.client, layout, settings.natural)
+    except BadDataError:
+        texts_may_describe_arrays = arrays and not _having(files, ".json")
+        if not texts_may_describe_arrays:
+            raise
+    return _read_arrays(arrays, settings, layout)
+
+
+def _read_arrays(arrays: list[File], settings: _Settings, layout: Layout | None) -> Tables:
+    return _array_folders.read_folder(arrays, settings.label, settings.client, layout)
 
 
 def _having(files: list[File], *extensions: str) -> list[File]:

@@ -38,6 +38,12 @@ if TYPE_CHECKING:
 
 _FROM_NAMES = "client (from the file names)"
 """The name of the added column if the user states that the file names define the clients."""
+_FIRST_REVISION = 1
+"""The revision of data that needs its classes renumbered, or test texts held out from each client.
+
+A revision is the number of the latest fix to the readers that affects some data. It is part of the
+dataset's hash, so that results from before that fix are not reused.
+"""
 
 
 @dataclass
@@ -69,41 +75,46 @@ def read_folder(
     # come from `layout` if there is one, and are guessed otherwise.
     roles = assign_roles(files, "tables", layout, lambda: _guess(files, level))
     clients_are_stated = level > 0 or bool(layout and layout.has(CLIENT))
-    client_column = NO_CLIENTS if clients_are_stated else client
 
-    # Read the files of the training and test splits, and make their columns agree.
-    shards, notes = _read_shards(to_shards(roles), label, text, client_column)
+    # Read the files. If the user has stated the clients, no column of a file holds client IDs.
+    column_in_files = NO_CLIENTS if clients_are_stated else client
+    shards, file_notes = _read_shards(to_shards(roles), label, text, column_in_files)
     # Of the splits "train", "val" and "test", for example, "val" is left out with a note.
     train_name, test_name, unused_note = choose_splits({shard.split for shard in shards})
     shards = [shard for shard in shards if shard.split in (train_name, test_name)]
-    _unify_types(shards, label)
-    # The revision is the number of the latest fix to the readers that affects these files, or 0. It
-    # is part of the dataset's hash, so that results from before that fix are not reused.
-    revision, class_notes = _align_classes(shards)
-    notes += _drop_extra_columns(shards)
 
+    # Make the files' columns agree.
+    _unify_types(shards, label)
+    revision, class_notes = _align_classes(shards)
+    file_notes += _drop_extra_columns(shards)
+
+    # Add a column of client IDs, and concatenate the files of each split.
     if clients_are_stated:
         client_note = _add_stated_clients(shards)
-        client_column = _FROM_NAMES
+        train, test = _join_shards(shards, train_name, test_name, label, _FROM_NAMES)
     else:
         has_added_clients, client_note = _add_guessed_clients(shards, label, client)
         # A guessed pattern is reported to the user. If the paths did not supply the clients after
-        # all, its {client} is replaced by *.
-        is_guessed = not roles.stated
-        if is_guessed and not has_added_clients:
+        # all, `without_clients` replaces its {client} by *.
+        pattern_is_guessed = not roles.stated
+        if pattern_is_guessed and not has_added_clients:
             roles = without_clients(roles)
+        train, test = _join_shards(shards, train_name, test_name, label, client)
 
-    train, test = _join_shards(shards, train_name, test_name, label, client_column)
-    # Unlabelled texts without test files get a test set that is held out from each client's texts.
-    # That is one of the fixes of revision 1. `client_note` is "" unless the paths name clients.
-    is_unlabelled = bool(train.lacks)
-    if client_note and is_unlabelled and not test:
-        revision = max(revision, 1)
+    paths_name_clients = bool(client_note)  # Only then is there a note on the origin of the IDs.
+    if paths_name_clients and _needs_held_out_texts(train, test):
+        revision = max(revision, _FIRST_REVISION)
     # `join_first` lists the first six notes, and only counts any others.
-    train = train.with_notes(client_note, join_first(notes, 6), *class_notes, unused_note)
+    train = train.with_notes(client_note, join_first(file_notes, 6), *class_notes, unused_note)
     read_paths = paths_of(entry.file for entry in roles.entries)
-    # `describe` records the files' pattern in the training split.
+    # `describe` returns a copy of the training split that also records the files' pattern.
     return roles.describe(replace(train, revision=revision, files=read_paths)), test
+
+
+def _needs_held_out_texts(train: RawSplit, test: RawSplit | None) -> bool:
+    """Return whether the data is unlabelled texts, from which a test set must still be held out."""
+    is_unlabelled = bool(train.lacks)  # `lacks` is the message that the labels are missing, or "".
+    return is_unlabelled and not test
 
 
 def _client_level(files: Sequence[File], label: str, text: str, client: str) -> int:
@@ -121,17 +132,19 @@ def _client_level(files: Sequence[File], label: str, text: str, client: str) -> 
 def _align_classes(shards: Sequence[_Shard]) -> tuple[int, list[str]]:
     """Give each class the same integer label in all files, in place.
 
-    Return the files' revision, and notes for the user.
+    Return the files' revision (see `_FIRST_REVISION`), and notes for the user.
     """
     # A Hugging Face file stores the names of its integer labels, whose order may differ by file.
     tables, _, notes = columns.align_class_columns(
         [shard.rows for shard in shards],
         [columns.stored_class_names(shard.rows) for shard in shards],
     )
+    # The parser has stored each file's own revision, usually 0, in the metadata of its table.
     revision = max(parsing.FileFormat.of(rows).revision for rows in tables)
     for shard, rows in zip(shards, tables, strict=True):
-        if rows is not shard.rows:  # Its classes were renumbered, which is a fix of revision 1.
-            revision = max(revision, 1)
+        was_renumbered = rows is not shard.rows
+        if was_renumbered:
+            revision = max(revision, _FIRST_REVISION)
         shard.rows = rows
     return revision, notes
 
@@ -202,66 +215,98 @@ def _read_shards(
 ) -> tuple[list[_Shard], list[str]]:
     """Read each table file; return the loaded files and warnings about how they were read.
 
-    The training files must come first. Unusable test files are skipped with a warning.
+    An unusable training file is an error, whereas an unusable test file is skipped with a warning.
     """
     usable = list[_Shard]()
-    notes = []
+    notes: list[str] = []
+    spellings: dict[str, str] = {}
+
+    def accept(shard: _Shard, rows: pa.Table, file_notes: Sequence[str]) -> None:
+        """Add a file with its table to the result, together with the reader's warnings."""
+        usable.append(replace(shard, rows=_with_common_spelling(rows, spellings)))
+        notes.extend(f"{shard.file.name}: {note}" for note in file_notes)
+
+    training_shards = [shard for shard in shards if shard.split in TRAINS]
     training_has_labels = True
-    spellings: dict[str, str] = {}  # the first spelling of each column name, by its `name_key`
-    for shard in shards:
-        name = shard.file.name
-        is_training = shard.split in TRAINS
+    for shard in training_shards:
         try:
             rows, file_notes = table_files.read_table(shard.file.path, label, text, client)
-            if is_training:  # Only a training file must have the column that `client` names.
-                columns.check_client(rows.column_names, client)
-            # A table needs labels unless it holds texts. For texts without labels, this call
-            # returns an error message instead of raising it. With labels, the message is "".
-            _, _, no_labels_message = columns.find_optional_label(rows, label, client)
-            has_labels = not no_labels_message
-            if not is_training and not has_labels:
-                # A test file may lack labels only if the training files do too.
-                if training_has_labels:
-                    raise BadDataError(no_labels_message)
+            # Only a training file must have the column that `client` names.
+            columns.check_client(rows.column_names, client)
+            training_has_labels = _has_labels(rows, label, client)
+        except BadDataError as error:
+            raise BadDataError(f"{shard.file.name}: {error}") from None
+        accept(shard, rows, file_notes)
+
+    test_shards = [shard for shard in shards if shard.split not in TRAINS]
+    for shard in test_shards:
+        try:
+            rows, file_notes = table_files.read_table(shard.file.path, label, text, client)
+            if training_has_labels:
+                _require_labels(rows, label, client)
+            elif not _has_labels(rows, label, client):
                 _check_has_columns(test=rows, train=usable[0].rows, client=client)
         except BadDataError as error:
-            if is_training:
-                raise BadDataError(f"{name}: {error}") from None
             # The note omits the error's remedy, which follows a semicolon.
-            notes.append(f"{name} is ignored: {str(error).partition(';')[0]}")
+            notes.append(f"{shard.file.name} is ignored: {str(error).partition(';')[0]}")
             continue
-        if is_training:
-            training_has_labels = has_labels
-        # Columns whose names differ only in case or spacing get the first file's spelling, unless
-        # two columns of this file would then have the same name.
-        names = [spellings.setdefault(name_key(column), column) for column in rows.column_names]
-        if len(set(names)) == len(names):
-            rows = rows.rename_columns(names).replace_schema_metadata(rows.schema.metadata)
-        usable.append(replace(shard, rows=rows))
-        notes += [f"{name}: {note}" for note in file_notes]
+        accept(shard, rows, file_notes)
     return usable, notes
+
+
+def _with_common_spelling(rows: pa.Table, spellings: dict[str, str]) -> pa.Table:
+    """Rename a table's columns as earlier files spell them, such as "Fine Label" to "fine_label".
+
+    `spellings` maps each normalized name to the first spelling that was seen, and is updated here.
+    """
+    names = [spellings.setdefault(name_key(column), column) for column in rows.column_names]
+    if len(set(names)) < len(names):  # Two columns of this table would get the same name.
+        return rows
+    return rows.rename_columns(names).replace_schema_metadata(rows.schema.metadata)
+
+
+def _has_labels(rows: pa.Table, label: str, client: str) -> bool:
+    """Return True for a table with labels, and False for a table of unlabelled texts.
+
+    Raises:
+        BadDataError: the table has neither labels nor texts.
+    """
+    _, _, no_labels_message = columns.find_optional_label(rows, label, client)
+    return not no_labels_message
+
+
+def _require_labels(rows: pa.Table, label: str, client: str) -> None:
+    """Raise `BadDataError` if a table has no labels, even if it holds texts."""
+    _, _, no_labels_message = columns.find_optional_label(rows, label, client)
+    if no_labels_message:
+        raise BadDataError(no_labels_message)
 
 
 def _without_index(rows: pa.Table) -> pa.Table:
     """Return a table without the columns in which pandas has stored its row index."""
+    # `select_features` returns a wrapper, whose attribute `columns` is the remaining table.
     return columns.select_features(rows).columns
 
 
 def _check_has_columns(test: pa.Table, train: pa.Table, client: str) -> None:
     """Raise `BadDataError` if a test table lacks columns of the training table.
 
-    If no label column was recognized in either table, a missing column may hold the labels, as in
-    GLUE's test files. A test table that lacks the client ID column is accepted, even if it lacks
-    other columns too.
+    This check is for tables in which no label column was recognized. A missing column may then hold
+    the labels under an unusual name, as in GLUE, whose test files have no labels.
     """
     present = set(map(name_key, test.column_names))
     missing = [name for name in _without_index(train).column_names if name_key(name) not in present]
-    # `client_keys` has the names that the client ID column may have.
-    if missing and columns.find_column(missing, client_keys(client)) is None:
-        raise BadDataError(
-            f"the test table lacks column {join_first(missing)}, which the training table has; use "
-            "the same columns in both tables"
-        )
+    if not missing:
+        return
+    # A test table need not have client IDs. If it lacks them, it is accepted without regard to any
+    # other missing column. `client_keys` has the names that the client ID column may have.
+    lacks_client_column = columns.find_column(missing, client_keys(client)) is not None
+    if lacks_client_column:
+        return
+    raise BadDataError(
+        f"the test table lacks column {join_first(missing)}, which the training table has; use "
+        "the same columns in both tables"
+    )
 
 
 def _unify_types(shards: Sequence[_Shard], label: str) -> None:
@@ -331,6 +376,8 @@ def _add_guessed_clients(shards: Sequence[_Shard], label: str, client: str) -> t
     # The new column must not take the name of the label column.
     name = "client_id" if name_key(label) == "client" else "client"
     for shard in shards:
+        # The first file has no client column, so no other file may have one. With `client=""`, the
+        # search covers all usual names of such a column.
         if column := _client_column(shard.rows, label, client=""):
             raise BadDataError(
                 f"{shard.file.name} has the client column {column} but {shards[0].file.name} does "
