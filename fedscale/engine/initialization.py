@@ -4,9 +4,12 @@ Each component (`Part`) may create tensors in its `initial` hook. The backbone, 
 goes first. A hook receives a group of clients and returns a `Payload`: a dict of named tensors (the
 entries) with one row per client.
 
-`InitialState.probe` calls the hooks on a few clients to see which results are equal for all, and
-`fill` calls the remaining hooks for every client. Hooks normally get a chunk of the clients at a
-time. In the dense layout (`context.dense`), they get all of a worker's clients at once.
+`InitialState.probe` calls the hooks on a few clients to see which results are equal for all. Those
+results are stored once. `InitialState.fill` then calls the remaining hooks for every client.
+
+To save memory, hooks normally get the clients in chunks. If a user's hook needs all of a worker's
+clients at once, the run sets `context.dense`. In this dense layout, the clients form a single
+chunk, and each of them stores its own copy of every tensor.
 """
 
 from __future__ import annotations
@@ -33,8 +36,9 @@ class InitialState:
 
     Attributes:
         shared: the initial parameters and state of client 0.
-        individual: the components whose `initial` hook must be called for every client.
-        private: the names of the tensors that those hooks return.
+        individual: the components whose `initial` hook may give each client other values, and must
+            therefore be called for every client.
+        private: the names of the tensors that the components in `individual` create.
     """
 
     shared: Block  # a dict of NumPy arrays, each with a single row
@@ -46,10 +50,11 @@ class InitialState:
         """Initialize a few clients to determine which tensors start out equal for all clients."""
         try:
             return cls._probe_first_clients(context)
-        except ComponentError:
+        except ComponentError:  # A hook has failed.
             if not context.dense:
                 raise
-            # The hook may have failed only because it needs all of the worker's clients at once.
+            # In the dense layout, the hook may have failed only because it needs all of the
+            # worker's clients at once, so it gets them in a second attempt.
             return cls._probe(context, context.ids)
 
     @classmethod
@@ -58,10 +63,13 @@ class InitialState:
         population = len(context.partition)
         state = cls._probe(context, np.arange(min(2, population)))
         has_custom_initial = any(has_custom_hook(part, "initial") for part in context.run.parts)
-        if context.dense or not has_custom_initial:
+        if not has_custom_initial:
             return state
-        # Two clients cannot reveal a hook that singles out, say, the first three. The first probe
-        # has shown the size of a client's state, and thus how many clients fit in a chunk.
+        if context.dense:  # Nothing is shared, so more clients would not change the result.
+            return state
+        # A user's hook might, for example, give the first three clients one value and all others
+        # another. Two clients cannot reveal that, so a whole chunk is probed. The first probe has
+        # shown the size of a client's state, and thus how many clients fit in a chunk.
         bytes_per_client = sum(value.nbytes for value in state.shared.values())
         chunk_size = max(2, scheduling.chunk_size(bytes_per_client))
         return cls._probe(context, np.arange(min(chunk_size, population)))
@@ -73,21 +81,14 @@ class InitialState:
         clients = context.view(ids, Payload())
         individual: list[Part] = []
         private: list[str] = []
-        warm_start = context._start  # the saved weights from which the run starts, or None
-        # Sharing ends at the first component whose tensors may differ by client, because later
-        # hooks can copy those tensors. Nothing at all is shared in the dense layout, or if each
-        # client starts from its own saved weights.
-        can_share = not (context.dense or (warm_start and warm_start.is_per_client))
-        backbone_first = sorted(context.run.parts, key=lambda part: part.slot != "backbone")
-        for part in backbone_first:
-            overrides_initial = type(part).initial is not Part.initial
-            if not (overrides_initial or part.slot == "backbone"):
-                continue
+        can_share = _allows_sharing(context)
+        for part in _initializing_parts(context):
             entries = _shared_entries(part, clients) if can_share else None
-            if entries is None:  # There are no shared values, so each client needs its own call.
+            if entries is None:  # The component's tensors may differ by client.
                 entries = _call_initial(part, clients)
                 individual.append(part)
                 private.extend(entries)
+                # Later hooks can copy these tensors, so their results cannot be shared either.
                 can_share = False
             clients.payload |= _with_saved_weights(context, part, ids, entries)
         shared = {name: value[:1].copy() for name, value in blocks.arrays(clients.payload).items()}
@@ -116,6 +117,25 @@ class InitialState:
             store.write(as_rows(differing, ids))
 
 
+def _allows_sharing(context: RunContext) -> bool:
+    """Return whether the run may store one copy of an initial tensor for all clients."""
+    # In a warm start, the run begins from saved weights. `context._start` holds these, and is None
+    # in any other run.
+    warm_start = context._start
+    if context.dense:
+        return False
+    each_client_has_saved_weights = warm_start and warm_start.is_per_client
+    return not each_client_has_saved_weights
+
+
+def _initializing_parts(context: RunContext) -> list[Part]:
+    """Return the backbone, followed by the other components that override `Part.initial`."""
+    parts = context.run.parts
+    backbones = [part for part in parts if part.slot == "backbone"]
+    others = [part for part in parts if part.slot != "backbone"]
+    return backbones + [part for part in others if type(part).initial is not Part.initial]
+
+
 def _with_saved_weights(
     context: RunContext, part: Part, ids: np.ndarray, entries: Payload
 ) -> Payload:
@@ -131,8 +151,9 @@ def _with_saved_weights(
 
 def _call_initial(part: Part, clients: Clients, guard: Guard = None) -> Payload:
     """Call a component's `initial` hook; with a `guard`, the hook receives `guard(clients)`."""
-    # The backbone may create tensors of any name. Other components may only add state beside the
-    # model, whose names start with `sent.` or `kept.`.
+    # `call_hook` checks the names of the new tensors. The backbone may use any name. The value
+    # "beside" restricts the other components to state that is stored beside the model's parameters,
+    # such as control variates, whose names start with `sent.` or `kept.`.
     adds: NewEntries = "any" if part.slot == "backbone" else "beside"
     return call_hook(part, "initial", clients, adds=adds, guard=guard)
 
@@ -142,28 +163,42 @@ def _shared_entries(part: Part, clients: Clients) -> Payload | None:
 
     Return None if the values may depend on the client, for example on its ID or data.
     """
-    if part.slot == "backbone" and not has_custom_hook(part, "initial"):
-        entries = _call_initial(part, clients)  # For a built-in hook, comparing the rows suffices.
+    is_built_in_backbone = part.slot == "backbone" and not has_custom_hook(part, "initial")
+    if is_built_in_backbone:  # For this hook, comparing the rows of its result suffices.
+        entries = _call_initial(part, clients)
     else:
-        # `AnonymousClients` raises an error if the hook asks for anything that identifies a client.
-        # Since this attempt may fail, it gets a shallow copy of `clients`.
+        # Any other hook must also succeed without knowing which clients it initializes. It receives
+        # them wrapped in `AnonymousClients`, which raises an error if it asks for their identity.
+        # Since this attempt may fail, it works on a shallow copy, which `replace` makes.
         try:
             entries = _call_initial(part, replace(clients), guard=AnonymousClients)
         except Exception:
             # An error with another cause recurs when the caller calls the hook without the guard.
             return None
-    if all(bool((value == value[:1]).all()) for value in entries.values()):
+    rows_are_equal = all(bool((value == value[:1]).all()) for value in entries.values())
+    if rows_are_equal:
         return entries
+    _reject_values_by_position(part, clients)
+    return None
 
-    # The rows differ. A custom hook saw no IDs, so it has told the clients apart by row number. If
-    # the clients come in chunks, each chunk would repeat the same rows, so the hook needs the dense
-    # layout. A class that sets `cohort_aware` declares that it handles chunks correctly.
+
+def _reject_values_by_position(part: Part, clients: Clients) -> None:
+    """Check that a hook which has returned different rows can be called on chunks of clients.
+
+    A user's hook has not seen the clients' IDs, so it has told them apart by their position, for
+    example with `torch.arange(len(clients.ids))`. Called on chunks of 100 clients, that hook would
+    wrongly give clients 0 and 100 the same value.
+
+    Raises:
+        DenseLayoutError: the hook needs all clients at once. The run then uses the dense layout.
+    """
+    # `clients.chunked` says that these are only some of the worker's clients. A class sets
+    # `cohort_aware` to declare that its hooks are correct for such a subset.
     if clients.chunked and has_custom_hook(part, "initial") and not type(part).cohort_aware:
         raise DenseLayoutError(
             f"{part.as_setting} needs all clients in one call because its initial() method "
             "distinguishes clients by tensor row instead of by their IDs in clients.ids"
         )
-    return None
 
 
 class AnonymousClients:
@@ -183,6 +218,7 @@ class AnonymousClients:
         if name == "ids":
             return _Count(len(self._clients.ids))
         if name not in self._VISIBLE:
+            # This only aborts the hook. `_shared_entries` catches the error and shares nothing.
             raise DenseLayoutError(f"initial() reads clients.{name}")
         return getattr(self._clients, name)
 

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 
 from fedscale.heads.sums import Ridge
 from fedscale.part import ConfigError, RunSettings, overrides_hook
-from fedscale.updates.checks import custom_hooks, refuse, require_updates
+from fedscale.updates.checks import custom_hooks, require_updates
 
 _DRAWS = "sample_noise", "sample_cohort"
 """The methods of `Privacy` that draw the noise and each round's clients."""
@@ -23,134 +23,145 @@ MECHANISM = *_DRAWS, "sampling_rate", "multiplier", "is_central"
 SCHEDULE = "steps", "_cohort_step", "groups"
 """The methods of a communication protocol that receive statistics of the clients' data."""
 
-_Conflicts = dict[str, object]
-"""Maps the error message of each possible conflict to a value that is true if the run has it."""
-
 
 def require_guarantee(privacy: Any, run: RunSettings) -> None:
     """Raise a ValueError that names the setting or method which the accounting does not cover."""
-    # Clients must send updates of a fixed size. `trained=False` also accepts feature statistics.
+    # Clients must send updates of a fixed size. With `trained=False`, these need not be trained
+    # parameters, so a method that sends only statistics of the clients' features is accepted too.
     require_updates(privacy, run, trained=False)
-    # `refuse` raises a ValueError with the message of the first conflict that the run has.
-    refuse(privacy, _mechanism_conflicts(privacy, run))
-    refuse(privacy, _leaks(run))
-    if privacy.is_central(run):  # A trusted server adds the noise, instead of each client.
-        causes = _central_conflicts(run).items()
-        refuse(privacy, {f"{cause}; set privacy.mode=local": holds for cause, holds in causes})
+    # Each of the following functions returns a list of error messages, and the first is reported.
+    # A component's `as_setting` is its name in messages, such as "regime.name=server".
+    if conflicts := _mechanism_conflicts(privacy, run):
+        raise ValueError(f"{privacy.as_setting}: {conflicts[0]}")
+    if leaks := _leaks(run):
+        raise ValueError(f"{privacy.as_setting}: {leaks[0]}")
+    server_adds_noise = privacy.is_central(run)  # Otherwise, each client adds its own noise.
+    if server_adds_noise and (central_conflicts := _central_conflicts(run)):
+        raise ValueError(f"{privacy.as_setting}: {central_conflicts[0]}; set privacy.mode=local")
 
 
-def _mechanism_conflicts(privacy: Any, run: RunSettings) -> _Conflicts:
-    """Return the ways in which a user's subclass of `Privacy` can break the accounting."""
-    conflicts: _Conflicts = {}
+def _mechanism_conflicts(privacy: Any, run: RunSettings) -> list[str]:
+    """Return the ways in which a user's subclass of `Privacy` breaks the accounting."""
+    conflicts = []
     # `custom_hooks` returns those of the named methods that the user's class defines.
     custom = custom_hooks(privacy, *MECHANISM, "spent")
 
     # `spent` does the accounting: it returns the privacy budget that has been used so far.
-    if "spent" not in custom:
-        for name in custom:
-            conflicts[
-                f"a custom {name}() needs its own accounting; implement spent() and set "
-                f"privacy.noise, or remove {name}()"
-            ] = True
+    if custom and "spent" not in custom:
+        name = custom[0]
+        conflicts.append(
+            f"a custom {name}() needs its own accounting; implement spent() and set "
+            f"privacy.noise, or remove {name}()"
+        )
 
     # The built-in `multiplier` derives the amount of noise from `privacy.epsilon`, if that is set.
-    has_custom_draws = set(custom) & set(_DRAWS)
-    is_miscalibrated = privacy.epsilon and has_custom_draws and "multiplier" not in custom
-    conflicts[
-        "privacy.epsilon calibrates the noise of the built-in mechanism only; set privacy.noise"
-    ] = is_miscalibrated
+    # Its formula assumes the built-in distributions of the noise and of the sampled clients.
+    has_custom_draws = any(method in custom for method in _DRAWS)
+    if privacy.epsilon and has_custom_draws and "multiplier" not in custom:
+        conflicts.append(
+            "privacy.epsilon calibrates the noise of the built-in mechanism only; set privacy.noise"
+        )
 
-    has_unused_sampler = "sample_cohort" in custom and not privacy.is_central(run)
-    message = "sample_cohort() is called only if a server adds the noise; remove that method"
-    conflicts[message] = has_unused_sampler
+    if "sample_cohort" in custom and not privacy.is_central(run):
+        conflicts.append(
+            "sample_cohort() is called only if a server adds the noise; remove that method"
+        )
     return conflicts
 
 
-def _leaks(run: Any) -> _Conflicts:
-    """Return the ways in which data can leave a client without noise."""
-    leaks: _Conflicts = {}
+def _leaks(run: Any) -> list[str]:
+    """Return the ways in which data would leave a client without noise in this run."""
+    leaks = []
 
-    # In a survey, the protocol collects statistics of the clients, for example to cluster them.
-    # A component's `as_setting` is its name in messages, such as "regime.name=server".
+    # In a survey, the communication protocol collects statistics of the clients, for example to
+    # cluster them as SSD-FL does. The message suggests SSD-FL's two baselines, sdfl and pdfl.
     protocol = run.regime
-    has_survey = protocol.needs_survey(run) or protocol.survey_each_step
-    leaks[
-        f"{protocol.as_setting} collects unprotected gradients or samples in its survey of the "
-        "clients; use regime.name=sdfl or pdfl without diagnostics"
-    ] = has_survey
+    if protocol.needs_survey(run) or protocol.survey_each_step:
+        leaks.append(
+            f"{protocol.as_setting} collects unprotected gradients or samples in its survey of the "
+            "clients; use regime.name=sdfl or pdfl without diagnostics"
+        )
 
     # A classifier head may be fitted in closed form from statistics of the clients' features. Only
     # the statistics of the ridge head are protected.
-    sends_plain_statistics = run.head.from_statistics and not isinstance(run.head, Ridge)
-    leaks[
-        f"the feature statistics of {run.head.as_setting} would be sent without privacy "
-        "protection; use head.name=ridge"
-    ] = sends_plain_statistics
+    if run.head.from_statistics and not isinstance(run.head, Ridge):
+        leaks.append(
+            f"the feature statistics of {run.head.as_setting} would be sent without privacy "
+            "protection; use head.name=ridge"
+        )
 
-    # `run.serves` means that the server trains a final model, which the `finalize` method of a
-    # component does. A component's `slot` is the prefix of its settings, such as "merge".
+    # A component's `finalize` method builds a final model on the server after the last round, for
+    # example by distilling the clients' models. `run.serves` is true if the run has such a step.
     for component in run.parts:
-        trains_final_model = run.serves and overrides_hook(component, "finalize")
-        leaks[
-            f"the privacy guarantee does not cover the distillation of {component.as_setting}; "
-            f"choose a {component.slot}.name without finalize()"
-        ] = trains_final_model
+        if run.serves and overrides_hook(component, "finalize"):
+            prefix = component.slot  # The component's settings start with this, such as "merge".
+            leaks.append(
+                f"the privacy guarantee does not cover the distillation of {component.as_setting}; "
+                f"choose a {prefix}.name without finalize()"
+            )
 
     if run.devices is not None:
-        leaks |= _timing_leaks(run)
+        leaks += _timing_leaks(run)
     if run.trains:
-        leaks |= _local_rule_leaks(run.local)
+        leaks += _local_rule_leaks(run.local)
     return leaks
 
 
-def _timing_leaks(run: Any) -> _Conflicts:
-    """Return the ways in which the simulated training times can reveal the sample counts."""
+def _timing_leaks(run: Any) -> list[str]:
+    """Return the ways in which the simulated training times would reveal the sample counts."""
+    leaks = []
     devices = run.devices  # This component simulates the clients' hardware.
-    drops_slow_clients = devices.drops_clients
+    if devices.drops_clients:  # A round may end without its slowest clients.
+        leaks.append(
+            "which clients finish in time would reveal their private sample counts; remove "
+            "devices.deadline and devices.over_selection"
+        )
     has_time_budget = devices.budget and "budget" not in devices.ignored_settings(run)
-    return {
-        "which clients finish in time would reveal their private sample counts; remove "
-        "devices.deadline and devices.over_selection": drops_slow_clients,
-        "the number of rounds that fit into devices.budget would reveal the clients' private "
-        "sample counts; remove devices.budget and set rounds": has_time_budget,
-    }
+    if has_time_budget:
+        leaks.append(
+            "the number of rounds that fit into devices.budget would reveal the clients' private "
+            "sample counts; remove devices.budget and set rounds"
+        )
+    return leaks
 
 
-def _local_rule_leaks(rule: Any) -> _Conflicts:
+def _local_rule_leaks(rule: Any) -> list[str]:
     """Return the way, if any, in which the local update rule escapes the accounting."""
     remedy = "use local.name=train or fedprox"
     if overrides_hook(rule, "receive"):  # This hook runs after aggregation.
-        return {f"{rule.as_setting} changes the model after the noise is added; {remedy}": True}
+        return [f"{rule.as_setting} changes the model after the noise is added; {remedy}"]
     # A rule may declare its own conflict, such as "sends unprotected control variates".
     if rule._privacy_conflict:
-        return {f"{rule.as_setting} {rule._privacy_conflict}; {remedy}": True}
-    return {}
+        return [f"{rule.as_setting} {rule._privacy_conflict}; {remedy}"]
+    return []
 
 
-def _central_conflicts(run: RunSettings) -> _Conflicts:
-    """Return the reasons why a server's noise would not protect the clients."""
-    conflicts: _Conflicts = {}
-
-    # The privacy mechanism must draw each round's clients. The protocol must allow that
-    # (`_accepts_cohorts`), and must have no custom method that could choose other clients.
-    protocol = run.regime
-    custom = custom_hooks(protocol, "steps", "_cohort_step", "sample_cohort")
-    chooses_own_clients = custom or not protocol._accepts_cohorts()
-    chooser = protocol.as_setting
-    if custom:
-        chooser = f"the custom {custom[0]}() of {chooser}"
-    message = f"{chooser} does not use the Poisson sampling that central privacy needs"
-    conflicts[message] = chooses_own_clients
-
+def _central_conflicts(run: RunSettings) -> list[str]:
+    """Return the reasons why a server's noise would not protect the clients in this run."""
+    conflicts = _sampling_conflicts(run.regime)
     # `run.merge` is the aggregation rule, whose own `merge` method would replace the plain sum.
-    replaces_sum = overrides_hook(run.merge, "merge")
-    message = f"the server's noise covers a sum, not the result of {run.merge.as_setting}"
-    conflicts[message] = replaces_sum
-
-    if run.attack is not None:
-        message = f"{run.attack.as_setting} reads honest updates before the server adds noise"
-        conflicts[message] = run.attack._reads_all_updates()
+    if overrides_hook(run.merge, "merge"):
+        conflicts.append(
+            f"the server's noise covers a sum, not the result of {run.merge.as_setting}"
+        )
+    if run.attack is not None and run.attack._reads_all_updates():
+        conflicts.append(
+            f"{run.attack.as_setting} reads honest updates before the server adds noise"
+        )
     return conflicts
+
+
+def _sampling_conflicts(protocol: Any) -> list[str]:
+    """Return the reason, if any, why the privacy mechanism cannot draw each round's clients."""
+    problem = "does not use the Poisson sampling that central privacy needs"
+    # Each of these methods plans rounds or samples clients, so a user's version of it could choose
+    # other clients than the mechanism does.
+    if custom := custom_hooks(protocol, "steps", "_cohort_step", "sample_cohort"):
+        return [f"the custom {custom[0]}() of {protocol.as_setting} {problem}"]
+    # A protocol that accepts cohorts can plan a round for clients that are chosen elsewhere.
+    if not protocol._accepts_cohorts():
+        return [f"{protocol.as_setting} {problem}"]
+    return []
 
 
 class _Hidden:
@@ -175,8 +186,9 @@ class _Hidden:
         return self.shape[0] if self.shape else self._read()
 
     def __getitem__(self, index: Any) -> Any:
+        # Slicing a placeholder without a shape gives the same placeholder, which reveals nothing.
         if isinstance(index, slice) and not self.shape:
-            return self  # A slice of a placeholder without a shape reveals nothing.
+            return self
         return self._read()
 
     def _read(self, *args: Any, **options: Any) -> NoReturn:
@@ -187,12 +199,33 @@ class _Hidden:
         )
 
 
-# Every other way of reading a placeholder fails too: `__getattr__`, `__add__` and the other special
-# methods that are listed here all become `_read`.
+# Every other way of reading a placeholder must fail too. For each word below, such as "add", the
+# loop has the effect of `_Hidden.__add__ = _Hidden._read`.
 _USES = "getattr array iter bool int float index neg eq ne lt le gt ge"
 _OPERATORS = "add radd sub rsub mul rmul truediv rtruediv floordiv mod pow matmul rmatmul"
 for _name in f"{_USES} {_OPERATORS}".split():
     setattr(_Hidden, f"__{_name}__", _Hidden._read)
+
+
+def _plan_all_rounds(run: RunSettings, hidden: dict[str, Any]) -> None:
+    """Let the protocol plan the whole run, with the placeholders `hidden` as client statistics.
+
+    The plans are discarded. Planning only shows whether the protocol reads a placeholder.
+    """
+    protocol = run.regime
+    # `groups` returns clusters of clients, or None if the protocol forms none. Each of the
+    # protocol's methods gets its own copy of the dict, which it could modify.
+    clusters = protocol.groups(run, dict(hidden))
+    client_stats = dict(hidden)
+    if clusters:
+        # `places` returns the index of each client's cluster.
+        client_stats["cluster"] = clusters.places(run.data.clients)
+    rounds = range(protocol.total(run))
+    # `steps` computes one plan per round, lazily and from round 1. `zip` stops it after the run's
+    # last round.
+    plans = protocol.steps(run, client_stats, 1)
+    for _ in zip(rounds, plans, strict=False):
+        pass
 
 
 def require_public_schedule(run: RunSettings, classes: int) -> None:
@@ -206,19 +239,10 @@ def require_public_schedule(run: RunSettings, classes: int) -> None:
     hidden: dict[str, Any] = {
         key: _Hidden(f'client_stats["{key}"]', shape) for key, shape in shapes.items()
     }
-    # Reading a placeholder sets its `was_read` and raises an error. Any other error is reported by
-    # the run itself, with its location.
+    # All errors can be ignored here. A placeholder sets its `was_read` before it raises its error,
+    # and any other error recurs in the run itself, which reports it with its location.
     with suppress(Exception):
-        # `groups` clusters the clients, if the protocol does so. It gets a copy of the dict.
-        clusters = protocol.groups(run, dict(hidden))
-        client_stats = dict(hidden)
-        if clusters:
-            client_stats["cluster"] = clusters.places(num_clients)  # each client's cluster index
-        rounds = range(protocol.total(run))
-        plans = protocol.steps(run, client_stats, 1)  # This yields a plan per round from round 1.
-        # The plans are computed up to the run's length, only to see if they read a placeholder.
-        for _ in zip(rounds, plans, strict=False):
-            pass
+        _plan_all_rounds(run, hidden)
     read_names = [placeholder.name for placeholder in hidden.values() if placeholder.was_read]
     if read_names:
         raise ConfigError(
@@ -239,9 +263,10 @@ def hide_client_data(neighbourhood: Any) -> None:
     # These attributes hold the clients' sample indices and the size of the largest client.
     for name in ("rows", "partition", "max_samples"):
         setattr(neighbourhood, name, _Hidden(f"neighbourhood.{name}"))
-    # `data` is a wrapper that preprocesses the samples in `data.stored` for the model. It is
-    # replaced by a wrapper of the same class around placeholders.
+    # `neighbourhood.data` is a wrapper that preprocesses samples for the model, and its attribute
+    # `stored` is a dataclass with those samples. The wrapper is built again, around a copy of that
+    # dataclass in which the inputs, the labels and their indices are placeholders.
     hidden = _Hidden("neighbourhood.data")
-    samples = replace(neighbourhood.data.stored, inputs=hidden, labels=hidden, rows=hidden)
+    hidden_samples = replace(neighbourhood.data.stored, inputs=hidden, labels=hidden, rows=hidden)
     wrapper_class = type(neighbourhood.data)
-    neighbourhood.data = wrapper_class(samples, neighbourhood.model)
+    neighbourhood.data = wrapper_class(hidden_samples, neighbourhood.model)
