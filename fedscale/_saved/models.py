@@ -62,8 +62,10 @@ BATCH = 256
 def _image_format(learner: Any) -> dict[str, Any]:
     """Return the image size and normalization of prompt tuning's frozen vision transformer.
 
-    The result is empty for any other model, because only those transformers have a `spec`.
+    The result is empty for any other model.
     """
+    # Only such a transformer has a `spec`, which describes its inputs. The transformer is either
+    # the learner's attribute `model` or the learner itself.
     model = getattr(learner, "model", learner)
     spec = getattr(model, "spec", None)
     if spec is None:
@@ -90,35 +92,47 @@ class Model(nn.Module):
         input_format = samples
         self.backbone = run.backbone.display_name
         self.task = run.task
-        # `part` is the component that defines the model, whereas `backbone` is only its name.
+        # `run.backbone` is the component that defines the model and how it reads and writes text.
+        # It is kept as `self.part`, whereas `self.backbone` is only its name.
         self.part = run.backbone
         # The tensors of a payload have a leading client axis, whose length is 1 here.
         self.trained = {name: value[0] for name, value in payload.items()}
         self.image_format: dict[str, Any] = _image_format(learner)
-        self.pictures = self.image_format  # its name in earlier releases
+        self.pictures = self.image_format  # This alias is kept for backward compatibility.
         self.learner = learner
         self.names = list(payload)  # the names of the trained tensors
         self._source = (run, input_format)  # These rebuild the learner on another device.
+        self._restore_preprocessing(input_format)
 
-        self.classes = tuple(input_format.get("names", ()))
+        # The forward pass runs in one of two ways. If the learner can build an ordinary module with
+        # this client's weights, `learner.one` returns it, and that module runs. Otherwise, it
+        # returns None, and the learner itself computes the logits from the client's tensors.
+        self.network: nn.Module | None = learner.one(payload)
+        if self.network is None:
+            # The tensors become buffers, so that `Module.to` moves them. Their names may contain
+            # dots, which a buffer's name cannot, so the buffers are numbered like `self.names`.
+            for number, value in enumerate(payload.values()):
+                self.register_buffer(f"held{number}", value)
+
+    def _restore_preprocessing(self, input_format: Mapping[str, Any]) -> None:
+        """Set the attributes that describe the training data and convert new data in the same way.
+
+        `engine.problems.describe_dataset` has created `input_format` during training.
+        """
+        self.classes = tuple(input_format.get("names", ()))  # "names" lists the class names.
         # "kinds" has the dtype and shape of a sample for each source dataset of the run.
         dtype, shape = input_format["kinds"][0]
         self.kind = np.dtype(dtype)
         self.shape = tuple(shape)
-        # These are the original pixel values of black and white.
+        # These are the pixel values of black and white in the original images.
         self.black_white = tuple(input_format.get("black_white", (0.0, 1.0)))
         # If training standardized the features, `scale` is the function that does the same.
         self.scale = Scale.read(input_format["scale"]) if input_format.get("scale") else None
+        # `preprocessor` converts a user's tables, texts or image paths to an array of samples.
         self.preprocessor = Preprocessor(input_format)
-        # `unit` has the statistics that standardized regression targets; it is None otherwise.
+        # If training standardized regression targets, `unit` has their mean and standard deviation.
+        # It is None otherwise.
         self.unit = input_format.get("unit")
-
-        # `one` returns an ordinary module with the client's weights, or None if it is unsupported.
-        self.network: nn.Module | None = learner.one(payload)
-        if self.network is None:
-            # As buffers, the tensors follow `to`. A buffer's name cannot contain dots.
-            for number, value in enumerate(payload.values()):
-                self.register_buffer(f"held{number}", value)
 
     def generate(self, text: str, **how: Any) -> str:
         """Return `text` followed by the continuation that a causal language model generates.
@@ -130,7 +144,7 @@ class Model(nn.Module):
         Raises:
             ValueError: the model is not a causal language model.
         """
-        # `written` is the backbone's method for text generation.
+        # The backbone's method `written` generates text with a model and its soft prompts, if any.
         return self.part.written(self._generator(), self.trained.get("prompts"), text, **how)
 
     def chat(self, prompt: str | Sequence[Mapping[str, str]], **how: Any) -> str:
@@ -150,6 +164,7 @@ class Model(nn.Module):
 
     def _generator(self) -> Any:
         """Return the language model: the client's own, or the frozen one under prompt tuning."""
+        # Only the learner of a language model has `shared_model`, which is the pretrained model.
         return self.network or getattr(self._moved_learner(), "shared_model", None)
 
     @property
@@ -184,8 +199,9 @@ class Model(nn.Module):
             samples = named
         elif more:
             samples = (samples, *more)
-        # A model that reads texts supplies its tokenizer, `encoded`.
-        array = self.preprocessor(samples, self.part.encoded if self.part.texts else None)
+        # If the backbone reads texts, its method `encoded` converts them to token IDs.
+        tokenize = self.part.encoded if self.part.texts else None
+        array = self.preprocessor(samples, tokenize)
         if self.scale is not None:
             array = self.scale(array)
         batches = [array[start : start + BATCH] for start in range(0, len(array), BATCH)]
@@ -208,15 +224,16 @@ class Model(nn.Module):
             logits: Tensor = self.network(torch.tensor(samples, device=self._device))
             return logits
 
-        # Any other module is called as in training. `view.inputs` converts the samples to a tensor,
-        # and `view.ready` resizes and normalizes images. `adapter` passes the tensor to the module
-        # and extracts the logits from its output.
-        view = self.learner.view
+        # Any other module is called as in training, by two objects of the learner. `transform`
+        # preprocesses the inputs, and `caller` knows how to call the module and find its logits.
+        transform = self.learner.view
         device = self._device
-        adapter = self.learner.network
-        with adapter.controlled_randomness(device, self.network.training):
-            x = view.ready(view.inputs(samples, device))
-            return adapter.predict(self.network, x)
+        caller = self.learner.network
+        # In eval mode, this context disables dropout and seeds any other random numbers.
+        with caller.controlled_randomness(device, self.network.training):
+            # `inputs` converts the samples to a tensor, and `ready` resizes and normalizes images.
+            x = transform.ready(transform.inputs(samples, device))
+            return caller.predict(self.network, x)
 
 
 @with_float32_default
@@ -300,7 +317,7 @@ def _load_client(
         else:
             payload[name] = torch.tensor(value[row : row + 1], device=device)
     try:
-        # This loads the frozen weights, and checks the shapes of the trained ones.
+        # `fix` loads the frozen weights into the learner, and checks that the saved tensors fit.
         worker.learner.fix(frozen, payload)
     except (RuntimeError, LookupError, ValueError) as error:
         mismatch = str(error).partition("\n")[0]
@@ -346,7 +363,8 @@ def export_adapter(source: Run | str | Path, folder: str | Path, client: int | s
         fedscale.part.ConfigError: backbone.name=linear: only the LoRA adapters and prompts ...
     """
     learner, payload, _, run = _load_client(source, client, None, "cpu")
-    # `offers` lists a component's capabilities, and `held` is the number of prompts per client.
+    # A backbone that trains LoRA adapters lists "lora" among its capabilities, `offers`.
+    # `run.prompts.held` is the number of soft prompts per client.
     has_adapter = "lora" in run.backbone.offers or (run.prompts and run.prompts.held)
     if not (isinstance(run.backbone, Language) and has_adapter):
         raise ConfigError(
@@ -426,30 +444,39 @@ def pack_models(
     If `client` is given, the other clients' models may be left out.
     """
     algorithm = run.config.algorithm
-    store = PopulationPayload.of(run.payload).store  # the final state of all clients
-    # `reader` turns the clients' state into the models with which they were evaluated. If an
-    # algorithm evaluates separately, it builds those models itself, in its `eval_model` hook.
+    # `run.payload` has the final state of all clients, and `store` reads it by client ID.
+    store = PopulationPayload.of(run.payload).store
+    # `reader` turns the clients' state into the models with which they were evaluated. An algorithm
+    # that evaluates separately gives each client its own model, for example in `eval_model`.
     if algorithm is not None and algorithm._evaluates_separately:
         worker, reader = _evaluated_modules(run, store)
     else:
         worker = _worker(run.config, run.samples, "cpu", run.client_stats)
         reader = ModelReader(worker.context, store)
 
-    # `reader.individual` means that a user's hook computes the models. `eval_model`, which the
-    # reader holds as `model_of`, takes one client at a time. The other such hook,
-    # `eval_parameters`, takes groups of clients and must see all of them.
-    hook_needs_all_clients = reader.individual and not reader.model_of
-    if client is None or hook_needs_all_clients or client not in reader.store.clients:
-        models, row_of_client = reader.distinct_models()
-    else:
+    if client is not None and _can_read_alone(reader, client):
         models = reader.models(np.array([client]))
         # The only model is in row 0. The array is just long enough to be indexed by `client`.
         row_of_client = np.zeros(client + 1, np.int64)
+    else:
+        # For three clients with the models A, B and A, the results are [A, B] and [0, 1, 0].
+        models, row_of_client = reader.distinct_models()
     tensors = {name: np.ascontiguousarray(value) for name, value in models.items()}
     for name, value in worker.learner.fixed().items():  # the frozen parameters
         tensors[f"fixed.{name}"] = value.cpu().contiguous().numpy()
     metadata = {"config": run.config.json_text(), "samples": json.dumps(run.samples)}
     return {**tensors, "clients": row_of_client}, metadata
+
+
+def _can_read_alone(reader: ModelReader, client: int) -> bool:
+    """Return whether `reader` can build this client's model without those of the other clients."""
+    if client not in reader.store.clients:
+        return False
+    if reader.model_of:  # An algorithm builds the models with this function, one client at a time.
+        return True
+    # Without `model_of`, `reader.individual` means that a user's `eval_parameters` hook computes
+    # the models. That hook takes groups of clients, and must see all of them.
+    return not reader.individual
 
 
 def _evaluated_modules(run: Run, store: ClientStore) -> tuple[ClientWorker, ModelReader]:
@@ -458,19 +485,23 @@ def _evaluated_modules(run: Run, store: ClientStore) -> tuple[ClientWorker, Mode
     The hook may use the client's samples, so the worker loads the run's real data.
     """
     config = run.config
+    # The worker is prepared as it is before training. `setup` builds the model, and `probe` creates
+    # the initial weights and `worker.algorithm`, the object that calls the algorithm's hooks.
     worker = ClientWorker(0, "cpu")
     problem = load_problem(config)  # the dataset and the pretrained weights
     partition, client_stats = partition_data(config, problem.dataset)
     worker.setup(config, problem, store.clients, partition, client_stats)
-    worker.probe(dense=False)  # This prepares the initial model.
-    runner = worker.algorithm  # It calls the algorithm's hooks.
+    worker.probe(dense=False)
+    runner = worker.algorithm
     assert runner is not None
     last_round = int(run.summary["round"])
+    # `evaluate(client)` reads the client's state from `store` and calls `eval_model` for it. It
+    # returns the module, together with a record of what else the hook did.
     evaluate = runner.evaluation(last_round, read=lambda client: store.read(np.array([client])))
 
     def model_of(client: int) -> dict[str, np.ndarray]:
         try:
-            module = evaluate(client)[0]  # The second result records what else the hook did.
+            module = evaluate(client)[0]
             # `complete` copies the module's state to arrays; `name` is for its error messages.
             return runner.models.complete(module, name="its module")
         except UnsupportedValueError:
@@ -504,7 +535,9 @@ def _worker(
     except WeightsUnavailableError as error:
         raise ConfigError(str(error)) from None
     worker = ClientWorker(0, device)
+    # A problem is a dataset with pretrained weights. `grey` says that its images are grayscale.
     problem = Problem(dataset, weights, grey=input_format["grey"], model_files=model_files)
+    # `setup` builds `worker.learner`. It needs each client's sample indices, which are all empty.
     no_samples = Partition(indices=[], offsets=np.zeros(config.data.clients + 1))
     worker.setup(config, problem, range(config.data.clients), no_samples, client_stats)
     return worker
@@ -590,7 +623,7 @@ def _inference_config(settings: dict[str, Any], backbone: Any, input_format: Any
     values["head"] = Trained(normalise=settings["head"]["normalise"])
     task = _built_in_task(settings.get("task", {"name": "classes"}), input_format)
     # A configuration must have data, an aggregation rule and a protocol. Inference uses none of
-    # them, so these are placeholders.
+    # them, so `Dirichlet`, `Mean` and `Server` are placeholders, and so is the data's hash.
     base = {
         "merge": Mean(),
         "regime": Server(),

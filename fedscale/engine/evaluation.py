@@ -86,7 +86,9 @@ class Summary:
         shared_score: the score of the shared model if all of those clients use it, otherwise None.
         prompts: the soft prompts of the evaluated clients, with one item per group of clients.
         deployed: the evaluated clients' closed-form classifiers, if a metric compares them.
-        outcome: how an algorithm's trained and evaluated models differ from the initial one.
+        outcome: how far each tensor of an algorithm's models has moved from its initial value.
+
+    An item of `prompts` or `deployed` (`Rows`) maps each array's name to (client IDs, their rows).
     """
 
     moments: Moments | None = None
@@ -97,22 +99,15 @@ class Summary:
 
 
 def _first_client() -> np.ndarray:
-    """Return the array [0], the client ID with which the averaged model is passed to hooks."""
+    """Return the array of client IDs, [0], that is passed to hooks with the averaged model.
+
+    Hooks need a client ID for every model. The averaged model has none, so it uses ID 0.
+    """
     return np.arange(1)
 
 
 class Evaluator:
-    """Evaluates a worker's clients on the test samples of one round.
-
-    Attributes:
-        held_out: scores each client on its own samples under `data.local_test`; otherwise None.
-        personal: whether the method is personalized, so that each client has a model of its own.
-        algorithm: calls the hooks of the run's `Algorithm`; None if the run has none.
-        module_of: maps a client ID to the module that the algorithm chooses for it, and to the
-            `Activity` of that hook call. It is None if stacked parameters are evaluated instead.
-        tests: the test samples of this round.
-        weights: each text's token count relative to the mean; None if all samples count equally.
-    """
+    """Evaluates a worker's clients on the test samples of one round."""
 
     def __init__(
         self,
@@ -143,18 +138,22 @@ class Evaluator:
         self.algorithm = algorithm
         self.round = round
         self.is_last = stops or round == self.run.total_steps
-        self.personal = self.run.personalized
+        self.personal = self.run.personalized  # In such a method, each client has its own model.
 
+        # With `data.local_test`, `held_out` scores each client on that client's held-out samples.
         self.held_out = None
         if self.run.data.client_splits.local_test:
             self.held_out = HeldOutEvaluator(self.context, labels)
-        self.module_of = None
         # An algorithm evaluates separately if its hooks, such as `eval_model`, give each client a
-        # model other than the global one.
+        # model other than the global one. `module_of` is then a function from a client ID to that
+        # client's module. If it is None, the clients' stacked parameters are evaluated instead.
+        self.module_of = None
         if algorithm and algorithm.algorithm._evaluates_separately:
             self.module_of = algorithm.evaluation(round, self._state_of)
 
         self.tests = self._test_samples(inputs, labels, use_all=self.is_last or uses_all_samples)
+        # In next-token prediction, each text is weighted by its token count relative to the mean.
+        # In other tasks, all samples count equally, and `weights` remains None.
         self.weights = None
         token_counts = self.run.task.targets_per_sample(self.tests.labels)
         if token_counts is not None:
@@ -197,28 +196,29 @@ class Evaluator:
         reports = []
         summary = Summary()
         if self.algorithm:
-            # `seen` records which tensors training has changed on this worker. `_module_report`
-            # fills in `evaluated`, and `population` uses both to warn about untrained tensors.
+            # `outcomes.seen` records which tensors training has changed on this worker. The copy
+            # starts with an empty dict `evaluated`, in which `_module_report` records the same for
+            # the evaluated models. `_untrained_warnings` compares the two after the last round.
             summary.outcome = replace(self.algorithm.outcomes.seen, evaluated={})
         # Models are ragged if they differ in size, such as in their number of soft prompts.
         is_ragged = blocks.is_ragged(store.shared)
+        # `reader.all_equal` says that every client of this worker uses the shared model.
         all_equal = reader.all_equal and len(ids) > 0
 
         # Clients that all use the shared model form one group, for which a single row is read.
         chunks = [ids] if all_equal else self.context.chunks(ids, store.row_bytes)
         for chunk in chunks:
             read_ids = chunk[:1] if all_equal else chunk
+            # `reader.names` lists the stored arrays on which the evaluated models depend.
             block = store.read(read_ids, reader.names)
             # Some methods evaluate other parameters than the stored ones, such as Ditto's personal
             # model or a closed-form classifier. For most methods, this dict is empty.
             eval_overrides = reader.eval_parameters(read_ids, block)
             reports += self._group_reports(chunk, block | eval_overrides, summary, all_equal)
 
-            # `population` compares the clients' soft prompts. For ragged models, it needs all of
-            # `model_entries`: the parameters, the buffers and the true lengths of padded arrays.
-            names = model_entries(block) if is_ragged else block.keys() & {"prompts"}
-            summary.prompts.append(as_rows({name: block[name] for name in names}, chunk))
-            if overrides_hook(self.run.head, "measure"):  # It compares the clients' classifiers.
+            summary.prompts.append(_prompt_rows(block, chunk, is_ragged))
+            # A head that overrides `measure` compares the clients' closed-form classifiers.
+            if overrides_hook(self.run.head, "measure"):
                 summary.deployed.append(as_rows(eval_overrides, chunk))
 
         if all_equal:
@@ -236,6 +236,7 @@ class Evaluator:
             return [self._module_report(client, summary) for client in ids.tolist()]
         # `model_entries` selects the parameters and buffers, without the method's other state.
         report = self._stacked_report(ids, model_entries(block))
+        # A report's "notes" is a dict of the metrics other than the score and the loss.
         report["notes"] |= self._hook_columns(ids, block, all_equal)
         return [report]
 
@@ -253,13 +254,10 @@ class Evaluator:
         shared = {name: store.shared[name] for name in self.reader.names}
 
         if blocks.is_ragged(store.shared):
-            # Models of different sizes have no average. If all clients use the shared model and
-            # were scored only on their held-out samples, the shared model is scored in its place.
-            model = None
-            if all_equal and self.held_out:
-                model = self._stacked(shared | self.reader.eval_parameters(_first_client(), shared))
-            return result | self.shared_metrics(model)
+            return result | self._ragged_metrics(shared, all_equal)
 
+        # `consensus_metrics` has seen only the prompts, so its "disagreement" is replaced by that
+        # of the whole models.
         if all_equal:
             mean = shared
             result["disagreement"] = 0.0
@@ -269,38 +267,61 @@ class Evaluator:
             result["disagreement"] = moments.disagreement
         return result | self._mean_model_metrics(mean, ids, summaries, all_equal)
 
+    def _ragged_metrics(self, shared: Block, all_equal: bool) -> dict[str, Any]:
+        """Return `shared_metrics` for models of different sizes, which have no average."""
+        # If all clients use the shared model and were scored only on their held-out samples, the
+        # shared model is scored in place of an average.
+        if all_equal and self.held_out:
+            model = self._stacked(shared | self.reader.eval_parameters(_first_client(), shared))
+            return self.shared_metrics(model)
+        return self.shared_metrics(model=None)
+
     def _mean_model_metrics(
         self, mean: Block, ids: np.ndarray, summaries: Sequence[Summary], all_equal: bool
     ) -> dict[str, Any]:
-        """Return the scores of the averaged model `mean`, and the other results that need it."""
+        """Return the scores of the averaged model `mean`, and the other results that need it.
+
+        The model is scored on the test set and on the unseen clients, which never train.
+        """
         eval_overrides = self.reader.eval_parameters(_first_client(), mean)
         # A closed-form head measures how far the clients' classifiers are from that of the averaged
         # model. `views` converts the arrays to tensors.
-        deployed = _gather(ids, (summary.deployed for summary in summaries))
+        classifiers = _gather(ids, (summary.deployed for summary in summaries))
         result: dict[str, Any] = {}
-        result |= self.run.head.measure(blocks.views(deployed), blocks.views(eval_overrides))
+        result |= self.run.head.measure(blocks.views(classifiers), blocks.views(eval_overrides))
 
-        # After the last round, an algorithm gets warnings about tensors that it left untrained.
-        # `outcome.evaluated` says how far each evaluated tensor is from its initial value.
         outcome = Outcome.combine(summary.outcome for summary in summaries)
         if self.algorithm and self.is_last:
-            checker = self.algorithm.outcomes
-            if not self.module_of:  # Otherwise, `_module_report` has recorded the changes.
-                state = self.algorithm.models.state_dict(mean | eval_overrides)
-                outcome.evaluated = checker.changes(state)
-            result["warnings"] = checker.warnings(outcome)
+            result["warnings"] = self._untrained_warnings(outcome, mean | eval_overrides)
 
-        # Finally, the averaged model is scored on the test set and on the unseen clients, which are
-        # clients that never train.
+        # An algorithm that chooses each client's module may never train the model `mean`, which is
+        # then not scored.
         if self.module_of:
             model = self._stacked(mean | eval_overrides) if self._is_trained(mean) else None
             return result | self._module_metrics(model, outcome.evaluated)
+
+        # If all clients have this same model and were scored on the test set, that score is reused.
         if all_equal and not self.held_out:
-            # `clients` has already scored this same model on the test set, so its score is reused.
             return result | self.shared_metrics(None) | {"averaged": summaries[0].shared_score}
-        if self.held_out and self.personal:  # Unseen clients have no personal model.
+
+        # In any other run, the averaged model is scored now. A personalized method with held-out
+        # samples scores it only on the unseen clients, which have no personal model to substitute.
+        if self.held_out and self.personal:
             eval_overrides = self._reader_without_personal().eval_parameters(_first_client(), mean)
         return result | self.shared_metrics(self._stacked(mean | eval_overrides))
+
+    def _untrained_warnings(self, outcome: Outcome, mean_model: Block) -> list[str]:
+        """Return the warnings about training that an algorithm discarded or did not evaluate.
+
+        They are based on `outcome.evaluated`, which has each evaluated tensor's distance from its
+        initial value. `_module_report` has filled it in if the algorithm chooses each client's
+        module. Otherwise, this method computes it from the averaged model.
+        """
+        assert self.algorithm is not None
+        checker = self.algorithm.outcomes
+        if not self.module_of:
+            outcome.evaluated = checker.changes(self.algorithm.models.state_dict(mean_model))
+        return checker.warnings(outcome)
 
     def _reader_without_personal(self) -> ModelReader:
         """Return a reader in which the local update rule does not substitute a personal model."""
@@ -348,7 +369,7 @@ class Evaluator:
         data = self.run.data
         result: dict[str, Any] = {
             "measure": task.main_measure.name,
-            "images": len(self.all_labels),  # The number of test samples, of any kind
+            "images": len(self.all_labels),  # This key counts test samples of any kind.
             "averaged": None,
         }
         # If clients hold out samples, two kinds of run are scored only on those: runs of a
@@ -407,8 +428,8 @@ class Evaluator:
             self.algorithm.models.factory,
             module,
             self._batch_size,
-            # The global random generators must be restored after the module has run. In a session
-            # of hook calls, the session does so once at its end.
+            # The global random generators must be restored after the module has run. If this call
+            # is inside a `with hooks.session()` block, that block restores them once at its end.
             restores_generators=not self.algorithm.hooks.is_in_session,
         )
         return model, activity
@@ -429,10 +450,13 @@ class Evaluator:
         held_out = self.held_out
 
         def samples_of(client: int) -> tuple[Tensor | OnDemand, Tensor] | None:
+            """Return the inputs and labels on which a client is scored, or None if it has none."""
             if held_out is None:
                 return tests.inputs, tests.labels
-            held_out_count = held_out.parts.held_out.sizes[client]
-            return held_out._samples(client) if held_out_count else None
+            # This partition lists the indices of each client's held-out samples.
+            held_out_partition = held_out.parts.held_out
+            has_samples = held_out_partition.sizes[client] > 0
+            return held_out._samples(client) if has_samples else None
 
         return AlgorithmMetrics(
             runner=self.algorithm,
@@ -453,7 +477,8 @@ class Evaluator:
 
         def model_of(position: int) -> torch.nn.Module:
             """Return a module with the weights of the client `ids[position]`."""
-            # `state_dict` reads only the first row of each array, so the earlier rows are cut off.
+            # `state_dict` builds a state dict from row 0 of each array, and the slice makes this
+            # client's row the first one. `copy` returns a new module with that state dict.
             rows = {name: values[position:] for name, values in stacked.items()}
             return models.copy(models.state_dict(rows))
 
@@ -478,10 +503,12 @@ class Evaluator:
             return blocks.views(block, self.context.device)
 
         report = self.report(ids, model, which=np.zeros(1, int), payload=payload)
+        # "prompts" is the client's number of soft prompts, and "effort" counts the samples and
+        # weights of any fine-tuning that the hook has done.
         report["prompts"] = blocks.prompt_counts(model_entries(self._state_of(client)))
-        report["effort"] = activity.effort  # The cost of any fine-tuning in the hook
-        # The hook may have logged a name several times. The table of rounds gets the mean of those
-        # values from "notes", and the table of clients gets the last one from "latest".
+        report["effort"] = activity.effort
+        # The hook may have logged several values under one name. Their mean joins the other metrics
+        # in "notes", for the table of rounds. The last goes to "latest", for the table of clients.
         report["notes"] = report["notes"] | as_notes(activity.logged())
         report["latest"] = as_notes(activity.latest())
         if self._metrics_hook:
@@ -575,14 +602,8 @@ class Evaluator:
         if self.weights is None:
             local_score = self._local_scores(ids, sample_scores, which)
         else:
-            # A weighted mean is mean(w · s) / mean(w), for weights w and sample scores s. To get
-            # the denominator, the weights are passed as the scores of one model for all clients.
-            local_score = self._local_scores(ids, sample_scores * self.weights, which)
-            local_score /= self._local_scores(ids, self.weights[None], np.zeros_like(which))
-            # The confidence interval needs per-sample values whose unweighted mean is `score`. The
-            # values score + w · (s − score) have that mean, because mean(w) = 1 and
-            # mean(w · s) = score. This is the delta method for a ratio.
-            sample_scores = score[:, None] + (sample_scores - score[:, None]) * self.weights
+            local_score = self._weighted_local_scores(ids, sample_scores, which, self.weights)
+            sample_scores = _linearize_weighted_mean(sample_scores, score, self.weights)
         clients_per_model = np.bincount(which)
         report = {
             "score": score[which],
@@ -596,6 +617,19 @@ class Evaluator:
         if self.tests.clients is not None and (natural := self._natural_ids(ids)) is not None:
             report["weight_own"] = count_local_samples(self.tests.clients, natural, self.weights)
         return report
+
+    def _weighted_local_scores(
+        self, ids: np.ndarray, scores: np.ndarray, which: np.ndarray, weights: np.ndarray
+    ) -> np.ndarray:
+        """Return `_local_scores` for test samples that have the given `weights`.
+
+        For weights w and sample scores s, a client's weighted mean is mean(w · s) / mean(w).
+        `_local_scores` computes both means over the test data that resembles the client's own.
+        """
+        local_score = self._local_scores(ids, scores * weights, which)
+        # For the denominator, w is passed as the scores of a single model that every client uses.
+        local_score /= self._local_scores(ids, weights[None], np.zeros_like(which))
+        return local_score
 
     def _natural_ids(self, ids: np.ndarray) -> np.ndarray | None:
         """Return the dataset's own ID of each client, or −1 for a client without samples.
@@ -665,6 +699,32 @@ class Evaluator:
                 measured += [metric.numbers(labels, output) for output in outputs]
         columns = {name: np.array([values[name] for values in measured]) for name in metric.columns}
         return torch.cat(group_scores), torch.cat(group_losses), columns
+
+
+def _linearize_weighted_mean(
+    sample_scores: np.ndarray, mean_score: np.ndarray, weights: np.ndarray
+) -> np.ndarray:
+    """Return per-sample values whose plain mean is each model's weighted mean score.
+
+    The confidence interval needs such values, because it treats all samples alike. For a sample
+    with the score s and the weight w, the value is m + w · (s − m), where m is `mean_score`. Since
+    mean(w) = 1 and mean(w · s) = m, the values have the mean m + m − m = m. This is the delta
+    method for a ratio.
+
+    The shapes of the arguments are (models, samples), (models,) and (samples,).
+    """
+    return mean_score[:, None] + (sample_scores - mean_score[:, None]) * weights
+
+
+def _prompt_rows(block: Block, ids: np.ndarray, is_ragged: bool) -> Rows:
+    """Return the arrays of clients `ids` that `Evaluator.population` needs for its prompt metrics.
+
+    Usually, these are only the soft prompts, if there are any. Ragged models have no `Moments`, so
+    they are compared directly. That needs all of `model_entries`: the parameters, the buffers and
+    the true lengths of padded arrays.
+    """
+    names = model_entries(block) if is_ragged else block.keys() & {"prompts"}
+    return as_rows({name: block[name] for name in names}, ids)
 
 
 def _gather(ids: np.ndarray, per_worker: Iterable[list[Rows]]) -> Block:

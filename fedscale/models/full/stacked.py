@@ -86,66 +86,64 @@ SMALL_COHORT = 64
 
 
 class ModelSource(Protocol):
-    """The methods and settings that a backbone component provides to build a trainable model.
+    """The methods and settings that a backbone component provides to build a trainable model."""
 
-    Attributes:
-        train, rank: what is trained ("all", "head" or "lora"), and the rank of LoRA.
-        coloured: whether grayscale images are expanded to three channels.
-        pure: whether the model is declared to be stateless and to treat samples separately.
-        alone: whether the model asks for the plain path.
-        prepare: returns the image size and normalization that the model requires.
-        drawn: builds a module for inputs like `x`, with random initial weights from `rng`.
-    """
+    @property
+    def train(self) -> str:
+        """What is trained: "all", "head" or "lora"."""
 
-    # ruff: noqa: D102
     @property
-    def train(self) -> str: ...
+    def rank(self) -> int:
+        """The rank of the LoRA adapters."""
+
     @property
-    def rank(self) -> int: ...
+    def coloured(self) -> bool:
+        """Whether grayscale images are expanded to three channels."""
+
     @property
-    def coloured(self) -> bool: ...
+    def pure(self) -> bool:
+        """Whether the model is declared to be stateless and to treat samples separately."""
+
     @property
-    def pure(self) -> bool: ...
+    def alone(self) -> bool:
+        """Whether the model asks for the plain path."""
+
     @property
-    def alone(self) -> bool: ...
+    def display_name(self) -> str:
+        """The model's name in messages."""
+
     @property
-    def display_name(self) -> str: ...
-    @property
-    def as_setting(self) -> str: ...
-    def prepare(self) -> dict[str, Any]: ...
+    def as_setting(self) -> str:
+        """The setting that selects the model, such as "backbone.name=mlp"."""
+
+    def prepare(self) -> dict[str, Any]:
+        """Return the image size and normalization that the model requires."""
+
     def drawn(
         self, x: Any, classes: int, weights: Weights, rng: np.random.Generator
-    ) -> torch.nn.Module: ...
+    ) -> torch.nn.Module:
+        """Build a module for inputs like `x`, with random initial weights drawn from `rng`."""
 
 
 class Stacked(Learner):
     """Trains and evaluates many clients' copies of any torch.nn.Module at once.
 
     The `payload` argument of its methods is a dictionary of parameters and buffers, each stacked
-    along a leading client axis. The module `full.network` describes its keys.
+    along a leading client axis. A tensor has a name, which is its key in the payload, such as
+    `head.bias`, and an attribute path in the module, such as `fc.bias`.
 
-    Attributes:
-        part: the backbone component, which builds the model from the pretrained `weights`.
-        network: the model, and which of its tensors belong to the clients.
-        view: the preprocessing of the inputs.
-        examples, labels: a few training samples as workers cache them, and targets for trial steps.
-        few: the same samples after preprocessing, ready to be passed to the model.
-        body: the number of samples per pass through the frozen layers, if features are cached.
-        task: defines the loss and the score.
-        notes: warnings about the model, which are stored with the run.
-        plain_reason: why the model takes the plain path; "" if it takes a fast one.
-        one_by_one: whether each client has its own forward passes.
-        uncut_batches: whether samples interact, so that batches cannot be split or padded.
-        random: whether the model may draw random numbers during training.
-        copyable: whether a deep copy of the model equals one that its factory builds.
+    The training loop and the evaluation call this class through the interface `Learner`. The module
+    itself is wrapped in `self.network`, which runs it with one client's tensors substituted.
     """
 
     device: torch.device
-    ahead = 0  # No evaluation pass runs ahead in another thread, since all share one module.
-    plain_reason = ""
-    _direct: DirectPasses | None = None  # Replaces vmap in training if it is faster.
+    # `ahead` is the number of evaluation passes that may run in other threads. All passes share one
+    # module here, so they must run serially.
+    ahead = 0
+    plain_reason = ""  # Why the model takes the plain path; it is empty on a fast path.
+    _direct: DirectPasses | None = None  # These passes replace vmap in training if they are faster.
     _grouped = False  # Whether vmap uses `GroupedKernels`.
-    _compiled: DirectPasses | None = None  # Replaces vmap and `_direct` if `compile=true`.
+    _compiled: DirectPasses | None = None  # With `compile=true`, these replace vmap and `_direct`.
 
     def __init__(
         self,
@@ -157,34 +155,45 @@ class Stacked(Learner):
         device: str,
         half: bool = False,
     ) -> None:
-        """Build the model and test it on a few samples; `half` enables bfloat16 autocast.
+        """Build the model and test it on a few samples.
+
+        Args:
+            part: the backbone component, which builds the module.
+            run: the run's settings.
+            dataset: supplies the format of the samples, and a few of them for trial passes.
+            grey: whether the dataset's images are grayscale.
+            weights: the pretrained weights, if the model has any.
+            device: the device to train on.
+            half: whether to use bfloat16 autocast.
 
         Raises:
             ValueError: the model does not work on the data. Its own exception is chained.
         """
         self.device = torch.device(device)
         self.seed = run.seed
-        self.task = run.task
+        self.task = run.task  # The task defines the loss and the score.
         self.part = part
         self.weights = weights
         # The output shape of a sample is (classes,), or (classes, height, width) in segmentation.
         self.classes: int
         self.classes, *mask_shape = run.task.output_shape(dataset)
+        # `view` preprocesses the inputs in two stages. `view.inputs` makes the tensor that a worker
+        # caches, and `view.ready` resizes and normalizes a batch of it before the forward pass.
         self.view = InputTransform.of(dataset, grey=grey and not part.coloured)
-        self.one_by_one = False
-        self.uncut_batches = False
-        self.random = False
-        self._loaded: set[str] = set()  # The paths of the tensors that `fix` has restored
+        # `_analyze` determines the next three attributes.
+        self.one_by_one = False  # Whether each client has its own forward passes
+        self.uncut_batches = False  # Whether samples interact, so batches cannot be split or padded
+        self.random = False  # Whether the model may draw random numbers during training
+        self._loaded: set[str] = set()  # The paths of the tensors restored from a saved model
 
-        # Keep a few evenly spaced samples for trial passes. `images` has one array of samples per
-        # source dataset, and `given` applies the dataset's standardization, if it has one.
-        array = dataset.train.images[0]
-        rows = np.linspace(0, len(array) - 1, PROBE_SAMPLES).astype(int)
-        # Preprocessing has two stages. `view.inputs` makes the tensor that a worker caches, and
-        # `view.ready` resizes and normalizes a batch of it just before the forward pass.
-        cached = self.view.inputs(dataset.train.given(array[rows]), self.device)
+        # `examples` keeps a few evenly spaced samples for trial passes, in their cached form.
+        samples = dataset.train.images[0]  # `images` has one array of samples per source dataset.
+        rows = np.linspace(0, len(samples) - 1, PROBE_SAMPLES).astype(int)
+        standardize = dataset.train.given  # It changes nothing if the data is not standardized.
+        cached = self.view.inputs(standardize(samples[rows]), self.device)
         self.examples = cached
-        # `unpack` returns a tuple or dictionary if the model has several inputs.
+        # `few` has the same samples as the model receives them, and is passed to the model's
+        # factory. `unpack` returns a tuple or dictionary if the model has several inputs.
         self.few = self.view.unpack(self.view.ready(cached))
         # A trial step needs only valid targets, so it uses those of the first samples. The modulo
         # repeats them if the dataset has too few.
@@ -199,6 +208,8 @@ class Stacked(Learner):
             # requires.
             self.view = replace(self.view, **part.prepare())
             x = self.view.ready(cached)
+            # `notes` collects warnings about the model, which are stored with the run. `remarks`
+            # warns if the images are much smaller than those of the pretraining.
             self.notes = self.view.remarks(part.display_name, x.shape[-1])
             dtype = str(x.dtype).removeprefix("torch.")
             failure = f"the model fails on a batch of {dtype} {tuple(x.shape)}"
@@ -231,8 +242,10 @@ class Stacked(Learner):
         `cached` has the samples as workers cache them, and `x` after resizing and normalization.
         """
         # A `pure` model is declared to be stateless, so the next two tests are skipped for it.
-        # `ModelProbe` later reports any weights that the module has not registered as parameters.
+        # `_unregistered` names the weights that the module keeps in plain lists or attributes
+        # instead of registering them as parameters. `ModelProbe` reads it and reports them.
         self._unregistered = [] if self.part.pure else find_unregistered_weights(module)
+        # `copyable` says that a deep copy of the model equals a model that its factory builds.
         self.copyable = self.part.pure or survives_deepcopy(module)
 
         # A text encoder is tested on shortened texts, which is faster. Token IDs are neither
@@ -257,6 +270,8 @@ class Stacked(Learner):
         if is_shortened:  # The size of a pass depends on the activations of full-length texts.
             self.network.count_activations(full_length, self.classes)
         self.network.configure_lora(run.lora or LoRA(), self.seed, x)
+        # With feature caching, `inputs` passes `body` samples at a time through the frozen layers.
+        # This is computed before caching is enabled, while a pass still covers the whole model.
         self.body = self._samples_per_pass()
         # Samples interact through buffers that training changes, such as BatchNorm statistics. They
         # may also interact through a loss that the module defines itself.
@@ -266,16 +281,19 @@ class Stacked(Learner):
             cached, x = self._choose_fast_path(run, cached, x, half)
         except UnknownModelError as reason:
             self._choose_plain_path(str(reason))
-        # `_choose_fast_path` may have raised its error before it set the precision.
+        # `network.half` enables bfloat16 autocast. `_choose_fast_path` sets it too, but may have
+        # raised its error before doing so.
         self.network.half = half
 
         # An algorithm's own loss may train layers that the model's loss does not reach.
         own_loss = run.algorithm is not None and overrides_hook(run.algorithm, "client_update")
         warns_of_unused_layers = not own_loss
-        # The probe takes a trial step, and adds warnings about common mistakes to `self.notes`.
+        # The probe takes a trial step on the chosen path, and adds warnings about common mistakes
+        # to `self.notes`.
         ModelProbe(self, cached, x, unused_layers=warns_of_unused_layers).run()
         # A classifier that is solved from feature statistics needs a linear output layer.
         # `network.width` is that layer's input size, and raises an error if there is no such layer.
+        # The assignment takes the place of the cached property `width`, which makes no such check.
         if run.head.from_statistics:
             self.width = self.network.width
 
@@ -285,8 +303,9 @@ class Stacked(Learner):
         self._direct = None
         self.one_by_one = True
         self.random = True
-        self.network.deep = False  # This disables feature caching.
-        self.network.spoils = True  # The model may modify its input, so it gets a copy.
+        self.network.deep = False  # `deep` says whether feature caching is enabled.
+        # `spoils` says that the model may modify its input in place, so that it must get a copy.
+        self.network.spoils = True
 
     def _choose_fast_path(
         self, run: RunSettings, cached: Tensor, x: Tensor, half: bool
@@ -304,16 +323,19 @@ class Stacked(Learner):
         if self.part.alone:
             raise UnknownModelError("the backbone asks for it")
 
-        # `deepen` enables feature caching and returns the features, or None if that is impossible.
-        # It requires stateless frozen layers. A `pure` model is declared to have such layers,
-        # whereas any other model must pass the inspection first.
+        # `network.deepen(x)` enables feature caching and returns the features of `x`, or returns
+        # None if features cannot be cached. It may be called only if the frozen layers are known to
+        # be stateless. A `pure` model declares that, so it need not pass the inspection first.
         features = network.deepen(x) if self.part.pure else None
-        # `inspect_model` raises UnknownModelError if it finds anything that it does not know.
-        if features is not None:  # Only the head will be run by the fast path.
+        # `inspect_model` raises UnknownModelError if it finds a layer or operation that it does not
+        # know. Otherwise, its findings describe the model, such as whether it applies dropout.
+        if features is not None:
+            # The fast path will run only the output layer, so only that layer is inspected.
             findings = inspect_model(network, network._head_module, features)
         else:
             findings = inspect_model(network, network.module, network.inputs(x.clone()))
-            # An algorithm receives the user's whole module, which does not take cached features.
+            # The inspection has shown that the layers are stateless, so features may be cached now.
+            # But an algorithm receives the user's whole module, which does not take features.
             if findings.ends_with_head and run.algorithm is None:
                 features = network.deepen(x)
         if features is not None:
@@ -324,8 +346,11 @@ class Stacked(Learner):
         if findings.modifies_input:
             network.spoils = True  # The model then gets a copy of each batch.
         self.random = findings.dropout or bool(network.lora.dropout)
+        # `choose` returns passes without vmap if they are faster for this model and device, or else
+        # None. Those passes keep a reference to this learner and run its `network`.
         self._use_direct_passes_or_vmap(DirectPasses.choose(self, findings))
-        # Clients that share forward passes need a model that works under vmap.
+        # Clients that share forward passes need a model that works under vmap. `vmap_failure` tries
+        # that on the samples, and describes the failure if there is one.
         if not self.one_by_one and (failure := ModelProbe(self, cached, x).vmap_failure()):
             raise UnknownModelError(f"vmap fails: {failure}")
         return cached, x
@@ -353,6 +378,7 @@ class Stacked(Learner):
 
     @property
     def _plain(self) -> PlainPath | None:
+        """The object that runs the plain path, or None if the model takes a fast path."""
         return self._network_path if self.plain_reason else None
 
     @cached_property
@@ -360,6 +386,7 @@ class Stacked(Learner):
         return NetworkPath(self)
 
     def _describe_path(self) -> str:
+        """Return how clients are trained and why, which `--dry-run` prints."""
         if self.plain_reason:
             return f"plain module ({self.plain_reason})"
         how = "grouped convolutions" if self._grouped else "vmap"
@@ -375,6 +402,7 @@ class Stacked(Learner):
         return self.network.num_features
 
     def _build_module(self, client: int) -> torch.nn.Module:
+        """Return a new module from the backbone's factory, with this client's initial weights."""
         rng = seeds.stream(self.seed, "weights", round=0, client=client)
         return self.part.drawn(self.few, self.classes, self.weights, rng)
 
@@ -389,8 +417,7 @@ class Stacked(Learner):
         if any(id(layer) in template_layers for layer in module.modules()):
             module = copy_module(module)  # The factory returns layers that exist outside it.
         module.to(self.device)
-        # A tensor's path is its place in the module, such as `fc.bias`. The tensors of which each
-        # client has its own copy are left as the factory made them.
+        # The tensors of which each client has its own copy are left as the factory made them.
         per_client = self.network._client_paths
         # The factory also recreates the buffers, except those that `fix` has restored from a saved
         # model. Those are copied instead of shared, because a module may change its buffers.
@@ -418,7 +445,10 @@ class Stacked(Learner):
         return torch.cat(list(features))
 
     def _keeps_pixels(self, images: np.ndarray) -> bool:
-        """Return whether `inputs` neither resizes these images nor replaces them by features."""
+        """Return whether `inputs` neither resizes these images nor replaces them by features.
+
+        Data augmentation may then crop and flip the cached tensors instead of the original images.
+        """
         return not self.network.deep and self.view.keeps_pixels(images)
 
     def ready(self, x: Tensor) -> Tensor:
@@ -436,7 +466,8 @@ class Stacked(Learner):
         for client in dict.fromkeys(sources):
             # `_build_module` draws from the stream of round 0, so the LoRA factors use round 1.
             rng = seeds.stream(self.seed, "weights", round=1, client=client)
-            # `held` returns a client's initial parameters and buffers as arrays, by payload name.
+            # `network.held` returns the tensors that a client holds, which are its trainable
+            # parameters and its buffers, as arrays by payload name.
             arrays[client] = self.network.held(self._build_module(client), rng)
         payload = Payload()
         for name in arrays[sources[0]]:
@@ -447,8 +478,8 @@ class Stacked(Learner):
     def normalization_entries(self) -> tuple[str, ...]:
         """Return the keys under which clients store BatchNorm parameters and buffers."""
         network = self.network
-        # `entries` (the trained parameters) and `buffers` map a tensor's name in the payload, such
-        # as `head.bias`, to its path in the module, such as `fc.bias`.
+        # `entries` maps the names of the trained parameters to their paths, and `buffers` does the
+        # same for the clients' buffers.
         return tuple(
             name
             for name, path in (network.entries | network.buffers).items()
@@ -482,8 +513,8 @@ class Stacked(Learner):
                 payload[name] = fixed.pop(path)[None].to(self.device, torch.float32)
         # LoRA aggregation may add full-size updates of frozen weights (residuals) to a payload.
         # An initial payload has none, so they are left out of the comparison.
-        residuals = self.network.added
-        saved = {name: value[0] for name, value in payload.items() if name not in residuals}
+        residual_names = self.network.added
+        saved = {name: value[0] for name, value in payload.items() if name not in residual_names}
         check_shapes_match(expected, saved)
         check_shapes_match(self.fixed(), fixed)
         state = self.network.module.state_dict()
@@ -511,6 +542,7 @@ class Stacked(Learner):
         return module.requires_grad_(False)  # noqa: FBT003
 
     def _module_factory(self, entries: Mapping[str, Tensor]) -> StackedModules:
+        """Return the object that builds ordinary modules of this model, for `Learner.modules`."""
         return StackedModules(self)
 
     def gradients(
@@ -527,11 +559,12 @@ class Stacked(Learner):
 
         `payload` holds the clients' stacked parameters and buffers; its BatchNorm statistics and
         dropout seeds are updated in place. `inputs` and `labels` concatenate the clients' batches,
-        whose sizes are `counts`.
+        whose sizes are `counts`. `chunk` limits the samples per forward pass. `pad` belongs to the
+        interface `Learner`, and has no effect here.
         """
         if self._plain:
             return self._plain.gradients(payload, inputs, labels, counts, chunk)
-        chunk = chunk or self._samples_per_training_pass()  # the most samples per forward pass
+        chunk = chunk or self._samples_per_training_pass()
         direct = self._compiled or self._direct
         if direct is None:
             return self._vmap_gradients(payload, inputs, labels, counts, chunk)
@@ -553,8 +586,9 @@ class Stacked(Learner):
     ) -> Tensor | None:
         """Take plain SGD steps in place, without storing gradients; return the summed losses.
 
-        `rates` has each parameter's learning rate, and `width` is the largest batch size. Return
-        None, without any step, if the caller must use `gradients` instead.
+        The training loop tries this shortcut before it uses `gradients`. `rates` has each
+        parameter's learning rate, and `width` is the largest batch size. Return None, without any
+        step, if the shortcut does not apply.
         """
         direct = self._compiled or self._direct
         if direct is None:
@@ -568,7 +602,7 @@ class Stacked(Learner):
     def _compile(self, batch_size: int) -> str:
         """Use `torch.compile` for training batches of this size, or stop using it for size 0.
 
-        Return why the model cannot be compiled, or "".
+        A worker calls this before training. Return why the model cannot be compiled, or "".
         """
         self._compiled = None
         if not batch_size:
@@ -697,13 +731,15 @@ class Stacked(Learner):
         pass.
         """
         if clients <= SMALL_COHORT:
-            return self.sharing  # the default number of clients per pass
+            return self.sharing  # `Learner.sharing` is the default number of clients per pass.
         network = self.network
-        paths = (*network.entries.values(), *network.low)  # `low` has the LoRA-adapted weights.
+        trained_paths = network.entries.values()
+        lora_paths = network.low  # Its keys are the paths of the weights with low-rank adapters.
+        paths = (*trained_paths, *lora_paths)
         weights = sum(network.module.get_parameter(path).numel() for path in paths)
-        activations = len(batch) * network.values  # `values` counts one sample's activations.
-        values_per_client = weights + batch.numel() + activations
-        budget = self._samples_per_pass() * network.values
+        activations_per_sample = network.values
+        values_per_client = weights + batch.numel() + len(batch) * activations_per_sample
+        budget = self._samples_per_pass() * activations_per_sample
         return max(self.sharing, budget // values_per_client)
 
     @torch.no_grad()
@@ -765,8 +801,9 @@ class Stacked(Learner):
 
         The result also includes any updates that LoRA aggregation added to the frozen weights.
         """
-        # `network.call` looks up a LoRA residual by the prefix of its weight's factors,
-        # `lora.PATH`, and a buffer by its path in the module.
+        # The result is for `network.call`, which takes the buffers and those updates (residuals) in
+        # one dict. It looks up a buffer by its path, such as `bn.running_mean`, and a residual by a
+        # prefix such as `lora.fc.weight`. `network.added` maps each residual's name to its prefix.
         residuals = self.network.added.items()
         buffers = {prefix: payload[name][who] for name, prefix in residuals if name in payload}
         for name, path in self.network.buffers.items():
@@ -836,17 +873,20 @@ class Stacked(Learner):
         return None
 
     def _samples_per_training_pass(self) -> int:
+        """Return the largest number of samples in one forward pass of training."""
         # Direct passes for one client at a time can be larger. A model with dropout keeps the
         # common size, because its masks depend on where a batch is split.
         if self._direct and self.one_by_one and not self.random:
-            return max(1, SINGLE_CLIENT_VALUES // self.network.values)
+            activations_per_sample = self.network.values
+            return max(1, SINGLE_CLIENT_VALUES // activations_per_sample)
         return self._samples_per_pass()
 
     def _samples_per_pass(self) -> int:
         """Return how many samples' activations fit into one forward pass on this device."""
         # `pass_size` adapts the limit to the memory of this worker's GPU.
-        values = pass_size(CHUNK_VALUES.get(self.device.type, CHUNK_VALUES["cuda"]), self.device)
-        return max(1, values // self.network.values)
+        limit = pass_size(CHUNK_VALUES.get(self.device.type, CHUNK_VALUES["cuda"]), self.device)
+        activations_per_sample = self.network.values
+        return max(1, limit // activations_per_sample)
 
 
 def _zero_gradients(payload: Payload) -> Payload:
@@ -861,10 +901,11 @@ def _contiguous(grad: Tensor) -> Tensor:
     """
     if grad.is_contiguous() or grad.is_cuda or grad.ndim != 3 or not grad.mT.is_contiguous():
         return grad.contiguous()
-    # `grad` is (clients, rows, columns), but its memory has the order (clients, columns, rows).
-    # `pixels` views that memory as channels-last images (clients, columns · rows, 1, 1). A channel
-    # shuffle with `columns` groups moves channel c · rows + r to r · columns + c. That is the
-    # required transpose, and its CPU kernel is vectorized.
+    # `grad` is (clients, rows, columns), but each client's matrix is stored column by column. The
+    # matrix [[a, b, c], [d, e, f]] is stored as a d b e c f, and must become a b c d e f.
+    # A channel shuffle with one group per column does exactly this: it splits the channels into the
+    # groups (a d), (b e) and (c f), and interleaves them. Its CPU kernel is vectorized, so `pixels`
+    # views each client's values as the channels of one pixel, (clients, columns · rows, 1, 1).
     pixels = grad.mT.view(len(grad), 1, 1, -1).permute(0, 3, 1, 2)
     return F.channel_shuffle(pixels, grad.shape[2]).reshape(grad.shape)
 
