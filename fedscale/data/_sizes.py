@@ -5,45 +5,59 @@ A domain is one of the source datasets that a dataset combines. The sizes apply 
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 
 from fedscale.data.base import Data, Natural
 from fedscale.data.catalogue import Dataset
 
 ADJUSTED_SIZE = r"data\.{}=\d+: ([\d, ]+) samples per domain are used"
-"""A regular expression with which `config._subsets` reads the sizes from a stored warning.
+"""A regular expression for the warning below, with `{}` in place of "train_size" or "test_size".
 
-It matches the warnings of `size_warnings`, once `{}` is replaced by "train_size" or "test_size".
+A run's warnings are stored with its results. `config._subsets` applies this pattern to them to find
+out how many samples the run used, so the pattern must match the warning's wording.
 """
 
 
 def size_warnings(data: Data, dataset: Dataset) -> list[str]:
     """Return a warning for each split whose size is not the requested one."""
+    if data.validation:  # Holding out a validation set changes the sizes of the splits.
+        return []
     warnings = []
     for key, split in (("train_size", dataset.train), ("test_size", dataset.test)):
         requested = getattr(data, key)
         if not requested:  # The value 0 asks for the dataset's default size.
             continue
-        if data.validation:  # Holding out a validation set changes the sizes of the splits.
-            continue
-
-        # The requested size of a text dataset counts texts, but tokenization turns them into
-        # sequences. If the data defines its own clients (`Natural`), one sequence may join several
-        # texts of a client. The split is then a new array of sequences, without the `rows` that
-        # otherwise select its samples from a shared array, and its texts cannot be counted.
-        is_tokenized = bool(dataset.vocabulary)
-        may_join_texts = is_tokenized and isinstance(data, Natural) and split.rows is None
-        if may_join_texts:
-            continue
-
-        # A split whose texts were cut into sequences lists the original texts in `examples`. In all
-        # other splits, the samples themselves are counted.
-        examples = getattr(split, "examples", split)
-        sizes = np.bincount(examples.domains, minlength=len(dataset.domains)).tolist()
-        if set(sizes) != {requested}:
+        sizes = _sizes_by_domain(data, dataset, split)
+        if sizes is not None and set(sizes) != {requested}:
             used = ", ".join(map(str, sizes))
             warnings.append(
                 f"data.{key}={requested}: {used} samples per domain are used, because a subset "
                 "must be class-balanced and cannot exceed the dataset"
             )
     return warnings
+
+
+def _sizes_by_domain(data: Data, dataset: Dataset, split: Any) -> list[int] | None:
+    """Return a split's number of samples in each domain, or None if it cannot be determined.
+
+    The requested size of a text dataset counts texts, so this function counts texts too. For
+    next-token prediction, however, the texts have been cut into token sequences.
+    """
+    is_tokenized = bool(dataset.vocabulary)
+    # A split's `rows` are its indices into the dataset's original samples. Cutting the texts
+    # creates new samples, so a split of sequences has no `rows`.
+    is_cut_into_sequences = is_tokenized and split.rows is None
+
+    # With a `Natural` partition, the data says which client has each text. A client's texts may
+    # then be concatenated before they are cut, after which their number is unknown.
+    if is_cut_into_sequences and isinstance(data, Natural):
+        return None
+
+    # With any other partition, a split of sequences still lists its texts in `examples`. A split
+    # that was not cut has no such attribute, and its own samples are counted.
+    examples = getattr(split, "examples", split)
+    # `examples.domains` has the domain index of each sample.
+    sizes: list[int] = np.bincount(examples.domains, minlength=len(dataset.domains)).tolist()
+    return sizes

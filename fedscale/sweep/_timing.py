@@ -1,12 +1,12 @@
 """Estimate the duration of a run from a few of its training steps.
 
-A miniature of the run is timed, and then enlarged in one dimension at a time: clients per round,
-test samples and samples per client. Differences between the timings give the cost per sample
-without the fixed costs, which would dominate so short a measurement.
+A miniature is a scaled-down copy of the run. Its `Size` has three dimensions: the clients per round
+(`clients`), the training samples per client (`samples`) and the test samples (`tests`).
 
-A `Size` holds the three dimensions as `clients`, `tests` and `samples`. `miniature.measure(size)`
-returns a `Timing` with the seconds of four phases: `setup`, `training`, `aggregation` and
-`evaluation`. Two timings define a line, which is extrapolated to the size of the real run.
+`_measure_lines` times a small miniature, and then enlarges one dimension at a time. The timings
+before and after an enlargement define a straight line. Its slope is the cost per client or sample
+without the fixed costs, which would dominate so short a measurement. `estimate` extrapolates these
+lines to the size of the real run.
 """
 
 from __future__ import annotations
@@ -30,8 +30,10 @@ MAX_GROWTH = 12
 """The largest factor by which one enlargement multiplies a dimension."""
 FIRST_TESTS = 32
 """The test samples of the first miniature."""
+_FIRST_SAMPLES_WITHOUT_TRAINING = FIRST_TESTS
+"""The samples per client of the first miniature, if the run has no local training."""
 WARM_UP = Size(clients=1, samples=2, tests=2)
-"""The size of an untimed run that imports libraries and builds the model."""
+"""The size of a first, tiny run that imports libraries and builds the model."""
 _MIN_SECONDS = 1e-6
 """A lower bound on durations that are divisors, because a measurement can be 0."""
 
@@ -40,8 +42,9 @@ _MIN_SECONDS = 1e-6
 class _Line:
     """The dependence of the seconds on one dimension, as a straight line through two timings.
 
-    The dimension has the value `start` in the timing `first`, and `end` in `last`. The two values
-    are equal if the miniature could not be enlarged.
+    A `Timing` has the measured `size` and the seconds of four phases, in its attributes `setup`,
+    `training`, `aggregation` and `evaluation`. The dimension has the value `start` in the timing
+    `first`, and `end` in `last`. The two values are equal if the miniature could not be enlarged.
     """
 
     first: Timing
@@ -52,13 +55,18 @@ class _Line:
     def increase(self, phase: str, target: float, is_proportional: bool = False) -> float:
         """Return how many seconds longer than in `first` a phase takes at the value `target`.
 
-        `phase` names an attribute of `Timing`. If `start` equals `end`, no slope was measured. The
-        seconds are then assumed to be proportional to the dimension if `is_proportional`, and
-        otherwise constant.
+        For example, suppose that training takes 2 s with 10 samples and 3 s with 20. The slope is
+        0.1 s per sample, so at the target of 100 samples, the increase is 0.1 · (100 − 10) = 9 s.
+
+        Args:
+            phase: the name of the phase, such as "training".
+            target: the dimension's value in the real run.
+            is_proportional: what to assume if no slope could be measured. If True, the seconds are
+                proportional to the dimension. If False, they do not depend on it.
         """
         before: float = getattr(self.first, phase)
         after: float = getattr(self.last, phase)
-        if self.end == self.start:
+        if self.end == self.start:  # Two timings at the same value give no slope.
             growth = target / self.end if is_proportional else 1
             return after * growth - before
         # Noise must not make the slope negative. Nor may it exceed that of a line through the
@@ -77,13 +85,16 @@ class _Line:
 class _Lines:
     """All measurements of one run.
 
+    Some methods fine-tune each client's model on its training samples before they evaluate it. The
+    time of an evaluation is therefore divided into two terms, each of which has its own line.
+
     Attributes:
-        by_clients: the line over the clients per round.
-        by_tests: the line over the test samples, measured with hardly any training samples.
-        by_samples: the line over the training samples per client, which starts at one mini-batch
-            or less.
-        by_fine_tuning: the line over the training samples that starts where `by_tests` does. It
-            shows how much longer an evaluation takes if it first fine-tunes the clients' models.
+        by_clients: gives the time of aggregation as a function of the clients per round.
+        by_tests: gives the time of scoring the models as a function of the test samples. It is
+            measured with hardly any training samples, so it includes hardly any fine-tuning.
+        by_samples: gives the time of training as a function of the training samples per client.
+        by_fine_tuning: gives the time that fine-tuning adds to an evaluation, as a function of the
+            training samples per client. It starts at the same timing as `by_tests`.
     """
 
     by_clients: _Line
@@ -103,16 +114,14 @@ def estimate(run: RunConfig, problem: Problem, deadline: float) -> tuple[float, 
     full = miniature.full
     full_samples = _samples_per_round(miniature, miniature.sizes)
 
-    # The miniature trains `measured_clients` in one process. The real run trains `full.clients` per
-    # round, and divides them among its workers.
-    training = lines.by_samples.extrapolate("training", full_samples, is_proportional=True)
-    measured_clients = lines.by_samples.first.size.clients
-    num_workers = len(run.blocks())  # Each worker has one block of clients.
-    busy_workers = min(num_workers, full.clients)
-    training *= full.clients / measured_clients / busy_workers
+    training = _training_seconds(run, lines.by_samples, full.clients, full_samples)
     aggregation = lines.by_clients.extrapolate("aggregation", full.clients)
+    # `training_rounds` is less than `run.rounds` if the protocol trains only in its first rounds.
+    rounds_seconds = training_rounds(run) * training + run.rounds * aggregation
 
-    def evaluation(num_tests: int) -> float:
+    def evaluation_seconds(num_tests: int) -> float:
+        """Return the seconds of one evaluation of the real run on `num_tests` test samples."""
+        # `scoring` includes the evaluation's fixed cost, so fine-tuning adds only its increase.
         scoring = lines.by_tests.extrapolate("evaluation", num_tests, is_proportional=True)
         fine_tuning = lines.by_fine_tuning.increase("evaluation", full_samples)
         # The real run evaluates `evaluation_factor` times as many models as the miniature.
@@ -121,31 +130,46 @@ def estimate(run: RunConfig, problem: Problem, deadline: float) -> tuple[float, 
     # The last evaluation uses the whole test set, and `data.eval_size` may limit the earlier ones.
     earlier_evaluations = max(0, math.ceil(run.rounds / run.eval_every) - 1)
     earlier_tests = min(run.data.eval_size or full.tests, full.tests)
-    # `training_rounds` is less than `run.rounds` if the protocol trains only in its first rounds.
-    rounds_seconds = training_rounds(run) * training + run.rounds * aggregation
-    rounds_seconds += earlier_evaluations * evaluation(earlier_tests)
-    rounds_seconds += evaluation(full.tests)
+    rounds_seconds += earlier_evaluations * evaluation_seconds(earlier_tests)
+    rounds_seconds += evaluation_seconds(full.tests)
 
+    # The set-up grows with both the training and the test samples. Its fixed cost is part of the
+    # first term, so the test samples add only their increase.
     setup_seconds = lines.by_samples.extrapolate("setup", full_samples)
     setup_seconds += lines.by_tests.increase("setup", full.tests)
     return setup_seconds, rounds_seconds
 
 
-def _measure_lines(miniature: Miniature, deadline: float) -> _Lines:
-    """Enlarge the clients, the test samples and the training samples in turn, and time each."""
-    # `base` is the timing with the enlarged number of clients, which all later timings keep.
-    smallest = _measure_smallest(miniature, deadline)
-    base = _enlarge_cohort(miniature, smallest, deadline)
-    by_clients = _Line(smallest, base, start=smallest.size.clients, end=base.size.clients)
+def _training_seconds(run: RunConfig, by_samples: _Line, clients: int, samples: float) -> float:
+    """Return the training time of a round in which `clients` clients each process `samples`."""
+    # The line gives the time that one process needs for the miniature's `measured_clients`.
+    seconds = by_samples.extrapolate("training", samples, is_proportional=True)
+    measured_clients = by_samples.first.size.clients
+    # The real run divides its clients among workers, which train in parallel.
+    num_workers = len(run.blocks())  # Each worker has one block of clients.
+    busy_workers = min(num_workers, clients)
+    return seconds * (clients / measured_clients / busy_workers)
 
-    # Some methods fine-tune each client's model before they evaluate it. To leave out that time,
-    # the test set is enlarged with hardly any training samples. If the method fails with so few,
-    # `base` is used instead.
-    few_samples = base
-    with suppress(ClientFailedError, DivergedError):
-        few_samples = miniature.measure(
-            replace(base.size, samples=min(WARM_UP.samples, miniature.full.samples))
-        )
+
+def _measure_lines(miniature: Miniature, deadline: float) -> _Lines:
+    """Enlarge the clients, the test samples and the training samples in turn, and time each.
+
+    For example, the five timings may have these sizes:
+
+        timing          clients   samples   tests
+        smallest              1        64      32
+        more_clients          8        64      32
+        few_samples           8         2      32
+        more_tests            8         2     384
+        more_samples          8       512      32
+    """
+    smallest = _measure_smallest(miniature, deadline)
+    more_clients = _enlarge_cohort(miniature, smallest, deadline)
+    by_clients = _Line(
+        smallest, more_clients, start=smallest.size.clients, end=more_clients.size.clients
+    )
+
+    few_samples = _measure_with_few_samples(miniature, more_clients)
     # The test samples get half of the remaining time, and the training samples the other half.
     halfway = (time.perf_counter() + deadline) / 2
     more_tests = _enlarge(miniature, few_samples, "tests", halfway)
@@ -153,10 +177,19 @@ def _measure_lines(miniature: Miniature, deadline: float) -> _Lines:
         few_samples, more_tests, start=few_samples.size.tests, end=more_tests.size.tests
     )
 
-    more_samples = _enlarge(miniature, base, "samples", deadline)
-    by_samples = _line_by_samples(miniature, base, more_samples)
+    more_samples = _enlarge(miniature, more_clients, "samples", deadline)
+    by_samples = _line_by_samples(miniature, more_clients, more_samples)
     by_fine_tuning = _line_by_samples(miniature, few_samples, more_samples)
     return _Lines(by_clients, by_tests, by_samples, by_fine_tuning)
+
+
+def _measure_with_few_samples(miniature: Miniature, timing: Timing) -> Timing:
+    """Repeat a timing with hardly any training samples, or return it if the method then fails."""
+    samples = min(WARM_UP.samples, miniature.full.samples)
+    try:
+        return miniature.measure(replace(timing.size, samples=samples))
+    except (ClientFailedError, DivergedError):
+        return timing
 
 
 def _line_by_samples(miniature: Miniature, first: Timing, last: Timing) -> _Line:
@@ -167,13 +200,28 @@ def _line_by_samples(miniature: Miniature, first: Timing, last: Timing) -> _Line
 
 
 def _measure_smallest(miniature: Miniature, deadline: float) -> Timing:
-    """Time one mini-batch of as few clients as the run allows, or less if that would be slow."""
+    """Time the first miniature, with as few clients as the method allows."""
+    full = miniature.full
+    size = _first_size(miniature, deadline)
+    # A method may fail with too few clients or samples. The attempts are one client, then all the
+    # clients of a real round, and finally the real size.
+    attempts = [size]
+    if full.clients != size.clients:
+        attempts.append(replace(size, clients=full.clients))
+    for attempt in attempts:
+        with suppress(ClientFailedError, DivergedError):
+            return miniature.measure(attempt)
+    return miniature.measure(full)
+
+
+def _first_size(miniature: Miniature, deadline: float) -> Size:
+    """Return the size of one client with one mini-batch, or less if a warm-up run is slow."""
     full = miniature.full
     local = miniature.run.local  # These training settings are None if the clients do not train.
-    samples = local.batch_size if local else FIRST_TESTS
+    samples = local.batch_size if local else _FIRST_SAMPLES_WITHOUT_TRAINING
     tests = FIRST_TESTS
     # The warm-up may be too small for a method, so its errors are ignored. A real error occurs
-    # again in the measurements below.
+    # again in the later measurements.
     with suppress(Exception):
         warm_up = miniature.measure(replace(WARM_UP, tests=min(WARM_UP.tests, full.tests)))
         # The first miniature may take a quarter of the time, because larger ones must follow. That
@@ -183,13 +231,7 @@ def _measure_smallest(miniature: Miniature, deadline: float) -> Timing:
         growth = max(2, int(allowed_seconds / warm_up_seconds))
         samples = min(samples, growth * WARM_UP.samples)
         tests = min(tests, growth * WARM_UP.tests)
-    size = Size(clients=1, samples=min(samples, full.samples), tests=min(tests, full.tests))
-    # A method may fail with too few clients or samples. The attempts are one client, then all the
-    # clients of a real round unless that is the same, and finally the real size.
-    for attempt in dict.fromkeys([size, replace(size, clients=full.clients)]):
-        with suppress(ClientFailedError, DivergedError):
-            return miniature.measure(attempt)
-    return miniature.measure(full)
+    return Size(clients=1, samples=min(samples, full.samples), tests=min(tests, full.tests))
 
 
 def _enlarge_cohort(miniature: Miniature, timing: Timing, deadline: float) -> Timing:
@@ -223,23 +265,26 @@ def _enlarge(miniature: Miniature, first: Timing, dimension: str, deadline: floa
             return timing.evaluation + timing.training
         return timing.evaluation
 
+    def growing_seconds(timing: Timing) -> float:
+        """Estimate how many of a timing's seconds are proportional to the dimension."""
+        if timing is first:  # A single timing cannot reveal the fixed cost, so none is assumed.
+            return seconds(first)
+        return seconds(timing) - seconds(first)  # The fixed cost cancels out.
+
     last = first
     limit = getattr(miniature.full, dimension)
-    # `growing_seconds` estimates how much of `seconds(last)` is proportional to the dimension, so
-    # an enlargement by `factor` adds (factor - 1) times as much. With a single timing, the fixed
-    # cost is unknown, and all of the time is assumed to grow.
-    growing_seconds = seconds(first)
     target_seconds = 1.5 * MEASURABLE_SECONDS  # The margin usually saves another enlargement.
     while (value := getattr(last.size, dimension)) < limit:
-        wanted_factor = math.ceil(target_seconds / max(growing_seconds, _MIN_SECONDS))
+        # Suppose that 0.3 s of the last timing are proportional to the dimension. The factor 5 then
+        # turns them into the target of 1.5 s, and the measurement takes (5 − 1) · 0.3 s longer.
+        wanted_factor = math.ceil(target_seconds / max(growing_seconds(last), _MIN_SECONDS))
         factor = min(max(2, wanted_factor), MAX_GROWTH)
-        expected_end = time.perf_counter() + last.elapsed + (factor - 1) * growing_seconds
+        expected_end = time.perf_counter() + last.elapsed + (factor - 1) * growing_seconds(last)
         if expected_end > deadline:
             break
         larger_size = replace(last.size, **{dimension: min(factor * value, limit)})
         last = miniature.measure(larger_size)
-        growing_seconds = seconds(last) - seconds(first)  # The fixed cost cancels out.
-        if growing_seconds >= MEASURABLE_SECONDS:
+        if growing_seconds(last) >= MEASURABLE_SECONDS:
             break
     return last
 

@@ -3,14 +3,10 @@
 A cache entry is a folder with the samples (items.npy), the labels and other values per sample
 (rows.npz) and the metadata (facts.json). `ensure_cached` writes an entry, and `read` loads it.
 
-A dataset has up to three hashes:
-
-- The hash of all of its files is known before they are parsed, so it names the entry's folder.
-- The hash that runs record covers only the files that were read. It also changes if a bug fix
-  changes how they are read.
-- The hash that runs of earlier releases recorded covers the unread files too.
-
-Symbolic links that are named after the last two hashes point to the entry's folder.
+An entry can be found in two ways. `ensure_cached` starts from the dataset's files, so the entry's
+folder is named after the hash of all of those files. Other code starts from a run's setting
+`data.sha256`, which is computed after parsing and may be another hash. A symbolic link that is
+named after `data.sha256` therefore points to the folder.
 """
 
 from __future__ import annotations
@@ -21,7 +17,8 @@ import os
 import shutil
 import tempfile
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -55,7 +52,10 @@ def root() -> Path:
 
 
 def entry_path(sha: str, options: ReadOptions) -> Path:
-    """Return the cache folder for the dataset with this content hash and these read options."""
+    """Return the path of the symbolic link to the entry with this hash and these read options.
+
+    The entry's actual folder has a name of the same form, but ends in ".files" or ".natural".
+    """
     # `label` and `text` are the column names that the user has chosen, or "".
     columns = f"{options.label}\n{options.text}" if options.text else options.label
     columns_tag = hashing.hash_text(columns)[:8] if columns else ""
@@ -64,11 +64,11 @@ def entry_path(sha: str, options: ReadOptions) -> Path:
         option_tags += "amounts"
     if options.masks:  # The labels are segmentation masks.
         option_tags += "masks"
-    if any(options._encoding):  # This is the pair (data.mask_classes, data.mask_ignore).
+    if any(options._encoding):  # The user has set `data.mask_classes` or `data.mask_ignore`.
         option_tags += hashing.hash_text("\n".join(options._encoding))[:16]
-    if options.client:
+    if options.client:  # The user has named the column or folder level of the client IDs.
         option_tags += f"client{hashing.hash_text(options.client)[:8]}"
-    if options.layout:
+    if options.layout:  # The user has given the pattern of the folder's paths.
         option_tags += f"layout{hashing.hash_text(options.layout)[:16]}"
     image_size_tag = str(options.side or "")  # `side` is 0 if images keep their size.
     tags = [CACHE_VERSION, sha[:32], columns_tag, image_size_tag, option_tags]
@@ -89,25 +89,24 @@ def ensure_cached(
         sha: the hash of all of the dataset's files.
         name: the value of `data.name`.
         options: the settings that control reading.
-        read: parses the training and test splits; it is called only on a cache miss.
+        read: a function that parses the training and test splits. Only a cache miss calls it.
         natural: whether the run uses the dataset's own (natural) division into clients.
-        hash_read: returns the hash of the files with the given paths, if the dataset is a folder.
+        hash_read: a function that takes the paths of the files that were parsed, and returns their
+            hash. Without it, all files count as parsed.
     """
     from filelock import FileLock
 
-    # Some datasets have `two_readings`: their outer folders are clients in a run with natural
-    # clients, and classes in any other run. The reading as clients then has an entry of its own.
+    # A dataset normally has one entry. However, paths of the form A/B/FILE can be read in two ways:
+    # A is a client in a run with natural clients, and a class in any other run. Such a dataset has
+    # the flag `two_readings`, and its runs with natural clients use a second entry.
     usual_entry = Path(f"{entry_path(sha, options)}.files")
     natural_entry = Path(f"{entry_path(sha, options)}.natural")
-    if natural and (natural_entry / "facts.json").is_file():
-        return _link_by_hash(natural_entry, options)
-    if (usual_entry / "facts.json").is_file():
-        needs_natural_entry = natural and read_metadata(usual_entry).two_readings
-        if not needs_natural_entry:
-            return _link_by_hash(usual_entry, options)
+    if existing := _existing_entry(usual_entry, natural_entry, natural):
+        return _link_by_hash(existing, options)
 
     train, test = read()
     folder = natural_entry if natural and train.two_readings else usual_entry
+    # A folder may contain files that the parser skips, which must not affect `data.sha256`.
     sha_of_read_files = sha
     if hash_read:
         read_paths = (train.files | test.files) if test else train.files
@@ -116,16 +115,10 @@ def ensure_cached(
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with FileLock(folder.parent / f".{folder.name}.lock"):
-            if not folder.is_dir():  # another process may have written it in the meantime
-                # Remove partial entries left by killed processes.
-                for left_over in folder.parent.glob(f".{folder.name}.*.part"):
-                    shutil.rmtree(left_over)
-                # The entry is written elsewhere and renamed, so it appears only when complete.
-                with tempfile.TemporaryDirectory(".part", f".{folder.name}.", root()) as scratch:
-                    complete = Path(scratch) / "complete"
-                    complete.mkdir()
+            if not folder.is_dir():  # Another process may have written it in the meantime.
+                with _atomic_folder(folder) as temporary:
                     _write(
-                        complete,
+                        temporary,
                         name,
                         options,
                         train,
@@ -133,13 +126,39 @@ def ensure_cached(
                         sha_of_read_files=sha_of_read_files,
                         sha_of_all_files=sha,
                     )
-                    os.rename(complete, folder)
     except OSError as error:
         raise BadDataError(
             f"cannot write the cache of decoded datasets in {folder.parent} "
             f"({error.strerror or error}); set XDG_CACHE_HOME to a writable folder"
         ) from None
     return _link_by_hash(folder, options)
+
+
+def _existing_entry(usual_entry: Path, natural_entry: Path, natural: bool) -> Path | None:
+    """Return the one of a dataset's two entries that the run can use, or None on a cache miss."""
+    if natural and (natural_entry / "facts.json").is_file():
+        return natural_entry
+    if not (usual_entry / "facts.json").is_file():
+        return None
+    if natural and read_metadata(usual_entry).two_readings:
+        return None  # The usual entry treats the outer folders as classes, and not as clients.
+    return usual_entry
+
+
+@contextmanager
+def _atomic_folder(folder: Path) -> Iterator[Path]:
+    """Yield an empty temporary folder, and rename it to `folder` if the `with` block succeeds.
+
+    An entry thus appears only when it is complete. The caller must hold the entry's lock.
+    """
+    # Remove partial entries left by killed processes.
+    for left_over in folder.parent.glob(f".{folder.name}.*.part"):
+        shutil.rmtree(left_over)
+    with tempfile.TemporaryDirectory(".part", f".{folder.name}.", root()) as scratch:
+        complete = Path(scratch) / "complete"
+        complete.mkdir()
+        yield complete
+        os.rename(complete, folder)
 
 
 def _reject_unused_options(options: ReadOptions, train: RawSplit) -> None:
@@ -159,13 +178,14 @@ def _reject_unused_options(options: ReadOptions, train: RawSplit) -> None:
 
 
 def _link_by_hash(folder: Path, options: ReadOptions) -> DatasetMetadata:
-    """Return a cached dataset's metadata, and make the dataset findable by its recorded hash.
+    """Return a cached dataset's metadata, and make `folder` findable by `data.sha256`.
 
-    Each hash that a run may have recorded gets a symbolic link to `folder`. The link replaces any
-    link to an older folder, whose warnings about unread files may be out of date.
+    The symbolic link for that hash replaces any link to an older folder, whose warnings about
+    skipped files may be out of date.
     """
     metadata = read_metadata(folder)
-    for sha in metadata._hashes:  # the recorded hash, and that of earlier releases if it differs
+    # `_hashes` has the current `data.sha256`, and the one of earlier releases if that differs.
+    for sha in metadata._hashes:
         link = entry_path(sha, options)
         if not link.is_symlink() or link.readlink().name != folder.name:
             # The link is created under a temporary name and renamed, which is atomic.
@@ -203,12 +223,19 @@ def _write(
         )
         return map_array(folder / "items.npy")
 
+    # `convert_splits` validates both splits, and returns them as one dataset with encoded labels.
     data, corrected = convert_splits(
-        train, test, store, options.text, options.amounts, options.side, options._encoding
+        train,
+        test,
+        store,
+        text=options.text,
+        amounts=options.amounts,
+        side=options.side,
+        encoding=options._encoding,
     )
-    # `corrected` and `data.revision` say whether a bug fix has changed how these files are read.
+    # New runs store `sha` as their `data.sha256`. Runs of earlier releases stored a hash that also
+    # covered the skipped files, so the metadata keeps that one too if it differs.
     sha = _corrected_hash(sha_of_read_files, corrected, data.revision)
-    # Earlier releases identified the data by the hash of all files, including unread ones.
     earlier = _corrected_hash(sha_of_all_files, corrected, data.revision)
 
     # `testing` is a Boolean mask that marks the test samples.
@@ -225,12 +252,14 @@ def _write(
 def _corrected_hash(sha: str, corrected: bool, revision: int) -> str:
     """Return a new hash if a bug fix affects the data, so that runs on misread data are not reused.
 
-    `corrected` says that early releases misread the data. `revision` is the number of the latest
-    correction to the readers that affects these files, or 0 if there is none.
+    The readers report such fixes in two forms. The oldest fixes set the flag `corrected`. Later
+    fixes are numbered, and `revision` is the number of the latest one that affects the data, or 0.
     """
-    # Released run IDs depend on the exact wording of both texts.
-    sha = hashing.hash_text(f"{sha} read anew") if corrected else sha
-    return hashing.hash_text(f"{sha} revision {revision}") if revision else sha
+    # Released run IDs depend on both forms, and on the exact wording of the two texts.
+    corrected_sha = hashing.hash_text(f"{sha} read anew") if corrected else sha
+    if revision:
+        return hashing.hash_text(f"{corrected_sha} revision {revision}")
+    return corrected_sha
 
 
 def _decode_to_file(file: Path, name: str, decoder: Decoder) -> np.ndarray:
