@@ -6,6 +6,10 @@ A hook is a method of the algorithm, such as `client_update`. For each call, the
 
 A party gives the hook a model, a lasting `state`, optimizers and data loaders, all of which it
 builds on first use. It also records what the hook does, for the run's results and warnings.
+
+A party lives for one call only. The engine, which is the code in `fedscale.engine` that calls the
+hooks, puts the results of earlier calls into the party's private attributes. After the hook, it
+reads the party's model, state and record, and stores whatever must last.
 """
 
 from __future__ import annotations
@@ -48,11 +52,15 @@ Load = Callable[[np.ndarray], tuple[Any, Tensor]]
 _Groups = tuple[list[dict[str, Any]], dict[int, str], str]
 """An optimizer's parameter groups, each tensor's name by its `id`, and a description.
 
-The description lists the tensors' names and shapes, and so identifies them in a later exchange.
+The description lists the tensors' names and shapes, as in "['fc.bias'] [(10,)]". It identifies the
+same parameters in a later exchange, where they may be other tensor objects.
 """
 
 _ORDINARY_WEIGHT = ""
-"""A parameter name that selects the general learning rate, and not a special one as prompts do."""
+"""The parameter name with which the general learning rate is looked up.
+
+Learning rates are looked up by parameter name, because soft prompts may have a rate of their own.
+"""
 _BACK_IN_TRAINING_MODE = (
     "client.train() put BatchNorm or dropout layers back in training mode; to keep them in "
     "evaluation mode, call their eval() in the loss function"
@@ -61,17 +69,18 @@ _BACK_IN_TRAINING_MODE = (
 
 @dataclass(frozen=True)
 class Setting:
-    """What all clients and servers of a run share.
+    """The objects and caches that all clients and servers of a run share on one worker process.
 
     Attributes:
-        run: the run's configuration.
+        run: the run's configuration. Hooks see a copy of it as `client.config` or `server.config`.
         models: builds the parties' modules. Its `factory` knows how to call them on a batch.
         public: the samples of `data.public`, or None.
         reserved: the result columns that `log` must not overwrite.
         train: the training set, before any distribution shift is applied to the clients' samples.
         warnings: the run's warnings.
-        context: the worker's `RunContext`, which has the clients' data.
-        fixed: the names of the parameters that `initialize` has frozen.
+        context: the worker's `RunContext`, which has the clients' data. For example,
+            `context.client_stats["samples"]` is an array with every client's number of samples.
+        fixed: the names of the parameters that the algorithm's `initialize` hook has frozen.
     """
 
     run: RunSettings
@@ -96,12 +105,13 @@ class Setting:
     @cached_property
     def batches_per_round(self) -> int:
         """The number of mini-batches per round under `regime.mix_after=batch`, and otherwise 0."""
+        # The protocol (`regime`) derives the number from the size of the largest client.
         max_samples = int(self.context.client_stats["samples"].max(initial=0))
         return int(self.run.regime._batches_per_round(self.run, max_samples))
 
     @cached_property
     def members(self) -> dict[str, Any]:
-        """The attributes that are the same for all clients and servers."""
+        """The public attributes of `Party` that are the same for all clients and servers."""
         sizes = {"num_classes": self.num_classes, "num_clients": self.run.data.clients}
         return {"device": self.models.device, "config": self.conditions.config, **sizes}
 
@@ -215,8 +225,12 @@ class _Call(nn.Module):
         return self.call(self.model, x)
 
 
-class _Round(NamedTuple):
-    """The only two attributes that `learning_rates` reads from its `clients` argument."""
+class _RateInputs(NamedTuple):
+    """What `learning_rates` needs to know about the run and the current round.
+
+    That function is written for the engine's `Clients` objects, but reads only these two of their
+    attributes, so this tuple can be passed in place of one.
+    """
 
     run: RunSettings
     step: Step
@@ -242,27 +256,29 @@ class Party:
     config: Any
     _setting: Setting
     _step: Step
-    """The engine's plan of the current exchange; it is not a gradient step.
+    """The engine's plan of the current exchange, such as its round and its mixing weights.
 
-    `_step.train` is False during evaluation. `_step._position` is the exchange's place in the
-    round. Its `batch` numbers the mini-batches from 1 under `regime.mix_after=batch`, and is
-    otherwise 0.
+    Despite its name, it is not an optimizer step. `_step.train` is False during evaluation.
     """
     _activity: Activity
     """The record of what the hook has done, such as its logs, which the engine reads afterwards."""
     _stored: np.ndarray
-    """The encoded `state` from before the hook."""
+    """The `state` that the party's previous call has left, encoded as bytes."""
     _weights: Callable[[], Mapping[str, Tensor]]
-    """Returns the tensors that replace the run's initial weights in `model`."""
+    """Returns the weights with which `model` starts. Missing ones keep their initial values."""
     _moments: Mapping[Any, Any] = MappingProxyType({})
-    """The optimizers' states ("moments"), such as momentum, from an earlier round or exchange."""
+    """The states of an earlier call's optimizers, such as their momentum buffers.
 
-    # A live node is a gossip client that keeps its state and module on the device between the
-    # exchanges of a round. The engine sets the next two attributes only for such a node.
+    The engine sets this attribute before the hook if the optimizers are to continue from them.
+    """
+
+    # With many exchanges per round, decoding the state and building a model for every call would be
+    # slow. The engine can therefore keep both on the device for a gossip client, which is then
+    # called a live node. It sets the next two attributes only for such a client.
     _kept: values.KeptValue | None = None
-    """Holds the `state` of a live node."""
+    """Holds the `state` of a live node, and takes the place of `_stored`."""
     _module: ReusedModule | None = None
-    """Holds the `model` of a live node; `lend` resets it to given weights for each hook."""
+    """Holds the module that all calls of a live node get as their `model`."""
 
     def __init__(
         self,
@@ -271,7 +287,8 @@ class Party:
         state: np.ndarray,
         weights: Callable[[], Mapping[str, Tensor]],
     ) -> None:
-        # `__setattr__` below refuses these names, so this file sets attributes through `vars`.
+        # `__setattr__` below refuses these names, so attributes are set through `vars`, here and in
+        # the engine.
         members = vars(self)
         members.update(setting.members)
         members.update(round=step.round, exchange=step._position.exchange, _activity=Activity())
@@ -296,7 +313,7 @@ class Party:
         and in evaluation mode on the server.
         """
         is_training = isinstance(self, Client)
-        if self._module is not None:
+        if self._module is not None:  # `lend` resets a live node's module to the given weights.
             return self._module.lend(self._weights(), is_training)
         return self._setting.models.copy(self._weights(), is_training, self._setting.fixed)
 
@@ -307,7 +324,8 @@ class Party:
         It holds tensors, arrays, numbers and strings, also in lists and dicts.
         """
         holder = self._kept
-        if holder is None:  # A new `KeptValue` decodes the stored state onto the device.
+        if holder is None:
+            # A new `KeptValue` decodes the stored bytes onto the device.
             holder = values.KeptValue(self._stored, self._setting.models.frozen, self.device)
         state: dict[Any, Any] = holder.value()
         return state
@@ -330,6 +348,8 @@ class Party:
         Unless clients mix after every mini-batch (`regime.mix_after=batch`), it equals `round`.
         """
         batches = self._setting.batches_per_round
+        # `_position` is the exchange's place in its round. Its `batch` numbers the round's
+        # mini-batches from 1 under `regime.mix_after=batch`, and is otherwise 0.
         batch = self._step._position.batch
         if batch:
             return (self.round - 1) * batches + batch
@@ -347,9 +367,9 @@ class Party:
     def _rates(self, names: Sequence[str]) -> dict[str, float]:
         """Return the current learning rate for each parameter name."""
         run = self._setting.run
-        clients: Any = _Round(run, self._step)
+        inputs: Any = _RateInputs(run, self._step)
         # `initialize` runs in round 0, and gets the rates of round 1.
-        return learning_rates(run.local, names, max(1, self.round), clients)
+        return learning_rates(run.local, names, max(1, self.round), inputs)
 
     def _applied_rates(self, names: Sequence[str]) -> dict[str, float]:
         """Return `_rates(names)`, and record that the hook follows the run's rate and schedule."""
@@ -357,14 +377,18 @@ class Party:
         return self._rates(names)
 
     def _is_earlier_rate(self, rate: float) -> bool:
-        """Return whether `rate` is the learning rate of an earlier round, but not of this one."""
+        """Return whether `rate` is the learning rate of an earlier round, but not of this one.
+
+        The engine uses this to detect a hook that has undone the learning rate schedule by loading
+        an old `state_dict` into its optimizer.
+        """
         run = self._setting.run
         # The rate changes once per cycle if the protocol has cycles, and otherwise once per round.
         current_period = self._step.cycle or self.round
         # `learning_rates` would use the step's cycle instead of `period`, so that cycle is cleared.
-        clients: Any = _Round(run, self._step.replace(cycle=0))
+        inputs: Any = _RateInputs(run, self._step.replace(cycle=0))
         earlier_rates = (
-            learning_rates(run.local, [_ORDINARY_WEIGHT], period, clients)[_ORDINARY_WEIGHT]
+            learning_rates(run.local, [_ORDINARY_WEIGHT], period, inputs)[_ORDINARY_WEIGHT]
             for period in range(1, current_period)
         )
         current_rate = self._rates([_ORDINARY_WEIGHT])[_ORDINARY_WEIGHT]
@@ -396,8 +420,8 @@ class Party:
         # Building may run the model, and those operations must not count as simulated time.
         with self._activity.uncounted():
             model = self._setting.models.factory.build(**factory_arguments)
-        # `is_watched` enables the checks for a user's mistakes, which run on only a few calls. In
-        # an evaluation, one of them compares the evaluated model with these untrained weights.
+        # The engine checks only a few calls for a user's mistakes, and marks them as `is_watched`.
+        # In an evaluation, it warns if the evaluated model still has these untrained weights.
         if self._activity.is_watched and not self._step.train:
             self._activity.new_models.append(copy.deepcopy(model.state_dict()))
         return model
@@ -467,6 +491,7 @@ class Party:
             known = {id(parameter): name for name, parameter in model.named_parameters()}
         if parameters is None:
             parameters = () if model is None else model.parameters()
+        # `parameter_groups` calls `_applied_rates` for the groups that have no "lr" of their own.
         groups, names = parameter_groups(
             parameters, known, self._applied_rates, keep_frozen=not internal
         )
@@ -478,8 +503,9 @@ class Party:
     ) -> _Groups:
         """Return the result of `_parameter_groups`, from a cache if possible.
 
-        Only the module of a live node lasts long enough for a cache, and only plain selections of
-        that module's trainable parameters are cached.
+        Only the module of a live node lasts long enough for a cache. A result is cached if
+        `parameters` is None, or lists trainable parameters of that module, as
+        `model.fc.parameters()` does.
         """
         if self._module is None or model is None or model is not self._module.module:
             return self._parameter_groups(parameters, model, internal)
@@ -487,15 +513,17 @@ class Party:
         if isinstance(parameters, GeneratorType):
             parameters = list(parameters)
         if parameters is None:
-            selected_ids = None
+            selected_ids = None  # All parameters are selected.
         elif isinstance(parameters, list) and all(id(item) in trainable for item in parameters):
             selected_ids = tuple(id(item) for item in parameters)
         else:  # Parameter groups and other tensors may change from call to call.
             return self._parameter_groups(parameters, model, internal)
 
-        cache = self._module.parameter_groups
-        # The key has the IDs of all trainable parameters, because a hook may freeze some of them.
-        key = (internal, tuple(trainable), selected_ids)
+        # The groups depend on the selection, and also on which parameters are trainable, because a
+        # hook may freeze some of them between two calls.
+        trainable_ids = tuple(trainable)
+        key = (internal, trainable_ids, selected_ids)
+        cache = self._module.parameter_groups  # This dict lasts as long as the module.
         if key not in cache:
             # Storing `trainable` keeps its tensors alive, so that no other tensor gets their IDs.
             cache[key] = trainable, self._parameter_groups(parameters, model, internal)
@@ -512,28 +540,35 @@ class Party:
         The arguments are those of `_parameter_groups`.
         """
         groups, names, description = self._cached_groups(parameters, model, internal)
+        # `torch_optimizer` calls `_view` only for an optimizer that `torch.optim` does not have.
         optimizer = torch_optimizer(
             groups, names, self._setting.run.optimizer, self._view, internal
         )
-        # A hook may create several optimizers, so each needs a key under which its state is stored.
+
+        # A hook may create several optimizers. Each needs a key under which its state is stored, so
+        # that the corresponding optimizer of the next call finds that state in `_moments`.
         created = self._activity.optimizers  # The optimizers of this call so far, by key
         key: int | str
         has_several_exchanges = self._step._position.is_split
         if has_several_exchanges:
-            # Each exchange may train other parameters, so the key describes the parameters.
+            # The first optimizer may train the body in one exchange and the head in the next, so
+            # the key has to describe the parameters. If this call already has an optimizer for the
+            # same parameters, apostrophes are appended until the key is unique.
             key = description
-            while key in created:  # Another optimizer of this call has the same parameters.
+            while key in created:
                 key += "'"
         else:
-            key = len(created)  # The optimizers are numbered in the order of their creation.
+            # With one exchange per round, the keys are 0, 1, … in the order of creation.
+            key = len(created)
         if key in self._moments:
             optimizer.load_state_dict(optimizer.state_dict() | {"state": self._moments[key]})
         created[key] = optimizer
         return optimizer
 
     def _new_moments(self) -> dict[Any, Any]:
-        """Return the `_moments` for the next call, which the engine stores after the hook.
+        """Return the earlier optimizer states, updated with those of this call's optimizers.
 
+        The engine calls this after the hook, and passes the result to the next call as `_moments`.
         The result is {} if none of this call's optimizers has any state.
         """
         new = {}
@@ -543,13 +578,16 @@ class Party:
         return {**self._moments, **new} if new else {}
 
     def _view(self) -> Clients:
-        """Return the `clients` argument for a custom optimizer's `init`.
+        """Return the `clients` argument for the method `init` of a custom `fs.Optimizer`.
 
-        `Clients` is the engine's view of the data and models of a group of clients. A server gets
-        the view of client 0.
+        That method expects a `Clients` object, the engine's view of a group of clients and their
+        data. `Client` overrides this method to return its own view. A server has no data, so it
+        gets the view of client 0.
         """
-        # The arguments are the clients' IDs, their model tensors (none here) and the step.
-        clients: Clients = self._setting.context.view(np.zeros(1, int), Payload(), self._step)
+        client_ids = np.zeros(1, int)
+        no_weights = Payload()  # A view normally also has the clients' model tensors.
+        clients: Clients = self._setting.context.view(client_ids, no_weights, self._step)
+        # Under differential privacy, the server must not see that client's data.
         return without_data(clients) if self.config.privacy else clients
 
     def warn(self, text: str) -> None:
@@ -598,11 +636,11 @@ class Server(Party):
         {'rounds': 2}
     """
 
-    # The engine sets these two attributes.
+    # The engine sets these two attributes before it calls a hook that can use them.
     _aggregate: Callable[[Sequence[Update]], None] | None = None
     """The default aggregation, which `Algorithm.aggregate` calls."""
     _node: Callable[[], Client] | None = None
-    """In gossip, the function that builds the node's own client."""
+    """In gossip, each node is both a server and a client. This function builds that client."""
 
     @cached_property
     def client(self) -> Client:
@@ -633,6 +671,20 @@ def _layers_in_eval_mode(model: nn.Module) -> list[nn.Module]:
     ]
 
 
+def _without_model_copy(candidates: list[Tensor], model_parameters: list[Tensor]) -> list[Tensor]:
+    """Return the `candidates` that do not seem to belong to a copy of the model, such as a teacher.
+
+    A copy is recognized by the shape of the model's first trainable parameter. For example, let the
+    model have the shapes (10, 784) and (10,). If a candidate has the shape (10, 784), all
+    candidates with either of the two shapes are attributed to a copy.
+    """
+    shapes = [parameter.shape for parameter in model_parameters if parameter.requires_grad]
+    has_model_copy = shapes and any(parameter.shape == shapes[0] for parameter in candidates)
+    if not has_model_copy:
+        return candidates
+    return [parameter for parameter in candidates if parameter.shape not in shapes]
+
+
 class Client(Party):
     """One client during one call of a hook. Only its `state` lasts longer.
 
@@ -657,7 +709,7 @@ class Client(Party):
     _hook: str
     """The name of the hook that is running."""
     _delivered: Mapping[str, Any] = MappingProxyType({})
-    """The tensors that the engine put into `message["model"]`."""
+    """The engine's record of the tensors in `message["model"]`, from before the hook."""
 
     def __init__(
         self,
@@ -670,8 +722,8 @@ class Client(Party):
     ) -> None:
         super().__init__(setting, step, state, weights)
         sizes = setting.context.client_stats["samples"]
-        # An unseen client is evaluated but never trains. Its ID follows those that `sizes` covers,
-        # so its size is the number of its rows in the dataset.
+        # An unseen client is evaluated but never trains. Its ID lies beyond the end of `sizes`, so
+        # its size comes from `_rows_of`, which lists its samples' indices in the training set.
         is_unseen = id >= len(sizes)
         size = len(setting.context._rows_of(id)) if is_unseen else int(sizes[id])
         vars(self).update(id=id, num_samples=size, _hook=hook)
@@ -688,6 +740,7 @@ class Client(Party):
         """
         if self.config.regime.server or not self._step.train:
             return []
+        # `mixing` is the exchange's mixing matrix, whose nonzero weights are the graph's links.
         ids = self._step._position.neighbours(self._step.mixing, self.id)
         if not self.config.privacy:  # Under privacy, clients without samples send updates too.
             ids = ids[self._setting.context.client_stats["samples"][ids] > 0]
@@ -700,12 +753,18 @@ class Client(Party):
 
     @cached_property
     def _own_view(self) -> Clients:
-        """The engine's view of a group of clients that consists of only this client.
+        """A `Clients` object for a group that consists of only this client.
 
-        Its lists have one item per client, so `rows[0]` has this client's rows in the dataset.
+        Such an object has one item per client, so this client's item always has the index 0. It
+        locates the client's samples in two places:
+
+        - `view.rows[0]` indexes the whole training set, `view.dataset.train`.
+        - `view.data.rows[0]` indexes the samples that the worker has loaded for training.
         """
-        view = self._setting.context.view
-        clients: Clients = view(np.array([self.id]), Payload(), self._step, uses_data=True)
+        client_ids = np.array([self.id])
+        no_weights = Payload()
+        context = self._setting.context
+        clients: Clients = context.view(client_ids, no_weights, self._step, uses_data=True)
         return clients
 
     def _view(self) -> Clients:
@@ -713,13 +772,17 @@ class Client(Party):
 
     @cached_property
     def _data(self) -> tuple[Any, Tensor, np.ndarray]:
-        """The worker's stored inputs and labels, and the indices of this client's samples in them.
+        """The triple `(inputs, labels, rows)`, in which `inputs[rows]` are this client's inputs.
 
-        The tensors may hold other clients' samples too.
+        `inputs` and `labels` are the worker's loaded samples, and may include those of other
+        clients. For example, a client that follows one with 100 samples has the rows 100, 101, ….
         """
+        # `_cached_samples` returns this triple if the worker has cached the client's samples.
         if cached := self._setting.context._cached_samples(self.id):
             return cached
-        stored = self._own_view.data.stored  # Without a cache, the view loads the samples.
+        # Otherwise, the view loads them. `stored` has them as the worker keeps them, which for
+        # images may be as bytes.
+        stored = self._own_view.data.stored
         return stored.inputs, stored.labels, stored.rows[0]
 
     def _trains(self) -> bool:
@@ -757,12 +820,13 @@ class Client(Party):
         """The number of the client's training samples in each class, on the device."""
         view = self._own_view
         dataset = view.dataset
-        # The default is the labels in the dataset. If the targets of training are class labels,
-        # those in `view.data` are counted instead, because an attack may have flipped them.
-        labels = dataset.train.labels[view.rows[0]]
         trains_on_classes = dataset.train.targets is None and view.data.labels.ndim == 1
         if trains_on_classes:
+            # These are the labels that training uses, which an attack may have flipped.
             labels = view.data.labels[view.data.rows[0].tolist()].cpu().numpy()
+        else:
+            # Training uses other targets, as in regression, so the dataset's classes are counted.
+            labels = dataset.train.labels[view.rows[0]]
         return torch.from_numpy(np.bincount(labels, minlength=dataset.num_classes)).to(self.device)
 
     @cached_property
@@ -786,10 +850,12 @@ class Client(Party):
         load_augmented = None
         if augment and (local.random_crop or local.random_flip):
             stored = self._own_view.data.stored
-            # `plan_batches` returns a schedule of batches and a function that loads and augments
-            # them. Only the function is needed, so the mask of the training clients is all False.
+            # `plan_batches` serves the engine's own training loop. It returns a schedule of batches
+            # for the clients that train, and a function that loads and augments a batch. Only that
+            # function is needed here, so no client is marked as training.
+            nobody_trains = np.zeros(1, bool)
             _, load_augmented = plan_batches(
-                stored, np.zeros(1, bool), local, iter([self._rng]), self._own_view
+                stored, nobody_trains, local, iter([self._rng]), self._own_view
             )
 
         def batch(indices: np.ndarray) -> tuple[Any, Tensor]:
@@ -813,14 +879,21 @@ class Client(Party):
         inputs, _, rows = self._data
         load = self._load if augment else self._new_load(augment=False)
         is_augmented = augment and (local.random_crop or local.random_flip)
+
+        # `Samples` calls `arrange` to get the order in which a hook sees the samples.
+        # `sample_order` looks up their labels in the training set, and may shuffle samples that
+        # are sorted by class, so that the first ones are representative.
         dataset_rows = setting.context._rows_of(self.id)
-        # `arrange` returns the order of the samples. It shuffles them if they are stored by class.
         arrange = partial(sample_order, self.config, setting.train, dataset_rows, self.id)
-        # A loader is faster if it loads several batches at once. It may do so from the start if the
-        # samples are in a tensor and are not augmented. `at_once` is then the number of samples
-        # that fit into FIRST_BLOCK_BYTES, where one sample takes `nbytes / len(inputs)` bytes.
-        can_load_ahead = isinstance(inputs, Tensor) and not is_augmented and len(inputs) > 0
-        at_once = FIRST_BLOCK_BYTES * len(inputs) // max(1, inputs.nbytes) if can_load_ahead else 0
+
+        # A loader is faster if it loads several batches at once, and `at_once` is the number of
+        # samples that it may load for its first batches. With 0, it starts with a single batch.
+        if isinstance(inputs, Tensor) and not is_augmented and len(inputs) > 0:
+            # One sample takes `nbytes / len(inputs)` bytes, so this many fit into the first block.
+            at_once = FIRST_BLOCK_BYTES * len(inputs) // max(1, inputs.nbytes)
+        else:
+            at_once = 0
+        # `Samples` calls `drawn` with the number of samples that the hook reads by indexing.
         return Samples(len(rows), load, arrange, drawn=self._activity.count, at_once=at_once)
 
     @cached_property
@@ -871,7 +944,8 @@ class Client(Party):
     def _current_rows(self) -> np.ndarray:
         """Return the indices of the current mini-batch's samples under `regime.mix_after=batch`."""
         orders = self._setting.context._batch_orders  # This caches each client's shuffled epoch.
-        # The engine reads this flag to warn about a hook that ignores the current mini-batch.
+        # This attribute exists only once the current mini-batch has been drawn. If it is missing
+        # after a hook that has read other batches, `advice.update_warnings` warns about that hook.
         vars(self)["_has_drawn_batch"] = True
         return current_batch(self.config, self._step, self.id, self.num_samples, orders)
 
@@ -889,21 +963,19 @@ class Client(Party):
     ) -> list[tuple[Tensor, int]]:
         """Return the parameters in a custom `loss` that the user may have forgotten to train.
 
-        They belong neither to `trained`, nor to `model`, nor to the client's own model. Each comes
-        with its version counter, from which a later check sees whether the hook has updated it.
+        An example is a projection head that the loss calls, but that was not passed to `train`.
+        Each parameter comes with its version counter, which an update in place increases. After the
+        hook, the engine uses the counter to see whether the hook has trained it in another way.
         """
-        own = list(vars(self).get("model", model).parameters())  # `self.model` may not be built.
+        # The client's own model is not built just for this check, so `model` may stand in for it.
+        own_model = vars(self).get("model", model)
+        own: list[Tensor] = list(own_model.parameters())
         known = {id(parameter) for parameter in (*trained, *own, *model.parameters())}
         # `leaves_of` yields the leaf tensors of the loss's autograd graph.
         leaves = (leaf for leaf in leaves_of([loss]) if isinstance(leaf, nn.Parameter))
-        others = [leaf for leaf in leaves if id(leaf) not in known]
-        # A loss may use a copy of the model as a teacher, which is not meant to be trained. Such a
-        # copy is recognized by the shape of the model's first trainable parameter.
-        shapes = [parameter.shape for parameter in own if parameter.requires_grad]
-        uses_model_copy = shapes and any(parameter.shape == shapes[0] for parameter in others)
-        if uses_model_copy:
-            others = [parameter for parameter in others if parameter.shape not in shapes]
-        return [(parameter, parameter._version) for parameter in others]
+        unknown: list[Tensor] = [leaf for leaf in leaves if id(leaf) not in known]
+        # A loss may use a copy of the model as a teacher, which is not meant to be trained.
+        return [(parameter, parameter._version) for parameter in _without_model_copy(unknown, own)]
 
     def _shortcut(
         self, model: nn.Module, trained: list[Tensor], epochs: int | None
@@ -918,12 +990,15 @@ class Client(Party):
         local = self.config.local
         num_epochs = local.epochs if epochs is None else epochs
         repeats_samples = num_epochs > 1 and self.num_samples
+        # An epoch may be cut short by `local.steps`, by the protocol's limits for single clients,
+        # or by mixing after every mini-batch.
         has_step_limit = local.steps or self._step.step_limits or self._step._position.batch
         is_augmented = run.local.random_crop or run.local.random_flip
         if not run.fast_paths or not repeats_samples or has_step_limit or is_augmented:
             return None
         if run.devices:  # Simulated time counts the operations of the method as it is written.
             return None
+        # `split_off_fixed_layers` runs the first layers on all samples, if the model allows that.
         split = split_off_fixed_layers(model, trained, self.dataset, local.batch_size)
         if split is None:
             return None
@@ -988,9 +1063,12 @@ class Client(Party):
         set_mode(model, training=True)
 
         steps_before = activity.steps
-        # The run reports how many samples each method backpropagates. With a custom loss or loader,
-        # the meter finds that out by watching autograd. With the defaults, it is simply the batch
-        # size, so the meter's watching is turned off and `_take_steps` reports the sizes to it.
+        # The run reports how many samples each method backpropagates, which `activity.meter` counts
+        # in one of two ways:
+        # - With a custom loss or loader, `use_meter` installs the meter, which then intercepts all
+        #   module calls and backward passes to find their batch sizes.
+        # - With the defaults, each backward pass covers exactly one batch, whose size `_take_steps`
+        #   reports. The meter is uninstalled meanwhile, so that nothing is counted twice.
         previous_meter = backward.use_meter(None if uses_defaults else activity.meter)
         try:
             batches = self._batches(loader, epochs)
@@ -999,11 +1077,14 @@ class Client(Party):
             )
         finally:
             backward.use_meter(previous_meter)
-            # `unclaimed` is the size of the last loaded batch, which the meter would otherwise
-            # attribute to a later backward pass of the hook.
+            # Loading a batch stores its size in `unclaimed`, as the meter's fallback for a backward
+            # pass whose batch size it cannot observe. The batches above have been counted already,
+            # so their size must not be attributed to a later pass of the hook.
             activity.meter.unclaimed = 0
 
-        # Record the steps, trained weights and loss for the run's results and warnings.
+        # The rest of this method records what was done, for the run's results and warnings.
+        # The engine has already counted the steps if the optimizer is from `torch.optim`, but not
+        # if it is a faster substitute. Starting from `steps_before` is correct in both cases.
         activity.steps = steps_before + len(losses)
         activity.train_steps += len(losses)
         if any(layer.training for layer in eval_mode_layers):
@@ -1012,13 +1093,16 @@ class Client(Party):
             return TrainResult(float("nan"), 0)
         # This marks the optimizer settings that the steps have followed, such as weight decay.
         activity.record_step(self._setting.conditions.active, optimizer)
-        # The meter keeps the largest number of weights that `count_weights` is given. If only some
-        # `parameters` are trained, the whole model counts too, as it would in a hand-written loop
-        # that computes all gradients but applies only some.
+
+        # The run also reports the number of trained weights, which is the largest count that
+        # `count_weights` has received.
         activity.meter.count_weights(sum([tensor.numel() for tensor in trained]))
         if parameters is not None:
+            # A hand-written loop that updates only some parameters still computes the gradients of
+            # the whole model, and is counted that way. `train` is counted alike, to be comparable.
             trainable = trainable_parameters(model).values()
             activity.meter.count_weights(sum(parameter.numel() for parameter in trainable))
+
         mean = activity.number(torch.stack(losses).mean() if len(losses) > 1 else losses[0])
         activity.losses.append(mean)
         if isinstance(mean, Tensor):  # The loss stays on the GPU until the hook reads it.

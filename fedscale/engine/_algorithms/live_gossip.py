@@ -1,12 +1,14 @@
 """The stages of a gossip round whose nodes stay alive between its exchanges.
 
-A node is a client in a gossip network. A round may consist of many exchanges of messages, such as
-one per mini-batch. Live nodes keep their tensors on the device throughout the round, instead of
-returning them to the worker's client store after each exchange. This works only if nothing but an
-`Algorithm` and a weighted mean acts on the messages; other runs use `GossipStages`.
+A node is a client in a gossip network. In an exchange, the nodes train, send messages to their
+neighbours and aggregate. A round may consist of many exchanges, such as one per mini-batch.
 
-This code runs in the orchestrator, the process that directs the workers. For each exchange, it
-calls `select`, `train`, `aggregate` and `finish`, with the plan of that exchange in `self.step`.
+The base class `GossipStages` writes the nodes' tensors to the worker's client store after every
+exchange. Live nodes instead keep their tensors on the device until the round ends, which is faster.
+
+This code runs in the orchestrator, the process that directs the workers. For each exchange, the
+orchestrator asks `suits` whether live nodes can be used. If so, it calls `select`, `train`,
+`aggregate` and `finish` in this order.
 """
 
 from __future__ import annotations
@@ -23,63 +25,81 @@ from fedscale.updates._transform import has_server, transforms
 
 
 class LiveGossipStages(GossipStages):
-    """The stages of one exchange among nodes that keep their tensors on the workers' devices."""
+    """The stages of one exchange among nodes that keep their tensors on the workers' devices.
+
+    `self.step` is the plan of the exchange, which includes its mixing weights. The stages start
+    calls on the workers without waiting for them, and add the calls' futures to `self.reports`. The
+    orchestrator later reads the metrics and errors from that list.
+    """
 
     @staticmethod
     def suits(workers: Workers, step: Step) -> bool:
-        """Return whether these stages can run `step`; the first such step creates the nodes."""
+        """Return whether live nodes can run the exchange `step`, and create them on first use."""
         run = workers.run
         round_has_several_exchanges = step._position.is_split
         if run.algorithm is None or not step.train or not round_has_several_exchanges:
             return False
-        mixes_untrained_models = step.order != "adapt"  # "adapt" trains first and then averages.
-        scales_updates = step.update_scales is not None  # as in push-sum
-        computes_feature_statistics = step.describe
-        if mixes_untrained_models or scales_updates or computes_feature_statistics:
+        # In the order "adapt", nodes train and then average the trained models. Live nodes do not
+        # support the other order, in which the models from before training are averaged.
+        if step.order != "adapt":
+            return False
+        if step.update_scales is not None:  # Each node's update is rescaled, as in push-sum.
+            return False
+        if step.describe:  # The nodes compute feature statistics for a closed-form classifier.
             return False
         if has_server(run, step):  # Even a gossip protocol can have some rounds with a server.
             return False
-        # The remaining conditions do not depend on the step. They are checked only once, and
-        # `has_live_nodes` is None until then.
+
+        # The remaining conditions are the same for all exchanges, so `has_live_nodes` caches their
+        # result. Whether the model allows live nodes is found out by trying to create them.
         if workers.has_live_nodes is None:
             workers.has_live_nodes = _is_plain_gossip(workers) and _prepare_nodes(workers)
         return workers.has_live_nodes
 
     def select(self) -> list[np.ndarray]:
         """Load the nodes before the round's first exchange, and let them choose neighbours."""
-        if self.step.wave == 0:  # `wave` is the index of the exchange in its round.
+        exchange_index = self.step.wave  # The exchanges of each round are numbered from 0.
+        if exchange_index == 0:
             # `call_all` starts the named `ClientWorker` method on every worker and returns futures.
-            # The orchestrator later reads the metrics and errors of all futures in `reports`.
             self.reports += self.workers.call_all("load_nodes")
-        # An algorithm's `select` hook may drop neighbours, which changes the step's mixing weights.
+        # An algorithm's `select` hook may drop neighbours, which changes the mixing weights.
         self.step = selected_step(self.workers, self.step, self.reports)
-        return []  # `train` needs no cohort, because each worker knows its nodes.
+        # The base class returns each worker's client IDs, which `train` receives as `cohort`. They
+        # are not needed here, because each worker knows its live nodes.
+        return []
 
     def train(self, cohort: list[np.ndarray], messages: list[Future]) -> None:
-        """Train the nodes; each worker keeps their messages until the neighbours fetch them."""
+        """Train the nodes; each worker keeps their messages until the neighbours fetch them.
+
+        The arguments belong to the base class's interface and are not used.
+        """
         self.reports += self.workers.call_all("train_nodes", self.step)
 
     def aggregate(self, updates: None) -> list[Future]:
-        """Pass the messages that cross between workers, and then aggregate on all workers."""
+        """Pass the messages that cross between workers, and then aggregate on all workers.
+
+        `updates` is the result of `train`, which is None because the updates stay on the workers.
+        """
         workers = self.workers
-        # A parcel has the messages that one worker sends to another. `parcels_by_worker[i]` lists
-        # the parcels that worker i receives.
-        parcels_by_worker: list[list[Future]]
+        # A parcel holds all the messages that one worker sends to another. For example, if worker 0
+        # stores nodes 0–2 of a ring and worker 1 stores nodes 3–5, then worker 0 receives one
+        # parcel, with the messages of nodes 3 and 5.
+        incoming_parcels: list[list[Future]] = []  # Item i lists what worker i receives.
         if len(workers.layout) > 1:  # `layout` has the range of node IDs that each worker stores.
-            # `neighbourhood` returns the nodes whose messages the receivers need. `fetch` calls
-            # `send_messages` on each worker that stores some of them, except for the recipient.
-            parcels_by_worker = [
-                workers.fetch(
-                    "send_messages", self.step.mixing.neighbourhood(receivers), recipient=index
-                )
-                for index, receivers in enumerate(workers.layout)
-            ]
+            for index, own_nodes in enumerate(workers.layout):
+                # The neighbourhood consists of the worker's own nodes and all that send to them.
+                senders = self.step.mixing.neighbourhood(own_nodes)
+                # `fetch` calls `send_messages` on every other worker that stores some of the
+                # senders, and returns one future per call.
+                incoming_parcels.append(workers.fetch("send_messages", senders, recipient=index))
         else:
-            parcels_by_worker = [[]]  # The only worker already has all messages.
-        for index, parcels in enumerate(parcels_by_worker):
+            incoming_parcels = [[]]  # The only worker already has all messages.
+
+        for index, parcels in enumerate(incoming_parcels):
+            # `pool.call` starts the method `mix_nodes` on the worker with this index.
             self.reports.append(workers.pool.call(index, "mix_nodes", self.step, *parcels))
-        # `finish` receives this list. Its entry holds the tensors that all nodes adopt, such as a
-        # server's global model, and live nodes have none.
+        # `finish` expects a list whose first item is the new global model, as a dict of tensors or
+        # as a future of one. Live nodes have no global model, so the dict is empty.
         return [{}]
 
     def finish(self, results: list[Future]) -> None:
@@ -95,18 +115,20 @@ def _is_plain_gossip(workers: Workers) -> bool:
     assert run.algorithm is not None
     if type(run.merge) is not Mean:  # `run.merge` is the aggregation rule.
         return False
-    if (
-        transforms(run)  # privacy, compression or an attack
-        or run.server  # a server optimizer
-        or run.devices  # simulated time
-        or run.serves  # a final training step on the server
-        or workers.dense  # custom components that need all clients at once
-    ):
+    if transforms(run):  # A privacy, compression or attack component changes the messages.
         return False
-    if overrides_hook(run.algorithm, "broadcast"):
+    if run.server:  # The run has a server optimizer.
+        return False
+    if run.devices:  # The run simulates how long the nodes compute and communicate.
+        return False
+    if run.serves:  # A component builds a final model from all nodes' models, as in distillation.
+        return False
+    if workers.dense:  # A custom component needs all of a worker's nodes in one call.
+        return False
+    if overrides_hook(run.algorithm, "broadcast"):  # The algorithm has its own `broadcast` method.
         return False
     # With these hooks, any of the run's components (`parts`) can withhold tensors from a message or
-    # change its counted size.
+    # change its counted size. `has_custom_hook` is true only for a hook in the user's code.
     message_hooks = ("not_sent", "message_bytes")
     return not any(has_custom_hook(part, hook) for part in run.parts for hook in message_hooks)
 

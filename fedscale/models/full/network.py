@@ -1,21 +1,15 @@
-"""Split a torch.nn.Module into per-client and shared tensors, and call it functionally.
+"""Run one torch.nn.Module for many clients, each with its own trainable tensors.
 
 Each client's own tensors are kept in a dictionary called the payload. All other tensors stay in the
-module and are shared by all clients. A tensor's `path` is its place in the module, such as
-`fc.bias`, and its `name` is its key in the payload. The names have these forms:
+module and are common to all clients. A tensor's `path` is its place in the module, and its `name`
+is its key in the payload. For example, the bias of an output layer `fc` has the path `fc.bias` and
+the name `head.bias`. The output layer is called the head.
 
-- `head.*` for the parameters of the output layer (the head), and `body.PATH` for all others.
-- `lora.PATH.a` (r, …) and `lora.PATH.b` (out, r) for LoRA's factors. The frozen weight W at PATH
-  acts as W + b·a (Hu et al. 2021, arXiv:2106.09685). a starts random and b starts at 0.
-- `sent.buffers.PATH` for a buffer that changes during training. `BUFFERS` is "sent.buffers".
-- `sent.buffers.lora.PATH` for a residual, a full-size update that aggregation has added to a frozen
-  weight. Its name is `sent.buffers.alike.lora.PATH` if it is the same for all clients.
+A `Network` belongs to a learner, the object that trains the clients, which uses it in three phases:
 
-A `Network` is used in three phases:
-
-1. Its constructor runs trial passes to find the head and the tensors that each client needs.
-   `configure_lora` then selects the adapted layers. If only the head is trained, `deepen` may
-   enable feature caching, after which the inputs are the outputs of the frozen layers.
+1. The constructor runs trial passes to find the head and the tensors that each client needs.
+   `configure_lora` then selects the layers that get LoRA adapters. If only the head is trained,
+   `deepen` may enable caching of the features that enter the head.
 2. `held` returns a client's initial payload, and `call` runs the module with a client's tensors.
 3. `state` converts a payload back to an ordinary state dict.
 """
@@ -125,18 +119,31 @@ def _tensor_at(module: nn.Module, path: str) -> Tensor:
     return tensor
 
 
-def _parameter_slots(module: nn.Module, shared: Mapping[str, str]) -> dict[str, str]:
-    """Return the part of `shared` that has exactly one path for each attribute of each layer.
+def _canonical_paths(module: nn.Module) -> dict[str, str]:
+    """Map every path of every parameter to that parameter's first path, the canonical one.
 
-    `shared` maps every path of a parameter to the first, canonical one. If two layers tie their
-    weights, the result keeps both paths. If one layer is registered under two names, both paths
-    lead to the same attribute, and the result keeps only the first.
+    Only a tied weight has several paths. If `decoder.weight` is tied to `embedding.weight`, both
+    paths map to `embedding.weight`. The path of any other parameter maps to itself.
+    """
+    first_paths: dict[int, str] = {}
+    for path, parameter in module.named_parameters():
+        first_paths.setdefault(id(parameter), path)
+    all_paths = module.named_parameters(remove_duplicate=False)
+    return {path: first_paths[id(parameter)] for path, parameter in all_paths}
+
+
+def _parameter_slots(module: nn.Module, canonical_paths: Mapping[str, str]) -> dict[str, str]:
+    """Return `canonical_paths` with only one path for each attribute of each layer.
+
+    If two layers tie their weights, the result keeps both paths, because each layer has its own
+    attribute `weight`. If one layer is registered as both `first` and `second`, then `first.weight`
+    and `second.weight` are the same attribute, and the result keeps only `first.weight`.
     """
     slots = {}
     for prefix, layer in module.named_modules():  # This lists each layer only once.
         for attribute, _ in layer.named_parameters(recurse=False, remove_duplicate=False):
             path = f"{prefix}.{attribute}" if prefix else attribute
-            slots[path] = shared[path]
+            slots[path] = canonical_paths[path]
     return slots
 
 
@@ -153,7 +160,7 @@ def use_math_attention() -> Iterator[None]:
 
 
 class Network:
-    """Runs a shared torch.nn.Module with one client's parameters and buffers substituted.
+    """Runs a torch.nn.Module with one client's parameters and buffers substituted.
 
     A client stores those tensors in a dictionary, its payload, under names such as `head.weight`.
     """
@@ -172,17 +179,24 @@ class Network:
     ) -> None:
         """Run the model on the batch `x` to find its output layer and each client's tensors.
 
-        `mask_shape` is (H, W) for segmentation, and `unpack` converts a stored batch to the model's
-        input or inputs. `stateless` declares that a forward pass changes nothing but normalization
-        statistics.
+        Args:
+            module: the model.
+            train: which parameters the clients train: "all", "head" or "lora".
+            rank: the rank of the LoRA adapters.
+            x: a few samples for the trial passes.
+            classes: the number of outputs per sample, or per pixel in segmentation.
+            task: the task, which defines the default loss.
+            mask_shape: (H, W) for segmentation, and otherwise ().
+            unpack: converts a stored batch to the model's input or inputs.
+            stateless: declares that a forward pass changes nothing but normalization statistics.
 
         Raises:
             UnsupportedModelError: the module does not support this kind of training.
         """
         self.module = module
-        self.train = train  # The setting `backbone.train`: "all", "head" or "lora"
-        self.rank = rank  # LoRA's rank
-        self.task = task  # The task defines the default loss.
+        self.train = train
+        self.rank = rank
+        self.task = task
         self.loss = getattr(module, "loss", None)  # The module's custom loss replaces the default.
         self.shape = (classes, *mask_shape)  # The shape of the prediction for one sample
         self.unpack = unpack
@@ -209,49 +223,61 @@ class Network:
             rng_before = rng_state(x.device)
             self.head, self.values = self._trace_layers(x)
             rng_after = rng_state(x.device)
-
-        # Some modules draw random numbers even in eval mode, which advances the generator's state.
-        # A second pass, from the same state but with dropout disabled, shows what draws them.
-        if rng_after == rng_before:
-            rng_without_dropout = rng_before
-        else:
-            rng_without_dropout = self._rng_state_without_dropout(x)
-        # If disabling dropout changes the draws, the module applies dropout in eval mode.
-        self.dropout_in_eval = rng_without_dropout != rng_after
-        # If the state still advances, the module draws other random numbers in eval mode.
-        self.random_in_eval = rng_without_dropout != rng_before
+        self._detect_randomness_in_eval(x, rng_before, rng_after)
 
         if self.head is None and train != "all":
             raise UnsupportedModelError(
                 f"backbone.train={train}: the model has no identifiable output layer; end it with "
                 "nn.Linear or use backbone.train=all"
             )
+        # Layers may share a weight, so `shared` maps every parameter path to the canonical one.
+        # `places` has only those of its paths at which `call` must substitute a client's tensors.
+        self.shared = _canonical_paths(module)
+        self.places = _parameter_slots(module, self.shared)
         self._assign_parameters()
+        self._initialize_lora_attributes()
+
         # A last trial pass, in training mode, finds the buffers of which each client needs its own
         # copy. `buffers` maps their payload names to their paths.
         with preserve_rng_state(x.device):
             self.buffers = self._mutable_buffers(x, initial, stateless)
         module.requires_grad_(False)  # noqa: FBT003
 
-    def _assign_parameters(self) -> None:
-        """Decide which parameters clients train or adapt, and name their payload entries."""
-        module = self.module
-        # A tied weight has several paths, of which the first is called canonical. The list is
-        # reversed so that the first path overwrites any later one in the dictionary.
-        canonical = {id(value): path for path, value in reversed(list(module.named_parameters()))}
-        everywhere = module.named_parameters(remove_duplicate=False)
-        # `shared` maps every path of every parameter to the parameter's canonical path.
-        self.shared = {path: canonical[id(value)] for path, value in everywhere}
-        # `places` is like `shared`, but has only the paths at which `call` must substitute tensors.
-        self.places = _parameter_slots(module, self.shared)
+    def _detect_randomness_in_eval(self, x: Tensor, rng_before: bytes, rng_after: bytes) -> None:
+        """Find out whether the module applies dropout, or draws other random numbers, in eval mode.
 
+        `rng_before` and `rng_after` are the generator's states around a pass of `x` in eval mode.
+        """
+        self.dropout_in_eval: bool = False
+        self.random_in_eval: bool = False
+        if rng_after == rng_before:  # The pass has drawn no random numbers.
+            return
+        # The pass is repeated from the same initial state, but with dropout disabled.
+        rng_after_without_dropout = self._rng_state_without_dropout(x)
+        # If it ends in another state than the first pass, dropout has drawn some of the numbers.
+        self.dropout_in_eval = rng_after_without_dropout != rng_after
+        # If it still advances the generator, something other than dropout draws numbers.
+        self.random_in_eval = rng_after_without_dropout != rng_before
+
+    def _assign_parameters(self) -> None:
+        """Decide which parameters clients train or adapt, and name their payload entries.
+
+        For a model with a hidden layer `fc1` and the head `fc2`, a client's payload has:
+
+            head.weight, head.bias                  in every run
+            body.fc1.weight, body.fc1.bias          with backbone.train=all
+            lora.fc1.weight.a, lora.fc1.weight.b    with backbone.train=lora
+
+        The last two are the low-rank factors a (rank, inputs) and b (outputs, rank), with which the
+        frozen weight W acts as W + b·a (Hu et al. 2021, arXiv:2106.09685).
+        """
         head_prefix = f"{self.head}." if self.head else ""
         head = {}
         body = {}
-        # `low` maps the path of each weight with a low-rank adapter to `lora.PATH`, the prefix of
-        # the names of its factors.
+        # `low` maps the path of each weight with a low-rank adapter, such as `fc1.weight`, to the
+        # prefix of its factors' names, such as `lora.fc1.weight`.
         self.low: dict[str, str] = {}
-        for path, parameter in module.named_parameters():
+        for path, parameter in self.module.named_parameters():
             if not parameter.requires_grad:
                 continue
             if self.head is not None and path.startswith(head_prefix):
@@ -260,32 +286,42 @@ class Network:
                 body[f"body.{path}"] = path
             elif self.train == "lora" and parameter.ndim > 1 and path.endswith("weight"):
                 self.low[path] = f"lora.{path}"
-        self.entries = body | head  # The payload name of each trained parameter → its path
-        # `added` maps both possible payload names of each weight's residual, `sent.buffers.lora.*`
-        # and `sent.buffers.alike.lora.*`, to the weight's prefix `lora.PATH`.
+        # `entries` maps the payload name of each fully trained parameter to its path.
+        self.entries = body | head
+
+    def _initialize_lora_attributes(self) -> None:
+        """Name the LoRA residuals, and set the defaults that `configure_lora` replaces."""
+        # Averaging the factors a and b separately does not give the mean of the products b·a. With
+        # `merge.name=products`, aggregation therefore adds the difference, the residual, to the
+        # payload. For the prefix `lora.fc1.weight`, the residual has one of two names:
+        #     sent.buffers.lora.fc1.weight          if it differs between the clients
+        #     sent.buffers.alike.lora.fc1.weight    if it is the same for all clients
+        # `added` maps both names to that prefix. `BUFFERS` is the string "sent.buffers".
         self.added = {
             f"{section}.{prefix}": prefix
             for section in (BUFFERS, f"{BUFFERS}.alike")
             for prefix in self.low.values()
         }
-
-        # `configure_lora` sets the next three attributes, and narrows `low` to the target layers.
         self.lora = LoRA()  # The run's `lora.*` settings
         # An adapter is either factored, so that its layer computes W·x + b·(a·x), or merged, so
         # that the weight is replaced by W + b·a. `factored` has the weight paths of the first kind.
         self.factored: set[str] = set()
-        # With `lora.freeze_a`, all clients share the factors a, which are kept here by name.
+        # With `lora.freeze_a`, all clients use the same factors a, which are kept here by name.
         self.frozen_factors: Tensors = {}
 
     @property
     def _client_paths(self) -> set[str]:
-        """The paths of the parameters and buffers of which each client has its own copy."""
+        """The paths of the parameters and buffers of which each client has its own copy.
+
+        The learner treats all other tensors of the module as frozen.
+        """
         return {*self.entries.values(), *self.buffers.values()}
 
     @property
     def _uses_lora_or_bfloat16(self) -> bool:
-        """Whether the run has a setting that rules out the faster CPU kernels."""
-        return bool(self.low) or self.half
+        """Whether the run has a setting that keeps the learner from using its fast CPU kernels."""
+        uses_lora = bool(self.low)
+        return uses_lora or self.half
 
     @property
     def _is_training(self) -> bool:
@@ -305,8 +341,8 @@ class Network:
             return
         self._keep_lora_targets(options)
 
-        # Test which adapters can be factored. The test uses the clients' actual initial tensors,
-        # which the learner (`Stacked.initial`) draws from the same random stream.
+        # Test which adapters can be factored. `held` returns a client's initial payload, and this
+        # random stream is the one from which the learner later initializes client 0.
         initial = self.held(self.module, seeds.stream(seed, "weights", round=1, client=0))
         params = {name: torch.as_tensor(value, device=x.device) for name, value in initial.items()}
         self._find_factored_layers(params, x)
@@ -347,13 +383,18 @@ class Network:
     def _check_lora_targets(self) -> None:
         """Raise a ValueError if a targeted layer is neither adapted nor trained.
 
-        The targets are the layers that the PEFT library would adapt for `lora.target_modules`.
+        The targets are the layers that the PEFT library would adapt for `lora.target_modules`. The
+        backbone calls this method when it validates a run, so that fedscale never silently trains
+        fewer layers than PEFT would.
         """
-        covered = {*self.low, *self.entries.values()}  # The adapted and the trained parameters
-        layers = {
-            _layer_path(path) for path, canonical in self.shared.items() if canonical in covered
+        adapted_or_trained = {*self.low, *self.entries.values()}  # These are canonical paths.
+        # A layer with a tied weight is covered if that weight is, so all paths are considered.
+        covered_layers = {
+            _layer_path(path)
+            for path, canonical in self.shared.items()
+            if canonical in adapted_or_trained
         }
-        self.lora._check_covered(self.module, layers)
+        self.lora._check_covered(self.module, covered_layers)
 
     @torch.no_grad()
     def _find_factored_layers(self, params: Tensors, x: Tensor) -> None:
@@ -376,7 +417,7 @@ class Network:
         canonical_paths = list(self.shared.values())
         for path in self.low:
             layer = self._layer_of(path)
-            is_tied = canonical_paths.count(path) != 1
+            is_tied = canonical_paths.count(path) != 1  # Several paths lead to this weight.
             if path.endswith(".weight") and supports_factors(layer) and not is_tied:
                 hooks.append(layer.register_forward_hook(lambda *_, path=path: called.add(path)))
         self.set_mode(training=False, batch=len(x))
@@ -413,14 +454,19 @@ class Network:
         )
 
     def count_activations(self, x: Tensor, classes: int) -> None:
-        """Run the batch `x` and store the number of activations per sample in `self.values`."""
+        """Run the batch `x` and store the number of activations per sample in `self.values`.
+
+        The learner calls this with full-length texts if the constructor got shortened ones. It uses
+        the count to choose how many samples fit into one pass. `classes` is not used.
+        """
         _, self.values = self._trace_layers(x)
 
     def _trace_layers(self, x: Tensor) -> tuple[str | None, int]:
         """Run the model on the samples `x` to find its output layer and estimate memory use.
 
-        Return the output layer's path, or None, and the number of activations per sample. Also set
-        the attributes `spoils`, `widest` and `num_features`.
+        Return the output layer's path, or None, and the number of activations per sample. The
+        method also records whether the model modifies its input, and the sizes of its widest layer
+        and of its features.
         """
         outputs: list[tuple[str, Any]] = []  # The path and output of each layer call, in order
         input_sizes: dict[str | None, int] = {}  # Each layer's input size per sample
@@ -444,7 +490,7 @@ class Network:
         finally:
             for hook in hooks:
                 hook.remove()
-        self.spoils = not torch.equal(copied, x)  # The model has modified its input in place.
+        self.spoils = not torch.equal(copied, x)  # Whether the model modifies its input in place
         prediction = self._first_prediction(returned, len(x))
         _check_logits(prediction, (len(x), *self.shape))
         if not prediction.isfinite().all():
@@ -486,19 +532,23 @@ class Network:
     def logits(self, returned: Any, count: int = -1) -> Tensor:
         """Return the float32 logits, one row for each of `count` samples, in a model's outputs.
 
-        A foreground logit z becomes (0, z), whose cross-entropy is the binary cross-entropy of z.
+        The default `count` of −1 means that the caller does not know the batch size.
+
+        If the model predicts only a mask's foreground, each logit z becomes the two logits (0, z).
+        Their cross-entropy is the binary cross-entropy of z.
         """
         logits: Tensor = returned
         if type(returned) is not Tensor:
             logits = select_prediction(returned, self.shape)
         if self.foreground_only and logits.shape[1:] == (2, *self.shape[1:]):
             return logits.float()  # The background's channel has already been added.
-        # Restore a dimension that the model has squeezed: (classes,) becomes (1, classes) for a
-        # batch of one, and (samples,) becomes (samples, 1) for a single output.
+        # A model that calls `squeeze` may drop a dimension of size 1, which is restored here. For a
+        # batch of one, (classes,) becomes (1, classes). For a single output per sample, (samples,)
+        # becomes (samples, 1). Either of the two calls of `reshape` handles both cases.
         if logits.shape[1:] != self.shape:
-            if count < 0:  # The caller has not given the number of samples, so it is inferred.
+            if count < 0:  # The batch size is unknown, so it is inferred from the sample's shape.
                 logits = logits.reshape(-1, *self.shape)
-            else:  # The number of classes is inferred.
+            else:  # The batch size is known, so the number of classes is inferred instead.
                 logits = logits.reshape(count, -1, *self.shape[1:])
         if self.foreground_only:
             logits = torch.cat([torch.zeros_like(logits), logits], dim=1)
@@ -506,7 +556,7 @@ class Network:
 
     def inputs(self, x: Tensor) -> Any:
         """Return the model's input or inputs for a batch; they are copies if it modifies them."""
-        if self.spoils:
+        if self.spoils:  # The model modifies its input in place.
             x = x.clone()
         # If `forward` requires k inputs, `separate_inputs` splits a tensor (batch, k, …) into them.
         return separate_inputs(self.module, self.unpack(x))
@@ -539,7 +589,8 @@ class Network:
         """Find the buffers and frozen parameters that training may modify, and reset them.
 
         `initial` has their values from before the trial passes, by path. The result maps the
-        payload name of each such tensor to its path.
+        payload name of each such tensor to its path, as in
+        {"sent.buffers.bn.running_mean": "bn.running_mean"}.
         """
         module = self.module
         # `written_tensors` inspects the model's code, and yields the paths of the tensors that it
@@ -592,7 +643,10 @@ class Network:
     def _apply_mode(
         self, module: nn.Module, norms: Mapping[nn.Module, bool], mode: tuple[bool, bool]
     ) -> None:
-        """Put the model or a copy of it, whose `_batch_norms` are `norms`, into the given mode."""
+        """Put the model or a copy of it into a mode that `_mode_for` has returned.
+
+        `norms` maps each BatchNorm layer of `module` to whether training may update its statistics.
+        """
         training, update_stats = mode
         module.train(training and self.train != "head")
         for norm, trainable in norms.items():
@@ -602,7 +656,9 @@ class Network:
     def held(self, module: nn.Module, rng: np.random.Generator) -> dict[str, np.ndarray]:
         """Return a client's initial trainable parameters and mutable buffers as named arrays.
 
-        Values come from `module`, which has the same architecture; `rng` initializes LoRA factors.
+        These are the tensors that the client holds in its payload. Their values come from `module`,
+        which has the same architecture as the model. Of LoRA's factors, a is drawn with `rng` and b
+        starts at zero.
         """
         parameters = dict(module.named_parameters())
         arrays = {}
@@ -613,7 +669,7 @@ class Network:
             a = rng.uniform(-bound, bound, (self.rank, *input_shape))
             arrays[f"{prefix}.a"] = a.astype(np.float32)
             arrays[f"{prefix}.b"] = np.zeros((outputs, self.rank), np.float32)
-        for name, path in self.entries.items():
+        for name, path in self.entries.items():  # the fully trained parameters
             arrays[name] = parameters[path].detach().cpu().numpy()
         for name, path in self.buffers.items():
             arrays[name] = _tensor_at(module, path).detach().cpu().numpy().astype(np.float32)
@@ -630,20 +686,24 @@ class Network:
         """Run the model with one client's weights; return logits and the output layer's inputs.
 
         Args:
-            own: the client's trainable parameters, by name.
-            buffers: its buffers, which are updated in place, and its LoRA residuals.
+            own: the client's trainable parameters, by payload name.
+            buffers: the client's buffers by path, as in "bn.running_mean", which are updated in
+                place. It also has any LoRA residuals by their prefix, as in "lora.fc1.weight".
             x: a batch of samples, or their features if the frozen layers' outputs are cached.
             kernels: a context that replaces operators while the model runs.
-            wrapper: a module that calls the model as its `model`. With either of these two, the
-                features are not recorded.
+            wrapper: a module to call instead of the model, such as a compiled one. It must hold the
+                model in its attribute `model`.
+
+        Returns:
+            The logits and the features that entered the head. If the model has no head, or runs
+            with `kernels` or `wrapper`, the logits take the place of the features.
         """
-        if self.deep:  # `x` holds cached features.
+        if self.deep:  # Feature caching is enabled, so `x` holds features and only the head runs.
             with kernels or nullcontext():
                 return self._call_head(own, x)
 
         # `tensors` has the client's weights by canonical path. A factored LoRA adapter is attached
-        # to its layer as a hook, and any other is merged into its weight. `buffers` has the
-        # module's buffers under their paths, and each residual under its prefix `lora.PATH`.
+        # to its layer as a hook, and any other is merged into its weight.
         tensors = {path: own[name] for name, path in self.entries.items()}
         adapters = {}
         for weight_path, prefix in self.low.items():
@@ -653,8 +713,9 @@ class Network:
             else:
                 tensors[weight_path] = adapter.merge_into(self.module.get_parameter(weight_path))
 
-        # `state` has the tensors to substitute, by path. It lists a tied weight under each of its
-        # paths, so `functional_call` need not search for them.
+        # `state` has the tensors to substitute, by path. `places` maps each path to its canonical
+        # one, so a tied weight is listed under all its paths and `functional_call` need not search
+        # for them.
         state = {
             path: tensors[canonical]
             for path, canonical in self.places.items()
@@ -664,7 +725,7 @@ class Network:
         lora_prefixes = self.low.values()
         state |= {path: value for path, value in buffers.items() if path not in lora_prefixes}
         module = self.module
-        if wrapper is not None:  # The wrapper holds the module in its attribute `model`.
+        if wrapper is not None:  # Seen from the wrapper, every path starts with `model`.
             module = wrapper
             state = {f"model.{path}": value for path, value in state.items()}
         with (
@@ -710,7 +771,7 @@ class Network:
     @property
     def convolutions(self) -> list[nn.Conv2d]:
         """The two-dimensional convolutional layers that run in a forward pass."""
-        if self.deep:
+        if self.deep:  # With feature caching, only the head runs.
             return []
         return [layer for layer in self.module.modules() if isinstance(layer, nn.Conv2d)]
 
@@ -733,9 +794,10 @@ class Network:
         if self.train != "head" or self.random_in_eval:
             return None
         trained = set(self.entries.values())
-        places = [path for path, canonical in self.places.items() if canonical in trained]
-        if not all(path.startswith(f"{self.head}.") for path in places):
-            return None  # A layer outside the head shares a trained weight, so the features change.
+        trained_paths = [path for path, canonical in self.places.items() if canonical in trained]
+        if not all(path.startswith(f"{self.head}.") for path in trained_paths):
+            # An earlier layer has a weight that is tied to the head, so training changes features.
+            return None
 
         # The head alone must give the same logits as the whole model. The test uses large weights,
         # because an operation after the head, such as tanh, may hardly change small logits.
@@ -763,8 +825,8 @@ class Network:
         )
         if not can_cache:
             return None
-        self.deep = True
-        # Only the head's input and output remain as activations.
+        self.deep = True  # From now on, the inputs of `call` and `features` are cached features.
+        # `values` counts the activations per sample, which are now the head's input and output.
         self.values = features[0].numel() + head_logits[0].numel()
         return features
 
@@ -808,10 +870,10 @@ class Network:
 
         If the batches are padded, `sizes` gives their true sizes.
         """
-        if self.loss is None:
-            # `task.padded` returns the loss of each sample, which is zero for padding.
-            loss = self.task.padded(logits.flatten(0, 1), labels.flatten(0, 1))
-            return loss.view(len(labels), -1).sum(1)
+        if self.loss is None:  # The module has no loss of its own, so the task's loss is used.
+            # `task.padded` recognizes padding by its label, and gives it a loss of zero.
+            sample_losses = self.task.padded(logits.flatten(0, 1), labels.flatten(0, 1))
+            return sample_losses.view(len(labels), -1).sum(1)
         if not sizes:
             sizes = [labels.shape[1]] * len(labels)
         sums = []
@@ -833,11 +895,12 @@ class Network:
         return loss.mean()
 
     def state(self, payload: Payload) -> Tensors:
-        """Return one client's full state dict: shared frozen tensors plus the client's weights."""
+        """Return one client's full state dict: the frozen tensors plus the client's weights."""
         own = {name: value[0] for name, value in payload.items()}  # Drop the client axis.
         state = dict(self.module.state_dict())
         state |= {path: own[name] for name, path in self.entries.items()}
-        # LoRA adapters and their residuals are merged into the frozen weights.
+        # LoRA adapters and their residuals are merged into the frozen weights. `added` maps each
+        # possible payload name of a residual to the prefix of its adapter.
         residuals = {prefix: own[name] for name, prefix in self.added.items() if name in own}
         for weight_path, prefix in self.low.items():
             adapter = self._adapter(prefix, own, residuals.get(prefix))
