@@ -9,9 +9,9 @@ A run configuration has one slot for each kind of component. In `regime=Gossip()
 `regime` is the slot and `Gossip()` the component. A dotted key, such as "local.lr", changes a
 single setting of the component in a slot.
 
-This file defines constructors with shared defaults, then the methods (`_DEFINITIONS`) and their
-descriptions, and finally the scales. `METHODS` also includes the `Algorithm` classes of
-fedscale/algorithms, which are methods written in ordinary PyTorch.
+This file defines the scales first, then the methods of each family, and then their descriptions.
+It ends with `METHODS`, which also includes the `Algorithm` classes of fedscale/algorithms. Those
+are methods written in ordinary PyTorch.
 """
 
 from __future__ import annotations
@@ -66,10 +66,12 @@ class Method:
     Methods of the same family share their dataset and model presets.
     """
 
-    family: str  # a key of `SCALES`
-    parts: Mapping[str, Any]  # components by slot, and top-level settings such as `rounds`
-    at: Mapping[str, Mapping[str, Any]]  # for example, {"offline": {"rounds": 3}}
-    """Additional settings for particular scales."""
+    family: str
+    """The name of the method's family, such as "prompts", which is a key of `SCALES`."""
+    parts: Mapping[str, Any]
+    """The components and settings that apply at every scale, as in {"merge": OT(), "rounds": 1}."""
+    at: Mapping[str, Mapping[str, Any]]
+    """Further settings that apply only at one scale, as in {"offline": {"rounds": 3}}."""
     summary: str = ""
     """One-line description, as listed by `fedscale methods`."""
     paper: str = ""
@@ -82,24 +84,7 @@ class Method:
     @staticmethod
     def _from_algorithm(kind: type[Algorithm]) -> Method:
         """Return the `Method` of an `Algorithm` class, which is written in ordinary PyTorch."""
-        # The class starts from the built-in method of the protocol that it declares: from fedavg
-        # for "server", which is the default, or from dpsgd for "gossip", for example.
-        base_name = PROTOCOLS[protocol(kind) or "server"]
-        base = _DEFINITIONS[base_name]
-        # The class's optional attribute `preset` is a dict of settings that apply at every scale.
-        settings = _with_components(getattr(kind, "preset", {}), base)
-        parts = base.parts
-        if is_builtin_class(kind):  # For a user's class, `fedscale.preset` fills this slot itself.
-            parts = {**base.parts, "algorithm": kind()}
-        return replace(
-            base,
-            parts=parts,
-            at=dict.fromkeys(SCALES["networks"], settings),  # Every base is of this family.
-            summary=(kind.__doc__ or "").partition("\n")[0].removesuffix("."),
-            paper=kind.paper,
-            mechanism=kind.mechanism,
-            sends=kind.sends,
-        )
+        return _method_of_algorithm(kind)
 
 
 MECHANISMS = {
@@ -120,12 +105,130 @@ MECHANISMS = {
 }
 """The titles under which the methods are listed, in order."""
 
+PRETRAINED_SETUP: dict[str, Any] = {
+    "backbone.name": "hf:facebook/dinov2-small",
+    "backbone.image_size": 56,
+    "data": Dirichlet(name="cifar10", clients=8, train_size=1000, test_size=300, eval_size=60),
+}
+"""The model and data of the `pretrained` scale: DINOv2 on a CIFAR-10 subset."""
+
+# `SCALES[family][scale]` is the first of three layers of a run's settings. The method's `parts` are
+# the second layer, and its `at[scale]` is the third. A component in a later layer keeps the shared
+# settings of the one that it replaces, unless it sets them itself. For example, `Train(lr=0.03)` on
+# top of `Train(lr=0.1, epochs=5)` gives `Train(lr=0.03, epochs=5)`.
+#
+# The slot `backbone` holds the model, `local` the local update, `regime` the communication
+# protocol, and `graph` the network of clients in a protocol without a server.
+SCALES: dict[str, dict[str, dict[str, Any]]] = {
+    "prompts": {
+        "paper": {"data": Dirichlet(), "backbone": VitB32(), "graph": Regular()},
+        "offline": {
+            "backbone": Skills(),
+            "prompts": Prompts(count=8),
+            "data": Extreme(name="scenes", clients=8, train_size=500, test_size=250, eval_size=100),
+            "local": Train(lr=0.01, prompt_lr=0.03, decay=0.9, epochs=1, batch_size=4, steps=12),
+            "graph": Regular(degree=5),
+            "rounds": 24,
+            "eval_every": 6,
+        },
+        "pretrained": {
+            **PRETRAINED_SETUP,
+            "local": Train(lr=0.005, prompt_lr=0.01, decay=0.9, epochs=1, batch_size=2, steps=16),
+            "graph": Regular(degree=5),
+            "rounds": 10,
+            "eval_every": 5,
+        },
+    },
+    "cycles": {
+        "paper": {
+            "data": LabelsPerClient(name="fmnist", clients=30),
+            "backbone": CNN(),
+            "local": Train(lr=0.01, epochs=1, batch_size=64),
+            "graph": ErdosRenyi(probability=0.1, resample=False, connect="bridge"),
+            "regime": SDFL(tau_a=3),
+            "rounds": 20,
+        },
+        "offline": {
+            "data": LabelsPerClient(name="fashion", clients=10, train_size=1000, test_size=500),
+            "backbone": CNN(channels="8-16"),
+            "local": Train(lr=0.02, epochs=1, batch_size=10),
+            "graph": ErdosRenyi(probability=0.3, resample=False, connect="bridge"),
+            "regime": SDFL(tau_a=3),
+            "rounds": 40,
+            "eval_every": 2,
+            "precision": "float32",
+        },
+    },
+    "oneshot": {
+        "paper": {
+            "data": Dirichlet(name="cifar10", clients=10),
+            "backbone": ClipB16(),
+            "local": Train(lr=1e-3, batch_size=64),
+        },
+        "offline": {
+            "backbone": Skills(),
+            "prompts": Prompts(count=8),
+            "data": Dirichlet(
+                name="scenes", clients=8, train_size=600, test_size=250, eval_size=100
+            ),
+            "local": Train(lr=0.003, prompt_lr=0.02, epochs=2, batch_size=32),
+            "graph": Regular(degree=4),
+        },
+        "pretrained": {
+            **PRETRAINED_SETUP,
+            "local": Train(lr=0.003, prompt_lr=0.01, epochs=5, batch_size=8),
+            "graph": Regular(degree=4),
+        },
+    },
+    "distilled": {
+        # The Co-Boosting paper's setup for both methods.
+        "paper": {
+            "data": Dirichlet(name="cifar10", clients=10),
+            "backbone": CNN(),
+            "local": Train(lr=0.01, epochs=100, batch_size=128),
+        },
+        "offline": {
+            "data": Dirichlet(
+                name="fashion", clients=5, train_size=1000, test_size=500, eval_size=100
+            ),
+            "backbone": CNN(channels="16-32-64"),
+            "local": Train(lr=0.05, prompt_lr=0, epochs=8, batch_size=64),
+        },
+    },
+    "networks": {
+        "paper": {
+            "data": Dirichlet(name="cifar10", clients=100, alpha=0.3),
+            "backbone": CNN(),
+            "local": Train(lr=0.1, epochs=5, batch_size=50),
+            "regime": Server(participation=0.1),
+            "rounds": 1000,
+            "eval_every": 10,
+        },
+        "offline": {
+            "data": Dirichlet(name="fashion", clients=20, train_size=2000, test_size=500),
+            "backbone": CNN(channels="8-16"),
+            "local": Train(lr=0.05, epochs=1, batch_size=20),
+            "graph": Regular(degree=4),
+            "regime": Server(participation=0.25),
+            "rounds": 30,
+            "eval_every": 5,
+            "precision": "float32",
+        },
+    },
+}
+"""Components and settings for each method family and scale.
+
+`paper` uses the papers' datasets and models. `offline` runs on two CPU cores without downloads.
+`pretrained` runs on two CPU cores with a downloaded model and dataset.
+"""
+
 
 def _method(family: str, common: Mapping[str, Any]) -> Callable[..., Method]:
-    """Return a constructor of the methods of a `family`, which start from the settings `common`.
+    """Return a constructor for the methods of a `family`, with the default settings `common`.
 
-    Its keyword arguments are the method's components and settings. `offline` and `pretrained`
-    instead hold the settings that apply only at those scales.
+    The constructor's keyword arguments become the method's `parts`, except for `offline` and
+    `pretrained`, which become its `at`. For example, `make(merge=OT(), offline={"rounds": 3})`
+    gives a method that always aggregates with `OT()`, and runs 3 rounds at the scale "offline".
     """
 
     def make(**given: Any) -> Method:
@@ -135,19 +238,20 @@ def _method(family: str, common: Mapping[str, Any]) -> Callable[..., Method]:
     return make
 
 
-# The following constructors build the methods in `_DEFINITIONS`. `partial` gives a constructor
-# further defaults, and a method's own arguments replace them. For example, `with_adam(merge=OT())`
-# takes `regime` and `head` from `gossip`, takes `optimizer` from `with_adam`, and adds `merge`.
-#
-# The slot `regime` is the communication protocol, `merge` the aggregation rule, `local` the local
-# update, `server` the server optimizer, `backbone` the model, and `head` the classifier.
+# Each family has one constructor from `_method`. `partial` derives others with further defaults,
+# which a method's own arguments replace. For example, `with_adam(merge=OT())` takes `regime` and
+# `head` from `gossip`, takes `optimizer` from `with_adam`, and adds `merge`. The slot `head` holds
+# the classifier, and the slot `merge` holds the aggregation rule.
 
 # The family "prompts" tunes prompts on a frozen model, by default without a server.
 gossip = _method("prompts", {"regime": Gossip(), "head": Trained()})
 CARRY_MOMENTS = {"optimizer": Adam(carry=True)}  # Adam keeps its state between rounds.
 with_adam = partial(gossip, optimizer=Adam(), offline=CARRY_MOMENTS, pretrained=CARRY_MOMENTS)
+_with_server = partial(gossip, regime=Server())  # The server replaces the gossip protocol.
 with_mean = partial(gossip, merge=Mean())
-# On the pretrained model, heads need about 1/10 of the learning rate and prompts 1/100 or less.
+# In `Train`, `lr` is the learning rate of the head and `prompt_lr` that of the prompts. Compared
+# with the scale "offline", the pretrained model needs about 1/10 of the former, and 1/100 or less
+# of the latter.
 with_momentum = partial(
     with_mean,
     optimizer=SGD(momentum=0.99),
@@ -168,15 +272,57 @@ with_one_epoch = partial(
     pretrained={"local": Train(lr=0.003, prompt_lr=0.03)},
 )
 POOL = Pool(pool=20, count=10)  # a pool of 20 prompts, of which each input selects 10
+PFPT_PROMPT_LR = {"local": Train(prompt_lr=1e-4)}
+"""PFPT merges only similar prompts. At higher learning rates their number can quadruple per round.
+"""
+SHORT_PFPT = {"merge": PFPT(loops=10, limit=160)}
+"""Fewer iterations of the aggregation, for a CPU. The limit allows for 8 clients × 20 prompts."""
+
+_PROMPT_METHODS = {
+    # D-FROST and its baselines: prompt tuning (pt) or a prompt pool (pp)
+    "dfrost": with_adam(merge=OT()),
+    "davg_adam_pt": with_adam(merge=Mean()),
+    "dfedavgm_pt": with_momentum(),
+    "dfedsam_pt": with_sam(),
+    "dpsgd_pt": with_one_epoch(),
+    "dfrost_pp": with_adam(merge=OT(), prompts=POOL),
+    "davg_adam_pp": with_adam(merge=Mean(), prompts=POOL),
+    "dfedavgm_pp": with_momentum(prompts=POOL),
+    "dfedsam_pp": with_sam(prompts=POOL),
+    "dpsgd_pp": with_one_epoch(prompts=POOL),
+    # PFPT, with gossip (dec) or with a server
+    "pfpt_dec": gossip(
+        optimizer=Adam(),
+        merge=PFPT(),
+        offline=PFPT_PROMPT_LR | {"rounds": 3, "eval_every": 1},
+        pretrained=PFPT_PROMPT_LR,
+    ),
+    "pfpt": _with_server(
+        optimizer=Adam(),
+        merge=PFPT(),
+        offline=PFPT_PROMPT_LR,
+        pretrained=PFPT_PROMPT_LR,
+    ),
+    "pfpt_pp": _with_server(
+        optimizer=Adam(),
+        merge=PFPT(limit=2000),
+        prompts=BatchPool(pool=20, count=10),
+        offline=SHORT_PFPT,
+        pretrained=SHORT_PFPT,
+    ),
+}
 
 # The family "cycles" has SSD-FL and related protocols, which group the clients into clusters.
 cycles = _method("cycles", {"optimizer": Mixed(), "merge": Mean(), "head": Trained()})
 
-# The family "networks" trains full models for many rounds. Methods built with `sampling` have a
-# server that weights the sampled clients equally, and those built with `mixing` use gossip.
-full_model = _method("networks", {"optimizer": SGD(), "merge": Mean(), "head": Trained()})
-sampling = partial(full_model, regime=Server(average="uniform"))
-mixing = partial(full_model, regime=Gossip())
+_CYCLE_METHODS = {
+    "ssdfl": cycles(regime=SSDFL()),
+    "sdfl": cycles(regime=SDFL()),
+    "pdfl": cycles(regime=PDFL()),
+    "stc": cycles(regime=STC()),
+    "cstc": cycles(regime=CSTC()),
+    "tthf": cycles(regime=TTHF()),
+}
 
 # The family "oneshot" adapts a frozen model with a server, by default in one round.
 # Methods built with `prompt_server` use the family's datasets and models, but for several rounds.
@@ -191,68 +337,7 @@ LOW_PROMPT_LR = {"local.prompt_lr": 0.001}
 LOWER_PROMPT_LR = {"local.prompt_lr": 0.0003}
 """Low learning rates keep prompts similar, so clients' statistics fit the averaged prompts."""
 
-# The family "distilled" distils the clients' full models into one, in a single round.
-distilled = _method("distilled", {"rounds": 1, "optimizer": SGD(momentum=0.9), "regime": Server()})
-
-SHORT_DISTILLATION: dict[str, Any] = {
-    "epochs": 20,
-    "generator_steps": 10,
-    "generator_width": 16,
-    "student_steps": 20,
-}
-
-PFPT_PROMPT_LR = {"local": Train(prompt_lr=1e-4)}
-"""PFPT merges only similar prompts. At higher learning rates their number can quadruple per round.
-"""
-SHORT_PFPT = {"merge": PFPT(loops=10, limit=160)}
-"""Fewer iterations of the aggregation, for a CPU. The limit allows for 8 clients × 20 prompts."""
-
-
-def _distilled(kind: type[Dense | Coboosting]) -> Method:
-    """Return the method with the aggregation rule `kind`, which is shortened at scale `offline`."""
-    return distilled(merge=kind(epochs=200), offline={"merge": kind(**SHORT_DISTILLATION)})
-
-
-_DEFINITIONS = {
-    # D-FROST and its baselines: prompt tuning (pt) or a prompt pool (pp)
-    "dfrost": with_adam(merge=OT()),
-    "davg_adam_pt": with_adam(merge=Mean()),
-    "dfedavgm_pt": with_momentum(),
-    "dfedsam_pt": with_sam(),
-    "dpsgd_pt": with_one_epoch(),
-    "dfrost_pp": with_adam(merge=OT(), prompts=POOL),
-    "davg_adam_pp": with_adam(merge=Mean(), prompts=POOL),
-    "dfedavgm_pp": with_momentum(prompts=POOL),
-    "dfedsam_pp": with_sam(prompts=POOL),
-    "dpsgd_pp": with_one_epoch(prompts=POOL),
-    "pfpt_dec": gossip(
-        optimizer=Adam(),
-        merge=PFPT(),
-        offline=PFPT_PROMPT_LR | {"rounds": 3, "eval_every": 1},
-        pretrained=PFPT_PROMPT_LR,
-    ),
-    "pfpt": gossip(
-        optimizer=Adam(),
-        merge=PFPT(),
-        regime=Server(),
-        offline=PFPT_PROMPT_LR,
-        pretrained=PFPT_PROMPT_LR,
-    ),
-    "pfpt_pp": gossip(
-        optimizer=Adam(),
-        merge=PFPT(limit=2000),
-        regime=Server(),
-        prompts=BatchPool(pool=20, count=10),
-        offline=SHORT_PFPT,
-        pretrained=SHORT_PFPT,
-    ),
-    # SSD-FL and its baselines
-    "ssdfl": cycles(regime=SSDFL()),
-    "sdfl": cycles(regime=SDFL()),
-    "pdfl": cycles(regime=PDFL()),
-    "stc": cycles(regime=STC()),
-    "cstc": cycles(regime=CSTC()),
-    "tthf": cycles(regime=TTHF()),
+_ONE_SHOT_METHODS = {
     # FedOPAL and its baselines, in one round
     "fedopal": one_shot(
         local=FedProx(mu=0.1, on="prompts"),
@@ -285,21 +370,52 @@ _DEFINITIONS = {
     "fedprompt": prompt_server(merge=Mean(head="local"), offline={"local": Train(epochs=1)}),
     "promptfl": prompt_server(prompts=Text(count=16)),
     "fedotp": prompt_server(prompts=Aligned(count=16)),
-    # One-shot distillation
+}
+
+# The family "distilled" distils the clients' full models into one, in a single round.
+distilled = _method("distilled", {"rounds": 1, "optimizer": SGD(momentum=0.9), "regime": Server()})
+
+SHORT_DISTILLATION: dict[str, Any] = {
+    "epochs": 20,
+    "generator_steps": 10,
+    "generator_width": 16,
+    "student_steps": 20,
+}
+"""Settings of the aggregation rule that shorten the distillation for a CPU."""
+
+
+def _distilled(kind: type[Dense | Coboosting]) -> Method:
+    """Return the method with the aggregation rule `kind`, which is shortened at scale `offline`."""
+    return distilled(merge=kind(epochs=200), offline={"merge": kind(**SHORT_DISTILLATION)})
+
+
+_DISTILLED_METHODS = {
     "dense": _distilled(Dense),
     "coboosting": _distilled(Coboosting),
-    # Multi-round training of full models, with client sampling on a server or with gossip
+}
+
+# The family "networks" trains full models for many rounds. Methods built with `sampling` have a
+# server that weights the sampled clients equally, and those built with `mixing` use gossip.
+full_model = _method("networks", {"optimizer": SGD(), "merge": Mean(), "head": Trained()})
+sampling = partial(full_model, regime=Server(average="uniform"))
+mixing = partial(full_model, regime=Gossip())
+
+_NETWORK_METHODS = {
+    # Client sampling on a server
     "fedavg": full_model(regime=Server()),
     "fedprox": full_model(regime=Server(), local=FedProx(mu=0.01)),
+    # The slot `server` holds the server optimizer.
     "fedavgm": full_model(regime=Server(), server=ServerSGD(momentum=0.9)),
     "fedadam": full_model(regime=Server(), server=ServerAdam()),
     "fedyogi": full_model(regime=Server(), server=ServerYogi()),
     "fedadagrad": full_model(regime=Server(), server=ServerAdagrad()),
+    # Further methods with a server, and centralized training
     "fedbn": full_model(regime=Server(), merge=FedBN(), backbone=MLP(batch_norm=True)),
     "scaffold": sampling(local=Scaffold()),
     "feddyn": sampling(local=FedDyn(alpha=0.1)),
     "ditto": sampling(local=Ditto(lam=0.1)),
     "centralized": full_model(regime=Centralized(), optimizer=SGD(carry=True)),
+    # Gossip
     "dpsgd": mixing(),
     "dfedavgm": mixing(
         optimizer=SGD(momentum=0.9), local=Train(lr=0.01), offline={"local": Train(lr=0.03)}
@@ -316,6 +432,15 @@ _DEFINITIONS = {
     "sgp": full_model(regime=PushSum(), graph=Exponential()),
 }
 
+_DEFINITIONS = {
+    **_PROMPT_METHODS,
+    **_CYCLE_METHODS,
+    **_ONE_SHOT_METHODS,
+    **_DISTILLED_METHODS,
+    **_NETWORK_METHODS,
+}
+
+# The next two tables describe the methods for `fedscale methods`, and do not affect training.
 # This table maps each paper to the one-line summaries of its methods; "" means no paper.
 _SUMMARIES_BY_PAPER = {
     "D-FROST, arXiv:2609.01802": {
@@ -438,37 +563,68 @@ def _with_description(name: str, method: Method) -> Method:
     return method
 
 
+def _movable_settings(preset: Mapping[str, Any], kind: type[Any]) -> list[str]:
+    """Return the names of the dotted settings in `preset` that a new `kind` component should hold.
+
+    For {"data.clients": 20, "data.alpha": 0.5} and `Dirichlet`, these are "clients" and "alpha".
+    """
+    slot = kind.slot
+    # `kind.selector` names the setting that chooses the class in a slot, as in "data.partition".
+    preset_chooses_class = f"{slot}.{kind.selector}" in preset
+    # A preset with {"data.partition": "iid"} replaces the `Dirichlet` component later, and the new
+    # class inherits only the settings of the slot's base class, `Data`. Only those can be moved.
+    owner = slot_base_class(kind) if preset_chooses_class else kind
+    return [name for name in owner.model_fields if f"{slot}.{name}" in preset]
+
+
 def _with_components(preset: Mapping[str, Any], base: Method) -> dict[str, Any]:
-    """Return an algorithm's `preset` with some of its dotted keys replaced by components.
+    """Return an algorithm's `preset` with its data, graph and server settings inside components.
 
-    For example, {"data.clients": 20} becomes {"data": Dirichlet(clients=20)}. This matters when a
-    user selects another class, as with `data.partition=iid`. The preset's dotted keys for that slot
-    are then dropped, whereas the new component inherits the shared settings of the old one.
+    For example, {"data.clients": 20} becomes {"data": Dirichlet(clients=20)}. The two forms differ
+    if a user selects another class, as with `data.partition=iid`. A dotted key of the preset is
+    then dropped, whereas a component passes `clients=20` on to the one that replaces it.
 
-    Only the data partition, the graph and the server protocol are converted, and only if the method
-    `base` uses the class `Dirichlet`, `Regular` or `Server` for them.
+    `base` is the built-in method from which the algorithm starts, such as fedavg.
     """
     settings = dict(preset)
     base_parts = {**SCALES[base.family]["offline"], **base.parts}
-    unused_slots = base_parts["regime"].unused_slots(base_parts)  # With a server: "graph".
+    # A protocol lists the slots that it does not need. For example, a server needs no "graph".
+    unused_slots = base_parts["regime"].unused_slots(base_parts)
     for kind in (Dirichlet, Regular, Server):
         slot = kind.slot  # "data", "graph" or "regime"
         names = _movable_settings(preset, kind)
-        is_slot_free = slot not in preset and slot not in unused_slots
-        if names and type(base_parts[slot]) is kind and is_slot_free:
-            settings[slot] = kind(**{name: settings.pop(f"{slot}.{name}") for name in names})
+        preset_has_component = slot in preset
+        if not names or preset_has_component or slot in unused_slots:
+            continue
+        # The new component must not change the class in the slot, such as `Gossip` to `Server`.
+        if type(base_parts[slot]) is kind:
+            moved = {name: settings.pop(f"{slot}.{name}") for name in names}
+            settings[slot] = kind(**moved)
     return settings
 
 
-def _movable_settings(preset: Mapping[str, Any], kind: type[Any]) -> list[str]:
-    """Return the names of the dotted settings in `preset` that a `kind` component can take."""
-    slot = kind.slot
-    # The selector is the key that chooses a slot's class, such as "partition" in "data.partition".
-    selects_class = f"{slot}.{kind.selector}" in preset
-    # If the preset chooses the class itself, the component will be replaced. It may then take only
-    # the settings that its replacement inherits, which are those of the slot's base class.
-    owner = slot_base_class(kind) if selects_class else kind
-    return [name for name in owner.model_fields if f"{slot}.{name}" in preset]
+def _method_of_algorithm(kind: type[Algorithm]) -> Method:
+    """Build the `Method` of an `Algorithm` class from the built-in method of the same protocol."""
+    # `protocol` returns the communication protocol that the class declares, or "" if it declares
+    # none. `PROTOCOLS` maps "server" to fedavg and "gossip" to dpsgd, for example.
+    base_name = PROTOCOLS[protocol(kind) or "server"]
+    base = _DEFINITIONS[base_name]
+    # The class's optional attribute `preset` is a dict of settings that apply at every scale.
+    settings = _with_components(getattr(kind, "preset", {}), base)
+    parts = base.parts
+    # The slot `algorithm` holds an instance of the class. For a user's class, `fedscale.preset`
+    # fills that slot itself.
+    if is_builtin_class(kind):
+        parts = {**base.parts, "algorithm": kind()}
+    return replace(
+        base,
+        parts=parts,
+        at=dict.fromkeys(SCALES["networks"], settings),  # Every base is of the family "networks".
+        summary=(kind.__doc__ or "").partition("\n")[0].removesuffix("."),
+        paper=kind.paper,
+        mechanism=kind.mechanism,
+        sends=kind.sends,
+    )
 
 
 class _LazyMethod(Method):
@@ -484,127 +640,19 @@ class _LazyMethod(Method):
         vars(self).update(family="networks", _name=name)
 
     @cached_property
-    def _method(self) -> Method:
+    def _imported_method(self) -> Method:
+        # `Algorithm._import` imports the file with this name, and returns the class in it.
         return Method._from_algorithm(Algorithm._import(self._name))
 
     def __getattribute__(self, name: str) -> Any:
         # Every field but `family` is read from the imported method. `__getattr__` cannot do this,
         # because Python would first find the defaults of fields such as `summary` on the class.
         if name in Method.__dataclass_fields__ and name != "family":
-            return getattr(self._method, name)
+            return getattr(self._imported_method, name)
         return super().__getattribute__(name)
 
 
 METHODS = {name: _with_description(name, method) for name, method in _DEFINITIONS.items()}
 """All built-in methods, by name."""
+# `_lazy_names` lists the files of fedscale/algorithms without importing them.
 METHODS |= {name: _LazyMethod(name) for name in Algorithm._lazy_names() if name not in METHODS}
-
-PRETRAINED_SETUP: dict[str, Any] = {
-    "backbone.name": "hf:facebook/dinov2-small",
-    "backbone.image_size": 56,
-    "data": Dirichlet(name="cifar10", clients=8, train_size=1000, test_size=300, eval_size=60),
-}
-"""The model and data of the `pretrained` scale: DINOv2 on a CIFAR-10 subset."""
-
-SCALES: dict[str, dict[str, dict[str, Any]]] = {
-    "prompts": {
-        "paper": {"data": Dirichlet(), "backbone": VitB32(), "graph": Regular()},
-        "offline": {
-            "backbone": Skills(),
-            "prompts": Prompts(count=8),
-            "data": Extreme(name="scenes", clients=8, train_size=500, test_size=250, eval_size=100),
-            "local": Train(lr=0.01, prompt_lr=0.03, decay=0.9, epochs=1, batch_size=4, steps=12),
-            "graph": Regular(degree=5),
-            "rounds": 24,
-            "eval_every": 6,
-        },
-        "pretrained": {
-            **PRETRAINED_SETUP,
-            "local": Train(lr=0.005, prompt_lr=0.01, decay=0.9, epochs=1, batch_size=2, steps=16),
-            "graph": Regular(degree=5),
-            "rounds": 10,
-            "eval_every": 5,
-        },
-    },
-    "cycles": {
-        "paper": {
-            "data": LabelsPerClient(name="fmnist", clients=30),
-            "backbone": CNN(),
-            "local": Train(lr=0.01, epochs=1, batch_size=64),
-            "graph": ErdosRenyi(probability=0.1, resample=False, connect="bridge"),
-            "regime": SDFL(tau_a=3),
-            "rounds": 20,
-        },
-        "offline": {
-            "data": LabelsPerClient(name="fashion", clients=10, train_size=1000, test_size=500),
-            "backbone": CNN(channels="8-16"),
-            "local": Train(lr=0.02, epochs=1, batch_size=10),
-            "graph": ErdosRenyi(probability=0.3, resample=False, connect="bridge"),
-            "regime": SDFL(tau_a=3),
-            "rounds": 40,
-            "eval_every": 2,
-            "precision": "float32",
-        },
-    },
-    "oneshot": {
-        "paper": {
-            "data": Dirichlet(name="cifar10", clients=10),
-            "backbone": ClipB16(),
-            "local": Train(lr=1e-3, batch_size=64),
-        },
-        "offline": {
-            "backbone": Skills(),
-            "prompts": Prompts(count=8),
-            "data": Dirichlet(
-                name="scenes", clients=8, train_size=600, test_size=250, eval_size=100
-            ),
-            "local": Train(lr=0.003, prompt_lr=0.02, epochs=2, batch_size=32),
-            "graph": Regular(degree=4),
-        },
-        "pretrained": {
-            **PRETRAINED_SETUP,
-            "local": Train(lr=0.003, prompt_lr=0.01, epochs=5, batch_size=8),
-            "graph": Regular(degree=4),
-        },
-    },
-    "distilled": {
-        # The Co-Boosting paper's setup for both methods.
-        "paper": {
-            "data": Dirichlet(name="cifar10", clients=10),
-            "backbone": CNN(),
-            "local": Train(lr=0.01, epochs=100, batch_size=128),
-        },
-        "offline": {
-            "data": Dirichlet(
-                name="fashion", clients=5, train_size=1000, test_size=500, eval_size=100
-            ),
-            "backbone": CNN(channels="16-32-64"),
-            "local": Train(lr=0.05, prompt_lr=0, epochs=8, batch_size=64),
-        },
-    },
-    "networks": {
-        "paper": {
-            "data": Dirichlet(name="cifar10", clients=100, alpha=0.3),
-            "backbone": CNN(),
-            "local": Train(lr=0.1, epochs=5, batch_size=50),
-            "regime": Server(participation=0.1),
-            "rounds": 1000,
-            "eval_every": 10,
-        },
-        "offline": {
-            "data": Dirichlet(name="fashion", clients=20, train_size=2000, test_size=500),
-            "backbone": CNN(channels="8-16"),
-            "local": Train(lr=0.05, epochs=1, batch_size=20),
-            "graph": Regular(degree=4),
-            "regime": Server(participation=0.25),
-            "rounds": 30,
-            "eval_every": 5,
-            "precision": "float32",
-        },
-    },
-}
-"""Components and settings for each method family and scale.
-
-`paper` uses the papers' datasets and models. `offline` runs on two CPU cores without downloads.
-`pretrained` runs on two CPU cores with a downloaded model and dataset.
-"""
