@@ -1,13 +1,16 @@
 """Recognize Python data that is already divided among clients.
 
-In general, lists hold clients and tuples hold a training and a test set. With datasets a, b and c,
-`ClientFinder.find` accepts these forms:
+With datasets a, b and c, `ClientFinder.find` accepts these forms:
 
 - Divided by client first: [a, b, c], or {"north": (a_train, a_test), "south": (b_train, b_test)}.
-  Each client's entry is a "member" of the collection.
 - Divided by split first: ([a_train, b_train], [a_test, b_test]), or ([a_train, b_train], test) with
-  a shared test set. The training half and the test half are the two "sides".
+  a shared test set.
 - A partitioner or a `FederatedDataset` of Flower Datasets.
+
+The pairs (a, b) and [a, b] are a training and a test set, so they are not divided among clients.
+
+The file works from the inside out. It first recognizes one client's data, then a collection of
+clients, and then a training and a test collection. `ClientFinder.find` combines these steps.
 """
 
 from __future__ import annotations
@@ -35,274 +38,7 @@ class Clients:
     train: dict[Any, Any] = field(default_factory=dict)
     test: dict[Any, Any] = field(default_factory=dict)
     shared: Any = None
-    notes: list[str] = field(default_factory=list)
-
-
-class _Sides(NamedTuple):
-    """The two sides of data that is divided by split first, and perhaps by client within each."""
-
-    train: Any
-    test: Any
-    note: str = ""
-
-
-class ClientFinder:
-    """Finds the clients in an object; `is_dataset` recognizes one table, dataset or loader."""
-
-    def __init__(self, is_dataset: Callable[[Any], bool]) -> None:
-        self.is_dataset = is_dataset
-
-    def find(self, value: Any) -> Clients | None:
-        """Return the clients' data, or None if the value is not divided among clients.
-
-        Raises:
-            BadDataError: it is unclear which parts are clients and which are splits.
-        """
-        is_federated_dataset = hasattr(value, "load_partition") and hasattr(value, "load_split")
-        if is_federated_dataset:
-            return _from_federated_dataset(value)
-        sides = self._sides(value)
-        if sides is not None:
-            return self._from_sides(sides)
-
-        # The clients are the outer level, as in {client: (train, test)}.
-        members = self._members(value)
-        if members is None:
-            return None
-        clients = self._from_members(members)
-        # The user may have meant [a, b, c] as [train, validation, test].
-        if isinstance(value, list) and len(value) == 3 and not clients.test:
-            clients.notes.append(_THREE_CLIENTS)
-        return clients
-
-    def _from_sides(self, sides: _Sides) -> Clients | None:
-        """Return the clients of data such as ({client: train}, {client: test}), or None."""
-        train_members = self._members(sides.train, side=True)
-        if train_members is None:
-            return None
-        clients = self._from_members(train_members)
-        clients.notes.append(sides.note)
-        test_members = self._members(sides.test, side=True)
-        if test_members is None:  # The test side is not divided among clients.
-            is_absent_or_shared = sides.test is None or self._is_single(sides.test)
-            if not is_absent_or_shared:
-                return None
-            clients.shared = sides.test
-            return clients
-
-        test_clients = self._from_members(test_members)
-        # Within a side, a member must not be divided into (train, test) again.
-        has_inner_splits = clients.test or test_clients.test
-        pairs_by_position = isinstance(sides.train, list) and isinstance(sides.test, list)
-        if has_inner_splits or (pairs_by_position and len(train_members) != len(test_members)):
-            raise BadDataError(
-                f"the data of {len(train_members):,} training clients cannot be paired with that "
-                f"of {len(test_members):,} test clients; pass a dictionary of (train, test) pairs "
-                "by client"
-            )
-        # `_from_members` puts every undivided member into `train`, even those of the test side.
-        clients.test = test_clients.train
-        return clients
-
-    def _sides(self, value: Any) -> _Sides | None:
-        """Return the training and the test side, or None if the outer level is not the splits."""
-        if isinstance(value, Mapping):
-            # A key is "" if the dictionary lacks that split. The note lists any unused splits.
-            train_key, test_key, note = choose_splits([str(key) for key in value])
-            return _Sides(value[train_key], value.get(test_key), note) if train_key else None
-        if not isinstance(value, tuple | list) or len(value) not in (2, 3):
-            return None
-        if isinstance(value, list) and not self._holds_sides(value):
-            return None
-        if len(value) == 2:
-            return _Sides(train=value[0], test=value[1])
-        # Three collections of clients would be (train, validation, test).
-        if all(self._members(entry, side=True) for entry in value):
-            raise BadDataError(
-                "three splits were passed for the clients, but only two are supported; pass "
-                "data=(train, test), and set data.validation if you need a validation set"
-            )
-        return None
-
-    def _holds_sides(self, value: list[Any]) -> bool:
-        """Return whether a list of two or three entries holds splits instead of clients."""
-        first = value[0]
-        # In [a, b, c], the first entry is a dataset, so it cannot be a training side with clients.
-        is_collection = isinstance(first, list | Mapping) and self._members(first, side=True)
-        if not is_collection:
-            return False
-        # In [[a, b, c, d], test], the first entry is too long to be the splits of one client.
-        if not self._is_client(first):
-            return True
-        # [[a, b], [c, d], [e, f]] is read as three clients, each with [train, test].
-        if len(value) == 3:
-            return False
-        # [[a, b], [c, d]] could be two such clients, or two sides with two clients each.
-        raise BadDataError(
-            "two lists of two datasets could be clients or splits; pass a dictionary of "
-            "(train, test) pairs by client"
-        )
-
-    def _members(self, value: Any, side: bool = False) -> dict[Any, Any] | None:
-        """Return each client's part of a collection by ID, or None for any other value.
-
-        `side` says that the value is already known to be one split. The list [a, b] then holds two
-        clients; otherwise it is a (train, test) pair.
-        """
-        if is_partitioner(value):
-            return _from_partitioner(value)
-        members = self._candidate_members(value, side)
-        if members is None:
-            return None
-
-        # A collection has at least two clients, and all of its other entries are empty.
-        non_clients = {key: entry for key, entry in members.items() if not self._is_client(entry)}
-        num_clients = len(members) - len(non_clients)
-        is_collection = num_clients >= 2 and all(map(_is_empty, non_clients.values()))
-        if not is_collection:
-            return None
-        if non_clients:  # These empty entries were meant to be clients.
-            names = join_first([str(key) for key in non_clients])
-            raise BadDataError(f"client {names} has no samples; leave it out of the data")
-        return members
-
-    def _candidate_members(self, value: Any, side: bool) -> dict[Any, Any] | None:
-        """Return a container's entries by key or position, or None if they cannot be clients."""
-        if isinstance(value, Mapping):
-            # Neither {"train": …, "test": …} nor {"x": …, "y": …} holds clients. `TRAINS` has the
-            # names of a training split.
-            has_training_key = any(_splits_in(key) & set(TRAINS) for key in value)
-            if has_training_key or _names_arrays(value):
-                return None
-            return dict(value)
-
-        # A tuple of two or three entries holds splits, so only a longer one holds clients.
-        may_hold_clients = isinstance(value, list) or (isinstance(value, tuple) and len(value) > 3)
-        if not may_hold_clients:
-            return None
-        # [a, b] is a (train, test) pair, but [(a_train, a_test), (b_train, b_test)] is two clients.
-        is_train_test_pair = len(value) == 2 and not side and not self._has_splits(value[0])
-        if is_train_test_pair:
-            return None
-        # A long list of samples is ruled out by its first three entries, without testing the rest.
-        if not any(self._is_client(entry) for entry in value[:3]):
-            return None
-        return dict(enumerate(value))
-
-    def _from_members(self, members: Mapping[Any, Any]) -> Clients:
-        """Sort the members of a collection into training and test data."""
-        clients = Clients()
-        for key, member in members.items():
-            # A member whose whole name is in `TESTS`, such as "test" or "val", is the shared test
-            # set. A name that only contains such a word, such as "a_test", is ambiguous.
-            is_named_test = whole_split(str(key)) in TESTS
-            if is_named_test and clients.shared is None and self._is_single(member):
-                clients.shared = member
-            elif _splits_in(key) & set(TESTS):
-                raise BadDataError(
-                    f"{key} could be a client or a split; pass a dictionary of (train, test) pairs "
-                    "by client"
-                )
-            elif self._is_single(member):  # The client has only training data.
-                clients.train[key] = member
-            elif isinstance(member, Mapping):  # as in {"train": a_train, "test": a_test}
-                train_key, test_key, note = choose_splits([str(name) for name in member])
-                clients.train[key] = member[train_key]
-                if test_key:
-                    clients.test[key] = member[test_key]
-                clients.notes.append(note)
-            elif len(member) == 2:  # as in (a_train, a_test)
-                clients.train[key], clients.test[key] = member
-            else:
-                raise BadDataError(
-                    f"client {key} has three splits, but only two are supported; pass (train, "
-                    "test), and set data.validation if you need a validation set"
-                )
-        return clients
-
-    def _is_client(self, value: Any) -> bool:
-        """Return whether a value is one client's data, with or without splits."""
-        return self._is_single(value) or self._has_splits(value)
-
-    def _has_splits(self, value: Any) -> bool:
-        """Return whether a value is one client's splits, by name or as two or three entries."""
-        if isinstance(value, Mapping):
-            return any(name in value and self._is_single(value[name]) for name in TRAINS)
-        is_short_sequence = isinstance(value, tuple | list) and len(value) in (2, 3)
-        return is_short_sequence and all(map(self._is_single, value))
-
-    def _is_single(self, value: Any) -> bool:
-        """Return whether a value is one split: a dataset, or samples with as many labels."""
-        if isinstance(value, Mapping):  # as in {"x": samples, "y": labels}
-            return _names_arrays(value) and all(map(_length, value.values()))
-        if not isinstance(value, tuple | list):
-            return self.is_dataset(value)
-        if _are_items(value):  # as in [(sample, label), (sample, label), …]
-            return True
-        return len(value) == 2 and self._is_samples_and_labels(value)
-
-    def _is_samples_and_labels(self, pair: tuple[Any, ...] | list[Any]) -> bool:
-        """Return whether a pair is (samples, labels), as opposed to (train, test) for example."""
-        samples, labels = pair
-        if self.is_dataset(labels) or isinstance(labels, tuple | Mapping):
-            return False
-        if isinstance(labels, list):
-            # A list counts as labels only in a tuple and if it holds scalars, as in (x, [0, 1, 1]).
-            is_label_list = isinstance(pair, tuple) and _are_scalars(labels)
-            if not is_label_list:
-                return False
-
-        # The samples may consist of several arrays, each of which needs one row per label.
-        if isinstance(samples, Mapping):
-            inputs = list(samples.values())
-        elif isinstance(samples, tuple):
-            inputs = list(samples)
-        else:
-            inputs = [samples]
-        count = _length(labels)
-        return count > 0 and {_length(array) for array in inputs} == {count}
-
-
-class _ItemList:
-    """A list of (sample, label) pairs as a PyTorch-style dataset."""
-
-    def __init__(self, items: list[Any]) -> None:
-        self.items = items
-
-    def __len__(self) -> int:
-        return len(self.items)
-
-    def __getitem__(self, index: int) -> Any:
-        return self.items[index]
-
-
-def as_dataset(value: Any) -> Any:
-    """Return a client's list of pairs as a dataset, and its [samples, labels] as a tuple."""
-    if not isinstance(value, list):
-        return value
-    return _ItemList(value) if _are_items(value) else tuple(value)
-
-
-def _are_items(value: Any) -> bool:
-    """Return whether a value is a list of (array, label) pairs, like `list(zip(x, y))`."""
-    first = value[0] if isinstance(value, list) and value else None
-    if not isinstance(first, tuple) or len(first) != 2:
-        return False
-    sample, label = first
-    if not hasattr(sample, "shape"):
-        return False
-    return isinstance(label, int | float | str) or getattr(label, "ndim", 1) == 0
-
-
-def _splits_in(key: Any) -> set[str]:
-    """Return the splits that a key names as separate words, such as "train" in "site_train"."""
-    return {word.split for word in split_words(str(key)) if word.is_separate}
-
-
-def _names_arrays(value: Mapping[Any, Any]) -> bool:
-    """Return whether a dictionary has the keys of samples and of labels."""
-    keys = {name_key(str(key)) for key in value}
-    return all(keys & set(ARRAY_NAMES[role]) for role in ("samples", "labels"))
+    notes: list[str] = field(default_factory=list)  # Messages for the user; empty ones are ignored.
 
 
 def _is_empty(value: Any) -> bool:
@@ -324,6 +60,51 @@ def _length(value: Any) -> int:
 def _are_scalars(values: list[Any]) -> bool:
     """Return whether a list holds single values, to judge by its first entry."""
     return all(isinstance(value, int | float | str) or not _length(value) for value in values[:1])
+
+
+def _splits_in(key: Any) -> set[str]:
+    """Return the splits that a key names as separate words, such as {"train"} for "site_train"."""
+    # `split_words` finds words such as "train" and "val". A result's attribute `split` is the word
+    # in lower case, and `is_separate` says that no letter or digit touches it.
+    return {word.split for word in split_words(str(key)) if word.is_separate}
+
+
+def _names_arrays(value: Mapping[Any, Any]) -> bool:
+    """Return whether a dictionary has keys for samples and for labels, as {"x": …, "y": …} does."""
+    # `name_key` normalizes a name's spelling, and `ARRAY_NAMES` lists the usual names of each role.
+    keys = {name_key(str(key)) for key in value}
+    return all(keys & set(ARRAY_NAMES[role]) for role in ("samples", "labels"))
+
+
+def _are_items(value: Any) -> bool:
+    """Return whether a value is a list of (array, label) pairs, like `list(zip(x, y))`."""
+    first = value[0] if isinstance(value, list) and value else None
+    if not isinstance(first, tuple) or len(first) != 2:
+        return False
+    sample, label = first
+    if not hasattr(sample, "shape"):
+        return False
+    return isinstance(label, int | float | str) or getattr(label, "ndim", 1) == 0
+
+
+class _ItemList:
+    """A list of (sample, label) pairs as a PyTorch-style dataset."""
+
+    def __init__(self, items: list[Any]) -> None:
+        self.items = items
+
+    def __len__(self) -> int:
+        return len(self.items)
+
+    def __getitem__(self, index: int) -> Any:
+        return self.items[index]
+
+
+def as_dataset(value: Any) -> Any:
+    """Return a client's list of pairs as a dataset, and its [samples, labels] as a tuple."""
+    if not isinstance(value, list):
+        return value
+    return _ItemList(value) if _are_items(value) else tuple(value)
 
 
 def is_partitioner(value: Any) -> bool:
@@ -356,6 +137,7 @@ def _from_partitioner(partitioner: Any) -> dict[Any, Any]:
 def _name_partitions(partitioner: Any, parts: list[Any]) -> dict[Any, Any]:
     """Return the partitions by natural ID, or else by number. Reject empty partitions."""
     if empty := [str(number) for number, part in enumerate(parts) if not len(part)]:
+        # `join_first` lists the first few names for a message.
         raise BadDataError(f"partition {join_first(empty)} is empty; use fewer partitions")
     names = getattr(partitioner, "partition_id_to_natural_id", None) or {}
     return {names.get(number, number): part for number, part in enumerate(parts)}
@@ -364,7 +146,8 @@ def _name_partitions(partitioner: Any, parts: list[Any]) -> dict[Any, Any]:
 def _from_federated_dataset(dataset: Any) -> Clients:
     """Return the partitions of a `FederatedDataset`. An unpartitioned test split is shared."""
     partitioners = dataset.partitioners  # one partitioner per name of a split
-    # `train` and `test` are names of splits, or "" if no such split is partitioned.
+    # `choose_splits` picks the names of the training and the test split, each "" if there is none.
+    # It also returns a note that lists the unused splits.
     train, test, note = choose_splits(partitioners)
     if not train and len(partitioners) > 1:
         raise BadDataError(
@@ -384,9 +167,258 @@ def _from_federated_dataset(dataset: Any) -> Clients:
     if test:
         clients.test = partitions(test)
         return clients
-    # The first unpartitioned split with the name of a test set is shared by all clients.
+    # `TESTS` lists the names of a test set, such as "test" and "val". The first split with such a
+    # name is shared by all clients.
     for name in TESTS:
         if clients.shared is None and name != train:
             with suppress(ValueError, KeyError):  # The dataset has no such split.
                 clients.shared = dataset.load_split(name)
     return clients
+
+
+class _Sides(NamedTuple):
+    """The training side and the test side of data that is divided by split first.
+
+    In ([a_train, b_train], test), the training side is the list and the test side is `test`.
+    """
+
+    train: Any
+    test: Any
+    note: str = ""
+
+
+class ClientFinder:
+    """Finds the clients in an object; `is_dataset` recognizes one table, dataset or loader."""
+
+    def __init__(self, is_dataset: Callable[[Any], bool]) -> None:
+        self.is_dataset = is_dataset
+
+    # Step 1: recognize the data of one client.
+
+    def _is_samples_and_labels(self, pair: tuple[Any, ...] | list[Any]) -> bool:
+        """Return whether a pair is (samples, labels), as opposed to (train, test) for example."""
+        samples, labels = pair
+        if self.is_dataset(labels) or isinstance(labels, tuple | Mapping):
+            return False
+        if isinstance(labels, list):
+            # A list counts as labels only in a tuple and if it holds scalars, as in (x, [0, 1, 1]).
+            is_label_list = isinstance(pair, tuple) and _are_scalars(labels)
+            if not is_label_list:
+                return False
+
+        # The samples may consist of several arrays, each of which needs one row per label.
+        if isinstance(samples, Mapping):
+            inputs = list(samples.values())
+        elif isinstance(samples, tuple):
+            inputs = list(samples)
+        else:
+            inputs = [samples]
+        count = _length(labels)
+        return count > 0 and {_length(array) for array in inputs} == {count}
+
+    def _is_undivided(self, value: Any) -> bool:
+        """Return whether a value is one set of samples, which has neither clients nor splits."""
+        if isinstance(value, Mapping):  # as in {"x": samples, "y": labels}
+            return _names_arrays(value) and all(map(_length, value.values()))
+        if not isinstance(value, tuple | list):
+            return self.is_dataset(value)
+        if _are_items(value):  # as in [(sample, label), (sample, label), …]
+            return True
+        return len(value) == 2 and self._is_samples_and_labels(value)
+
+    def _is_client_with_splits(self, value: Any) -> bool:
+        """Return whether a value is like (a_train, a_test) or {"train": a_train, "test": a_test}.
+
+        A sequence of three splits counts too, so that `_add_client` can reject it with a message.
+        """
+        if isinstance(value, Mapping):  # `TRAINS` lists the names of a training split.
+            return any(name in value and self._is_undivided(value[name]) for name in TRAINS)
+        is_short_sequence = isinstance(value, tuple | list) and len(value) in (2, 3)
+        return is_short_sequence and all(map(self._is_undivided, value))
+
+    def _is_client(self, value: Any) -> bool:
+        """Return whether a value is one client's data, with or without splits."""
+        return self._is_undivided(value) or self._is_client_with_splits(value)
+
+    # Step 2: recognize a collection of clients, such as [a, b, c] or {"north": a, "south": b}. The
+    # data of each client is a "member" of the collection.
+
+    def _candidate_members(self, value: Any) -> dict[Any, Any] | None:
+        """Return a container's entries by key or position, or None if they cannot be clients."""
+        if isinstance(value, Mapping):
+            # Neither {"train": …, "test": …} nor {"x": …, "y": …} holds clients.
+            has_training_key = any(_splits_in(key) & set(TRAINS) for key in value)
+            if has_training_key or _names_arrays(value):
+                return None
+            return dict(value)
+
+        # A tuple of two or three entries holds splits, so only a longer one holds clients.
+        may_hold_clients = isinstance(value, list) or (isinstance(value, tuple) and len(value) > 3)
+        if not may_hold_clients:
+            return None
+        # A long list of samples is ruled out by its first three entries, without testing the rest.
+        if not any(self._is_client(entry) for entry in value[:3]):
+            return None
+        return dict(enumerate(value))
+
+    def _members(self, value: Any) -> dict[Any, Any] | None:
+        """Return a collection's members by client ID, or None if the value is not a collection."""
+        if is_partitioner(value):
+            return _from_partitioner(value)
+        members = self._candidate_members(value)
+        if members is None:
+            return None
+
+        non_clients = {key: entry for key, entry in members.items() if not self._is_client(entry)}
+        num_clients = len(members) - len(non_clients)
+        if num_clients < 2:
+            return None
+        if not non_clients:
+            return members
+        # In [a, b, []], the empty entry was meant to be a client. Any other kind of entry, as in
+        # [a, b, 3], shows that the value is not a collection of clients.
+        if all(map(_is_empty, non_clients.values())):
+            names = join_first([str(key) for key in non_clients])
+            raise BadDataError(f"client {names} has no samples; leave it out of the data")
+        return None
+
+    def _add_client(self, clients: Clients, key: Any, member: Any) -> None:
+        """Add the training data and any test data of one `member` to `clients`, under its `key`."""
+        if self._is_undivided(member):  # The client has only training data.
+            clients.train[key] = member
+        elif isinstance(member, Mapping):  # as in {"train": a_train, "test": a_test}
+            train_key, test_key, note = choose_splits([str(name) for name in member])
+            clients.train[key] = member[train_key]
+            if test_key:
+                clients.test[key] = member[test_key]
+            clients.notes.append(note)
+        elif len(member) == 2:  # as in (a_train, a_test)
+            clients.train[key], clients.test[key] = member
+        else:
+            raise BadDataError(
+                f"client {key} has three splits, but only two are supported; pass (train, "
+                "test), and set data.validation if you need a validation set"
+            )
+
+    def _from_members(self, members: Mapping[Any, Any]) -> Clients:
+        """Sort the members of a collection into training and test data."""
+        clients = Clients()
+        for key, member in members.items():
+            # In {"north": a, "south": b, "test": c}, c is the shared test set. `whole_split`
+            # returns the key in lower case if all of it is the name of a split, and otherwise "".
+            is_named_test = whole_split(str(key)) in TESTS
+            if is_named_test and clients.shared is None and self._is_undivided(member):
+                clients.shared = member
+                continue
+            # Any other key with such a word, such as "a_test", is ambiguous.
+            if _splits_in(key) & set(TESTS):
+                raise BadDataError(
+                    f"{key} could be a client or a split; pass a dictionary of (train, test) pairs "
+                    "by client"
+                )
+            self._add_client(clients, key, member)
+        return clients
+
+    # Step 3: recognize data that is divided by split first, and by client within each side.
+
+    def _list_holds_sides(self, value: list[Any]) -> bool:
+        """Return whether the two or three entries of a list are sides instead of clients."""
+        first = value[0]
+        # [a, b, c] holds clients, because its first entry is not a collection of clients.
+        starts_with_collection = isinstance(first, list | Mapping) and self._members(first)
+        if not starts_with_collection:
+            return False
+        # [[a, b, c, d], test] holds sides, because its first entry is too long to be one client.
+        if not self._is_client(first):
+            return True
+        # [[a, b], [c, d], [e, f]] is read as three clients, each with [train, test].
+        if len(value) == 3:
+            return False
+        # [[a, b], [c, d]] could be two such clients, or two sides with two clients each.
+        raise BadDataError(
+            "two lists of two datasets could be clients or splits; pass a dictionary of "
+            "(train, test) pairs by client"
+        )
+
+    def _sides(self, value: Any) -> _Sides | None:
+        """Return the training and the test side, or None if the outer level is not the splits."""
+        if isinstance(value, Mapping):  # as in {"train": …, "test": …}
+            train_key, test_key, note = choose_splits([str(key) for key in value])
+            if not train_key:
+                return None
+            return _Sides(value[train_key], value.get(test_key), note)
+        is_short_sequence = isinstance(value, tuple | list) and len(value) in (2, 3)
+        if not is_short_sequence:
+            return None
+        if isinstance(value, list) and not self._list_holds_sides(value):
+            return None
+        if len(value) == 2:
+            return _Sides(train=value[0], test=value[1])
+        # Three collections of clients would be (train, validation, test).
+        if all(self._members(entry) for entry in value):
+            raise BadDataError(
+                "three splits were passed for the clients, but only two are supported; pass "
+                "data=(train, test), and set data.validation if you need a validation set"
+            )
+        return None
+
+    def _from_sides(self, sides: _Sides) -> Clients | None:
+        """Return the clients within the two sides, or None if the sides do not hold clients."""
+        train_members = self._members(sides.train)
+        if train_members is None:
+            return None
+        clients = self._from_members(train_members)
+        clients.notes.append(sides.note)
+        test_members = self._members(sides.test)
+        if test_members is None:  # as in ([a_train, b_train], test)
+            is_absent_or_shared = sides.test is None or self._is_undivided(sides.test)
+            if not is_absent_or_shared:
+                return None
+            clients.shared = sides.test
+            return clients
+
+        # `_from_members` does not know that these members are test sets. It puts an undivided
+        # member into `train`, and fills `test` only if a member is itself a (train, test) pair.
+        test_side = self._from_members(test_members)
+        test_sets = test_side.train
+        has_pairs_within_a_side = clients.test or test_side.test
+        # Two lists are matched by position, so they must be equally long.
+        are_lists = isinstance(sides.train, list) and isinstance(sides.test, list)
+        are_unequal_lists = are_lists and len(train_members) != len(test_members)
+        if has_pairs_within_a_side or are_unequal_lists:
+            raise BadDataError(
+                f"the data of {len(train_members):,} training clients cannot be paired with that "
+                f"of {len(test_members):,} test clients; pass a dictionary of (train, test) pairs "
+                "by client"
+            )
+        clients.test = test_sets
+        return clients
+
+    def find(self, value: Any) -> Clients | None:
+        """Return the clients' data, or None if the value is not divided among clients.
+
+        Raises:
+            BadDataError: it is unclear which parts are clients and which are splits.
+        """
+        is_federated_dataset = hasattr(value, "load_partition") and hasattr(value, "load_split")
+        if is_federated_dataset:
+            return _from_federated_dataset(value)
+        sides = self._sides(value)
+        if sides is not None:
+            return self._from_sides(sides)
+
+        # At the outer level, [a, b] is a training and a test set. In contrast, the list
+        # [(a_train, a_test), (b_train, b_test)] holds two clients.
+        is_list_of_two = isinstance(value, list) and not is_partitioner(value) and len(value) == 2
+        if is_list_of_two and not self._is_client_with_splits(value[0]):
+            return None
+
+        # The clients are the outer level, as in {client: (train, test)}.
+        members = self._members(value)
+        if members is None:
+            return None
+        clients = self._from_members(members)
+        # The user may have meant [a, b, c] as [train, validation, test].
+        if isinstance(value, list) and len(value) == 3 and not clients.test:
+            clients.notes.append(_THREE_CLIENTS)
+        return clients

@@ -1,8 +1,9 @@
 """Apply a training set's preprocessing to new samples, so that a loaded model accepts raw data.
 
-`Preprocessor.__call__` works in two stages. It first takes the samples out of their container: it
-reads a file, encodes a table's columns, or drops a dataset's labels. It then tokenizes texts,
-decodes images (`_decode`), or converts arrays to the format of the training data (`_from_array`).
+`Preprocessor.__call__` works in two stages. `_extract_samples` takes the samples out of their
+container: it reads a file, encodes a table's columns, or drops a dataset's labels.
+`_convert_samples` then tokenizes texts, decodes images, or converts arrays to the format of the
+training data.
 """
 
 from __future__ import annotations
@@ -48,6 +49,8 @@ log = logging.getLogger(__name__)
 
 _NUMERIC_KINDS = "buif"
 """NumPy's `dtype.kind` codes for booleans, unsigned integers, signed integers and floats."""
+_Tokenizer = Callable[[Sequence[str]], np.ndarray]
+"""A function that converts texts to token IDs."""
 
 
 class Preprocessor:
@@ -72,19 +75,22 @@ class Preprocessor:
 
         The metadata of models from older releases has no `preprocessing` key.
         """
-        dtype, shape = description["kinds"][0]  # There is one pair per source dataset.
-        # The dtype gives the kind of training sample: uint8 for images (H, W, 3), float32 for
-        # features, and int64 for token IDs.
+        # "kinds" lists the dtype and the shape of one training sample, for each source dataset. The
+        # dtype is uint8 for images (H, W, 3), float32 for features, and int64 for token IDs.
+        dtype, shape = description["kinds"][0]
         self.dtype = np.dtype(dtype)
         self.shape = tuple(shape)
-        # This is the pair of values that black and white had in the user's training arrays, such as
-        # (0, 255). If those images were standardized, each of the two has one value per channel.
+        # "black_white" is the pair of values that black and white had in the user's training
+        # arrays, such as (0, 255), before those were converted to uint8.
         self.pixel_range = tuple(description.get("black_white", (0.0, 1.0)))
         self.settings = json.loads(description.get("preprocessing") or "{}")
-        # A model with several inputs has a layout, which packs them into one row per sample.
+        # A model with several inputs has a layout, which packs them into one row per sample. For
+        # other models, the layout is None.
         self.layout = InputLayout.read(description.get("preprocessing", ""))
-        # Training resized its images if it had an image size (`side`) or decoded image files.
+        # Training has resized its images in two cases: the user has set `data.image_size`, which is
+        # saved as "side", or training has decoded files or PIL images, which saves a "shift".
         self.resizes = bool(description.get("side")) or "shift" in self.settings
+        # The remaining attributes describe a training table. The two lists are empty without one.
         self.inputs: list[str] = self.settings.get("inputs", [])
         self.encoders = [ColumnEncoder(**fields) for fields in self.settings.get("columns", ())]
         self.file_format = parsing.FileFormat(**self.settings.get("file", {}))
@@ -103,22 +109,33 @@ class Preprocessor:
             BadDataError: the samples do not match the training data.
         """
         if self.layout:
+            # Each entry of the layout is the (name, dtype, shape) of one of the model's inputs.
             names = [name for name, _, _ in self.layout.entries]
             return self.layout.pack(_input_arrays(samples, names).arrays)
-        # If each training sample was a tuple of arrays that were stacked, so are the new ones.
-        if self.settings.get("stacked") and isinstance(samples, tuple):
-            samples = np.stack([objects.to_array(part) for part in samples], axis=1)
-        # For a language model, a string is a text and not a path.
-        if isinstance(samples, os.PathLike) or (isinstance(samples, str) and not tokenize):
-            samples = self._read(os.path.expanduser(samples))
-        # Sentence pairs are a list of tuples whose second items are not labels.
-        are_sentence_pairs = "parts" in self.settings and isinstance(samples, list)
-        if (table := self._as_table(samples)) is not None:
-            samples = self._from_table(table, texts=tokenize is not None)
-        elif not are_sentence_pairs:
-            samples = _without_labels(samples)
+        samples = self._extract_samples(samples, tokenize)
+        return self._convert_samples(samples, tokenize)
 
-        # The samples are now texts, images or numbers, without a container or labels.
+    def _extract_samples(self, source: Any, tokenize: _Tokenizer | None) -> Any:
+        """Return the texts, images or numbers in `source`, without a container or labels."""
+        # If each training sample was a tuple of arrays that were stacked, so are the new ones.
+        if self.settings.get("stacked") and isinstance(source, tuple):
+            source = np.stack([objects.to_array(part) for part in source], axis=1)
+        # For a language model, a string is a text and not a path.
+        is_path = isinstance(source, os.PathLike) or (isinstance(source, str) and not tokenize)
+        if is_path:
+            source = self._read(os.path.expanduser(source))
+
+        table = self._as_table(source)
+        if table is not None:
+            return self._from_table(table, texts=tokenize is not None)
+        # Sentence pairs are a list of tuples whose second items are not labels.
+        are_sentence_pairs = "parts" in self.settings and isinstance(source, list)
+        if are_sentence_pairs:
+            return source
+        return _without_labels(source)
+
+    def _convert_samples(self, samples: Any, tokenize: _Tokenizer | None) -> np.ndarray:
+        """Convert texts, images or numbers to an array (N, …) in the format of the training set."""
         if tokenize and not _is_numeric_array(samples):
             return tokenize(samples if isinstance(samples, str) else list(samples))
         if torch_datasets.is_image(samples):  # a single PIL image, or the bytes of one file
@@ -126,8 +143,11 @@ class Preprocessor:
         if _is_image_list(samples):
             return self._decode(samples)
         array = self._from_array(objects.to_array(samples))
+
+        # A model that was trained on token IDs, and has no tokenizer, may get lists of IDs such as
+        # [[5, 8], [7]]. They are padded to the length of the training sequences.
         are_token_lists = self.dtype.kind == "i" and isinstance(samples, list) and array.ndim == 2
-        if are_token_lists and not tokenize:  # Pad them to the length of the training sequences.
+        if are_token_lists and not tokenize:
             padding = max(0, self.shape[0] - array.shape[1])
             return np.pad(array, ((0, 0), (0, padding)), constant_values=values.PAD)
         return array
@@ -168,19 +188,42 @@ class Preprocessor:
             return hub.to_arrow(samples)
         # A model that was trained on a table, and so has `inputs`, accepts three more forms.
         if self.inputs and isinstance(samples, Mapping):
-            # The samples are a dict of columns, or of the single values of one row.
-            samples = pd.DataFrame({name: np.atleast_1d(cells) for name, cells in samples.items()})
-        elif self.inputs and isinstance(samples, list) and isinstance(_first(samples), Mapping):
-            # The samples are a list with one dict per row.
-            samples = pd.DataFrame(samples)
-        elif self.encoders and isinstance(samples, np.ndarray | list):
-            # The samples may be rows of raw values, in the order of the training columns.
-            rows = np.asarray(samples, object) if isinstance(samples, list) else samples
-            has_one_value_per_column = rows.shape[1:] == (len(self.inputs),)
-            if has_one_value_per_column and not self._is_encoded(samples):
-                return objects.to_arrow(pd.DataFrame(rows, columns=self.inputs))
+            # The samples are columns, as in {"age": [31, 45]}, or one row, as in {"age": 31}.
+            by_column = {name: np.atleast_1d(cells) for name, cells in samples.items()}
+            return self._table_of_frame(pd.DataFrame(by_column))
+        if self.inputs and isinstance(samples, list) and isinstance(_first(samples), Mapping):
+            # The samples have one dict per row, as in [{"age": 31}, {"age": 45}].
+            return self._table_of_frame(pd.DataFrame(samples))
+        if self.encoders and isinstance(samples, np.ndarray | list):
+            return self._table_of_raw_rows(samples)
+        return self._table_of_frame(samples)
 
-        table = objects.to_arrow(samples)  # None unless the samples are a table
+    def _table_of_raw_rows(self, samples: Any) -> pa.Table | None:
+        """Convert a list or an array of rows such as [[31, "Paris"], [45, "Rome"]] to a table.
+
+        The values must be in the order of the training columns. Return None if the rows have
+        another length, or are already encoded as features.
+        """
+        import pandas as pd
+
+        rows = np.asarray(samples, object) if isinstance(samples, list) else samples
+        has_one_value_per_column = rows.shape[1:] == (len(self.inputs),)
+        if has_one_value_per_column and not self._is_encoded(samples):
+            return objects.to_arrow(pd.DataFrame(rows, columns=self.inputs))
+        return None
+
+    def _is_encoded(self, samples: Any) -> bool:
+        """Return whether prediction inputs are already encoded as the model's features.
+
+        They must be numeric, free of NaN, and shaped like the encoded training samples.
+        """
+        array = np.asarray(samples)
+        numeric = array.dtype.kind in _NUMERIC_KINDS and not np.isnan(array).any()
+        return numeric and array.shape[1:] == self.shape
+
+    def _table_of_frame(self, frame: Any) -> pa.Table | None:
+        """Convert a pandas, Polars or Arrow table to Arrow; return None for any other value."""
+        table = objects.to_arrow(frame)
         # `numbered` is the number of columns of a training file without a header, and otherwise 0.
         if table is not None and self.file_format.numbered:
             return self._name_columns_by_position(table)
@@ -204,23 +247,16 @@ class Preprocessor:
             "training file"
         )
 
-    def _is_encoded(self, samples: Any) -> bool:
-        """Return whether prediction inputs are already encoded as the model's features.
-
-        They must be numeric, free of NaN, and shaped like the encoded training samples.
-        """
-        array = np.asarray(samples)
-        numeric = array.dtype.kind in _NUMERIC_KINDS and not np.isnan(array).any()
-        return numeric and array.shape[1:] == self.shape
-
     def _from_table(self, table: pa.Table, texts: bool) -> Any:
         """Convert a table of prediction inputs to model inputs, ignoring unneeded columns."""
         if not len(table):
             raise BadDataError("the table has no rows; pass at least one row to predict on")
+        # "parts" names the columns from which training has read sentence pairs or conversations.
         if parts := self.settings.get("parts"):
             return _sentence_pairs(table, parts)
-        if texts:
+        if texts:  # The model is a language model.
             return self._texts(table)
+        # "sample" names the column that has held a whole sample, such as an image, in each cell.
         if name := self.settings.get("sample"):
             return _whole_samples(table, name)
 
@@ -269,13 +305,36 @@ class Preprocessor:
         separator = parsing.FileFormat.of(table).separator  # "" unless read from a text file
         if separator in ("", self.file_format.separator):
             return self.file_format.decimal
-        numeric = {
+        numeric = {  # Only the encoder of a categorical column has `categories`.
             encoder.name: _column(table, encoder.name)
             for encoder in self.encoders
             if encoder.categories is None
         }
         mark, _ = parsing.detect_decimal_mark(numeric, semicolons=separator == ";")
         return mark
+
+    @property
+    def _was_standardized(self) -> bool:
+        """Whether the user's training images were floats that had been standardized per channel.
+
+        Black and white in `pixel_range` then have one value per channel, instead of one in all.
+        """
+        black = self.pixel_range[0]
+        return np.ndim(black) > 0
+
+    def _training_white(self) -> int:
+        """Return the value of a white pixel in the user's training images, such as 255 or 4095."""
+        if self._was_standardized:  # Standardized images were made from 8-bit pixels.
+            return 255
+        return int(self.pixel_range[1])
+
+    def _dropped_bits(self, white: int) -> int:
+        """Return the number of low bits that are dropped to reduce a 16-bit image to 8 bits."""
+        # If training has decoded its images, it has saved this number as "shift". Otherwise, the
+        # number follows from the training images' `white`: 12-bit data, with 4095, loses 4 bits.
+        default_shift = decoding.bits_to_drop(white) if white > 255 else 8
+        shift: int = self.settings.get("shift", default_shift)
+        return shift
 
     def _decode(self, images: Sequence[Any]) -> np.ndarray:
         """Decode images with the size and the bit depth of the training images."""
@@ -285,14 +344,8 @@ class Preprocessor:
                 f"arrays of shape {self.shape}; convert the samples to such arrays with the same "
                 "transform as for training"
             )
-        # `white` is the value of white in the training images. Standardized images were made from
-        # 8-bit pixels, so theirs is 255.
-        was_standardized = np.ndim(self.pixel_range[1]) > 0
-        white = 255 if was_standardized else int(self.pixel_range[1])
-        # A 16-bit image is reduced to 8 bits by dropping its `shift` lowest bits. If training has
-        # stored no shift, it follows from `white`: for 12-bit data, 4095 gives a shift of 4.
-        default_shift = decoding.bits_to_drop(white) if white > 255 else 8
-        shift = self.settings.get("shift", default_shift)
+        white = self._training_white()
+        shift = self._dropped_bits(white)
         size = (self.shape[1], self.shape[0])  # (width, height)
         shrink = self.settings.get("shrink", False)  # whether to decode JPEGs at reduced resolution
         decoded = []
@@ -306,8 +359,10 @@ class Preprocessor:
                     "JPEG file"
                 ) from None
         array = np.stack(decoded)
-        # Training arrays whose maximum was below `DARK`, such as pixels from 0 to 16, were
-        # stretched to the range 0 to 255. `_from_array` does the same to equally dark images.
+
+        # Very dark training arrays, whose maximum was below `DARK` (64), were stretched to the
+        # range 0 to 255. For example, with pixels from 0 to 16, the value 16 became 255. Decoding
+        # does not stretch, so equally dark images also pass through `_from_array`, which does.
         was_stretched = 1 < white < values.DARK
         if was_stretched and array.max() < values.DARK:
             return self._from_array(array)
@@ -316,20 +371,23 @@ class Preprocessor:
     def _from_array(self, array: np.ndarray) -> np.ndarray:
         """Convert an array to the training data's dtype, layout, pixel range and image size."""
         self._check_batch(array)
-        expects_images = self.dtype == np.uint8
+        expects_uint8_images = self.dtype == np.uint8
         # 16-bit pixels lose the same low bits as those of the training images did.
-        if expects_images and array.dtype == np.uint16 and "shift" in self.settings:
+        if expects_uint8_images and array.dtype == np.uint16 and "shift" in self.settings:
             array = np.minimum(array >> self.settings["shift"], 255).astype(np.uint8)
 
-        # If training received floats, then float images are resized before their conversion. That
-        # includes standardized images, which are stored as uint8 but were given as floats.
-        was_standardized = np.ndim(self.pixel_range[0]) > 0
-        trained_on_floats = not expects_images or was_standardized
+        # A model that was trained on float images gets its new float images resized before they are
+        # converted. That includes standardized images, which training has only stored as uint8.
+        trained_on_floats = not expects_uint8_images or self._was_standardized
         if self.resizes and trained_on_floats and array.dtype.kind == "f":
             array = values.resize_to_square(array.astype(np.float32), self.shape[1])
+
+        # This converts the dtype. For uint8 images, it also moves the channels to the last axis,
+        # and maps the pixel range to 0 to 255.
         array = values.match_training_format(array, self.dtype, self.shape, self.pixel_range)
-        # Other images are cropped and resized after their conversion, if their size differs.
-        if expects_images and self.resizes:
+
+        # `fit_images` crops and resizes the uint8 images, unless they already have the right size.
+        if expects_uint8_images and self.resizes:
             return values.fit_images(array, *self.shape[:2])
         return array
 
@@ -384,21 +442,32 @@ def _input_arrays(source: Any, names: Sequence[Any]) -> InputArrays:
     has_items = is_loader or isinstance(source, Dataset) or torch_datasets.is_dataset(source)
     if not has_items:
         return InputArrays(source, objects.to_array)
+    # A loader or an `IterableDataset` (a "stream") is iterated over, and any other dataset indexed.
     streamed = is_loader or torch_loaders.is_stream(source)
     items = source if streamed else (source[index] for index in range(len(source)))
     samples: list[Any] = []  # one dict of inputs per sample
     # `finite` raises an error if the items seem to be endless.
     for item in torch_loaders.finite(items, type(source).__name__):
-        # The inputs may be nested in the item, as in ((a, b), label) or {"x": (a, b), "label": …}.
-        # A loader collates such a tuple into a list. Otherwise, the item itself holds the inputs,
-        # as in (a, b, label).
-        entries = item if isinstance(item, Mapping) else dict(enumerate(item))
-        nested = torch_loaders.sample_of(item) if isinstance(item, Mapping) else item[0]
-        if isinstance(nested, Mapping | tuple) or (is_loader and isinstance(nested, list)):
-            entries = nested if isinstance(nested, Mapping) else dict(enumerate(nested))
+        # An item may hold the inputs a and b directly, as in (a, b, label) or {"a": …, "b": …}.
+        # `entries` has the item's values by key or by position.
+        entries: Mapping[Any, Any]
+        if isinstance(item, Mapping):
+            entries = item
+            sample = torch_loaders.sample_of(item)  # the value of a key such as "x", or None
+        else:
+            entries = dict(enumerate(item))
+            sample = item[0]
+
+        # The inputs may instead be grouped in the item's sample, as in ((a, b), label) or
+        # {"x": {"a": …, "b": …}, "label": …}. A loader collates the tuple (a, b) into a list.
+        if isinstance(sample, Mapping):
+            entries = sample
+        elif isinstance(sample, tuple) or (is_loader and isinstance(sample, list)):
+            entries = dict(enumerate(sample))
         inputs = {name: entries[name] for name in names if name in entries}  # This drops the label.
 
-        # Each row has one sample's value of every input. A batch is split into several rows.
+        # Each row has one sample's value of every input. For example, the batch
+        # {0: [a1, a2], 1: [b1, b2]} gives the rows (a1, b1) and (a2, b2).
         is_batch = is_loader and source.batch_sampler is not None
         rows: Iterable[Iterable[Any]] = (
             zip(*inputs.values(), strict=True) if is_batch else [inputs.values()]
