@@ -43,74 +43,96 @@ class Clients(protocols.Clients):
     """The models and data of a group of C clients, which hooks receive as `clients`.
 
     The methods call a client's position in `ids` its `place`.
-
-    Attributes:
-        run: the run's configuration.
-        part: the component whose hook is running.
-        step: the plan of the current round, which says who trains and who sends to whom.
-        ids: the IDs of the C clients.
-        payload: their parameters and other state, as a dict of tensors of shape (C, …).
-        client_stats: statistics of all clients of the run, such as their numbers of samples.
-        model: the learner, which runs the model for many clients at once.
-        data: the group's training samples, `data.inputs` and `data.labels`. `data.rows[place]` has
-            a client's indices into these two.
-        dataset: the whole dataset, without preprocessing.
-        rows: each client's indices into the training split of `dataset`.
-        notes: the values passed to `log`, by the name of their metric.
-        fits: the results of this step's `fit` calls, in order.
-        busy: the ID of the client being processed, which error messages name; -1 means all.
-        trains: whether the running hook is `train`, the only one that may call `fit`.
-        noticed: detects state that custom components keep in attributes, which is not checkpointed.
-        chunked: whether the group is only a subset of the clients of its worker process.
-        buffers: the model buffers that this step's training updated.
-        partition: the indices into the training split for every client in the run.
-        max_samples: the number of training samples of the largest client in the run.
     """
 
     run: RunSettings
+    """The run's configuration."""
     part: Part
+    """The component whose hook is running."""
     step: Step
+    """The plan of the current round, which says who trains and who sends to whom."""
     ids: Sequence[int]
+    """The IDs of the C clients."""
     payload: Payload
+    """The clients' parameters and other state, as a dict of tensors of shape (C, …)."""
     client_stats: ClientStats
+    """Arrays of statistics about all clients of the run, such as their numbers of samples."""
     model: Learner
+    """The learner, which computes gradients and predictions for many clients at once."""
     data: Any
+    """The preprocessed training samples, `data.inputs` and `data.labels`.
+
+    `data.rows[place]` has one client's indices into these two tensors.
+    """
     dataset: Any
+    """The whole dataset of the run, without preprocessing."""
     rows: Sequence[np.ndarray]
+    """Each client's indices into `dataset.train`. Unlike `data.rows`, they do not index `data`."""
     notes: dict[str, np.ndarray] = field(default_factory=dict)
+    """The custom metrics that the hook has passed to `log`, by name."""
     fits: list[cohort.Fit] = field(default_factory=list)
+    """The result of each call of the method `fit` in this round, in order."""
     busy: int = -1
+    """The ID of the client that is being processed, or -1 while the whole group is.
+
+    If a hook raises an error, the engine adds this ID to the message.
+    """
     trains: bool = False
+    """Whether the running hook is `train`, the only one that may call `fit`."""
     noticed: StateWatcher = field(default_factory=StateWatcher)
+    """Used only by the engine, to notice if a custom component changes its own variables.
+
+    Checkpoints do not save such variables.
+    """
     chunked: bool = False
+    """Whether the group has only some of the clients of its worker process.
+
+    The engine reads this to check that a custom component supports such groups.
+    """
     buffers: Payload = field(default_factory=Payload)
+    """The buffers that training has updated, such as BatchNorm statistics; set by the engine."""
     partition: Partition = field(default_factory=lambda: Partition.of([]))
+    """The same indices as `rows`, but for all clients of the run instead of only this group."""
     max_samples: int = 0
-    # With differential privacy, a custom hook gets a copy of the group that hides other clients'
-    # data. In such a copy, this field is the group from which it was made.
+    """The number of training samples of the largest client in the run."""
     _original: Clients | None = field(default=None, kw_only=True, repr=False)
-    # If clients mix their models after every mini-batch, `batching.current_batch` caches here the
-    # shuffled order of each client's samples.
+    """The group of which this one is a restricted copy, or None if it is not such a copy.
+
+    With differential privacy, a custom hook gets a copy that hides other clients' data.
+    """
     _batch_orders: dict[int, tuple[int, np.ndarray]] = field(
         default_factory=dict, kw_only=True, repr=False
     )
+    """The batch loader's cache of the shuffled order of each client's samples.
+
+    If clients aggregate after every mini-batch, each call of `fit` takes one batch of that order.
+    """
 
     def __post_init__(self) -> None:
         """Wrap the stored samples, so that hooks read them preprocessed."""
-        # Workers may store images as bytes. `data.inputs` resizes and normalizes them for a hook,
-        # whereas the learner does so itself, and therefore gets the original `data.stored`.
+        # The engine passes `data` as a `CohortData`, which has the `inputs`, `labels` and `rows` as
+        # the worker stores them, so images may still be bytes. `TrainingData` has the same three
+        # attributes, but resizes and normalizes its `inputs`. It keeps the `CohortData` as
+        # `data.stored`. The methods below give that to the learner, which preprocesses it itself.
         if isinstance(self.data, cohort.CohortData):
             self.data = TrainingData(self.data, self.model)
 
     @property
     def _unrestricted(self) -> Clients:
-        """This group, including the data that differential privacy hides from custom hooks."""
+        """This group, including the data that differential privacy hides from custom hooks.
+
+        Built-in code that needs the whole training set, such as data augmentation, reads this.
+        """
         return self._original or self
 
     @property
     def _is_custom(self) -> bool:
-        """Whether the running hook belongs to a component that the user wrote."""
-        return self.part.origin is not None  # Built-in components have no `origin`.
+        """Whether the running hook belongs to a component that the user wrote.
+
+        The training loop reads this, because a user's gradient correction may need the rows of all
+        clients at every step.
+        """
+        return self.part.origin is not None  # Only a user's component has an `origin`.
 
     def one(self, place: int) -> Clients:
         """Return a copy of this client group that contains only the client `ids[place]`."""
@@ -134,7 +156,8 @@ class Clients(protocols.Clients):
     @property
     def active(self) -> np.ndarray:
         """A boolean mask over this group's clients that is True for those sampled in this round."""
-        return self.step.cohort.at(self.ids)  # `step.cohort` is that mask for the whole run.
+        sampled = self.step.cohort  # the same mask for all clients of the run, in sparse form
+        return sampled.at(self.ids)
 
     @property
     def participation_weight(self) -> Tensor:
@@ -143,9 +166,10 @@ class Clients(protocols.Clients):
         For example, if a server averages 10 of 100 clients equally, their factor is 0.1. SCAFFOLD
         scales the change of its global control variate by it.
         """
-        # A client's column sum in the mixing matrix is the total weight that all receivers give to
-        # its model. In the example, 100 receivers each give it 1/10, so the sum is 10. The factor
-        # is the reciprocal of this sum, or 0 for a client whose model is not used.
+        # `step.mixing` is the mixing matrix, whose entry (i, j) is the weight that receiver i gives
+        # to the model of client j. In the example, 100 receivers each give a sampled client the
+        # weight 1/10, so its column sums to 10. The factor is the reciprocal of this sum, or 0 for
+        # a client whose model is not used.
         sums = self.step.mixing.column_sums.at(self.ids)
         reciprocals = np.divide(1, sums, out=np.zeros(len(sums)), where=sums > 0)
         return torch.from_numpy(reciprocals)
@@ -171,6 +195,10 @@ class Clients(protocols.Clients):
             models: the parameters of frozen models, whose outputs `loss` receives by name.
             aligned: further keyword arguments of `correct`, each with one row per client.
         """
+        # For example, FedProx calls `fit(correct=pull, anchor=weights)`, so `aligned` is
+        # {"anchor": weights}, and every step calls `pull(gradients, params, anchor=…)`. Training
+        # reorders the clients and drops finished ones. It does the same to the rows of `anchor`,
+        # which thus stay aligned with those of the gradients.
         if not self.trains:
             raise ValueError(
                 "clients.fit() can only be called in train(); to use a trained model in another "
@@ -190,17 +218,10 @@ class Clients(protocols.Clients):
                 f"{', '.join(self.trained)}"
             )
 
-        # The forward pass also needs two kinds of tensors that are not trained. Names that start
-        # with `BUFFERS` are buffers, such as BatchNorm statistics. Those that start with `ROWS`
-        # give the true lengths of zero-padded parameters, such as each client's number of prompts.
-        untrained = {
-            name: value for name, value in self.payload.items() if name.startswith((ROWS, BUFFERS))
-        }
-        # If `start` is the clients' personal model, its own buffers replace the shared model's.
-        if self.personalizes and personal.is_personal(start, self.payload):
-            untrained |= personal.current_buffers(self.payload)
-
-        # `cohort.train` runs the local epochs. It updates only the tensors listed in `names`.
+        untrained = self._untrained_tensors(start)
+        # `cohort.train` is the local training loop. It runs the model with all tensors of its
+        # second argument, but updates only those in `names`. It returns a `Fit`, which has the new
+        # `params`, the optimizer state (`moments`), and each client's mean loss and step count.
         fitted = cohort.train(
             self.model,
             self.trained | fixed | start | untrained,  # Of equal names, the rightmost one wins.
@@ -215,12 +236,13 @@ class Clients(protocols.Clients):
             correct=correct,
             aligned=aligned,
             loss=self._custom_loss(loss, models or {}, untrained),
-            memory=self._carried_moments(start),
-            context=self,
+            memory=self._carried_moments(start),  # the optimizer state from which to continue
+            context=self,  # The optimizer's `init` hook receives this as its `clients`.
         )
         self.fits.append(fitted)
         # The losses and step counts in `fits` stay on the CPU, where the engine reads them. The
-        # hook gets them on the parameters' device, so that it can compute with both.
+        # hook gets them on the parameters' device, so that it can combine them with parameters.
+        # `effective_steps` is the step count, adjusted for the optimizer's momentum.
         device = self.model.device
         return replace(
             fitted,
@@ -232,8 +254,23 @@ class Clients(protocols.Clients):
     @property
     def personalizes(self) -> bool:
         """Whether each client is evaluated with a separate personal model, as in Ditto."""
-        # The local update rule (`run.local`) supplies such a model by overriding this hook.
+        # The local update rule, `run.local`, supplies such a model by overriding `eval_parameters`.
         return overrides_hook(self.run.local, "eval_parameters")
+
+    def _untrained_tensors(self, start: Payload) -> dict[str, Tensor]:
+        """Return the tensors other than parameters that the forward pass of `start` needs."""
+        # Names that start with `BUFFERS` are buffers, such as BatchNorm statistics. Those that
+        # start with `ROWS` give the true lengths of zero-padded parameters, such as each client's
+        # number of prompts.
+        untrained = {
+            name: value for name, value in self.payload.items() if name.startswith((ROWS, BUFFERS))
+        }
+        # A personal model has its own buffers, which `current_buffers` returns under the names of
+        # the shared model's buffers. `is_personal` tells whether `start` is that personal model, by
+        # checking that the payload holds its tensors only as state that never leaves the client.
+        if self.personalizes and personal.is_personal(start, self.payload):
+            untrained |= personal.current_buffers(self.payload)
+        return untrained
 
     def _carried_moments(self, start: Payload) -> Payload | None:
         """Return the optimizer state saved in the previous round, or None if none is kept.
@@ -242,10 +279,11 @@ class Clients(protocols.Clients):
         """
         call_number = len(self.fits)  # The current `fit` call has not been appended yet.
         prefix = f"{MOMENTS}.{call_number}"
+        # A saved state always has the entry "steps", which counts each client's optimizer steps.
         if f"{prefix}.steps" not in self.payload:
             return None
         moments = self.payload.inside(prefix)  # the tensors with this prefix, named without it
-        never_trained = moments["steps"] == 0  # "steps" counts each client's optimizer steps.
+        never_trained = moments["steps"] == 0
         if never_trained.any():
             initial_state = self.run.optimizer.init(start, self)
             for name, initial in initial_state.items():
@@ -360,6 +398,8 @@ class Clients(protocols.Clients):
 
         The tensors are named `kept.moments.*`, which marks them as state that is never sent.
         """
+        # If the optimizer state is to be kept, the engine adds these tensors to the payload, where
+        # `_carried_moments` finds them in the next round.
         moments = Payload()
         for number, fit in enumerate(self.fits):
             moments |= fit.moments.under(f"{MOMENTS}.{number}")  # `under` adds the prefix.
@@ -420,9 +460,11 @@ class Near(Clients, protocols.Near):
     The engine adds these numbers to the recorded size of every message.
     """
     _has_consensus_step: bool = False
-    """Whether `received` already includes the consensus step of gossip with compression.
+    """A flag for gossip with compression (CHOCO-SGD), which only `updates.compression` uses.
 
-    Only `updates.compression` sets and reads this flag, so that it does not apply the step twice.
+    That module normally corrects the result of aggregation with a consensus step. For a custom
+    `Algorithm`, it corrects `received` beforehand instead, and sets this flag so that the step is
+    not taken twice.
     """
 
     @property
@@ -457,8 +499,8 @@ class Near(Clients, protocols.Near):
         The result holds the row indices in `received` of the senders with a non-zero mixing weight.
         """
         indices = self.weights[place].nonzero()[:, 0]
-        # `alike` means that all clients aggregate with the same weights, as they do with a server.
-        # They then also get the senders in the same order.
+        # `step.alike` is True if all clients aggregate with the same weights, as they do with a
+        # server. They then also get the senders in the same order.
         if self.step.alike:
             return indices
         # Otherwise, the client's own model comes first.

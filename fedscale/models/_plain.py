@@ -43,13 +43,26 @@ def has_global_hooks() -> bool:
     return any((*hooks, _global_optimizer_pre_hooks, _global_optimizer_post_hooks))
 
 
-class ClientModule:
-    """A real module that holds the weights of one client at a time.
+def dropout_keys(payload: Mapping[str, Tensor]) -> list[int]:
+    """Return each client's seed for its next mini-batch, or zeros if `payload` has no seeds."""
+    # The payload entry `DRAWS` has one seed per client. Only models that draw random numbers in
+    # training, as dropout does, have this entry.
+    clients = len(next(iter(payload.values())))
+    return payload[DRAWS].tolist() if DRAWS in payload else [0] * clients
 
-    Attributes:
-        parameters: the trainable parameters, by payload name.
-        mode: what `PlainPath.set_mode` last selected.
-    """
+
+def same_values(first: Tensor, second: Tensor) -> bool:
+    """Return whether two tensors are equal, with NaN equal to itself."""
+    if torch.equal(first, second):
+        return True
+    if first.shape != second.shape:
+        return False
+    both_nan = first.isnan() & second.isnan()
+    return bool(((first == second) | both_nan).all())
+
+
+class ClientModule:
+    """A real module that holds the weights of one client at a time."""
 
     def __init__(self, module: nn.Module, keys: Mapping[str, str], shared: set[int]) -> None:
         """Wrap a newly built module.
@@ -57,9 +70,12 @@ class ClientModule:
         Args:
             module: the module, which `load` later fills with a client's weights.
             keys: maps each payload name to the path of its tensor in the module, such as `fc.bias`.
-            shared: the IDs of the objects that existed before the module, and are never restored.
+            shared: the `id` of each object that this module shares with other modules, such as a
+                pretrained weight. These objects are left out when the module is restored.
         """
         self.module = module
+        # A subclass of `PlainPath` may record here which training or eval mode it has last set, so
+        # that its `set_mode` can skip setting the same mode again. None means an unknown mode.
         self.mode: Any = None
 
         # A slot is the layer and the attribute name that hold a payload entry. The tensor itself is
@@ -72,8 +88,9 @@ class ClientModule:
         # `load` overwrites these tensors, so they must not share memory with pretrained weights.
         for value in filter(torch.is_tensor, client_tensors.values()):  # A buffer may be None.
             value.data = value.data.clone()
+        # The clones are separate tensors, whereas cuDNN needs an RNN's weights in one memory block.
         flatten_recurrent_weights(module)
-        self.parameters = client_tensors.trained  # `trained` selects the trainable parameters.
+        self.parameters = client_tensors.trained  # The trainable parameters, by payload name
 
         # The module's other tensors are the same for all clients, so training must not change them.
         # `_check_constants` verifies this by comparing them with the following two records.
@@ -164,7 +181,8 @@ class PlainPath:
         """Serve `learner`; `keys` maps its payload names to the paths of a module's tensors."""
         self.learner = learner  # It provides the `device`, and the `task` for losses and scores.
         self.keys = dict(keys)
-        # A subclass may list here, by ID, the objects that all of its modules share.
+        # A subclass may put here the objects that all of its modules share, keyed by their `id`.
+        # `open` passes these IDs on to each `ClientModule`.
         self.shared: dict[int, Any] = {}
         self._idle: list[ClientModule] = []  # `open` can lend these restored modules again.
 
@@ -193,9 +211,13 @@ class PlainPath:
     def part_size(self, chunk: int | None) -> tuple[int, bool]:
         """Return the size of a mini-batch's parts, and whether each part gets its own forward pass.
 
-        To save memory, the faster paths cut a mini-batch into parts of at most `chunk` samples, and
-        seed each part's dropout separately. The plain path must know these parts to draw the same
-        masks, even if it runs the whole mini-batch in one pass. A size of 0 means a single part.
+        To save memory, the faster paths cut a mini-batch into parts (micro-batches) of at most
+        `chunk` samples, and seed each part's dropout separately. The plain path must draw the same
+        masks, so a subclass returns the same part size here. For a mini-batch of 10 samples:
+
+        - (4, True) gives three forward passes, with 4, 4 and 2 samples.
+        - (4, False) gives one forward pass, with dropout masks drawn in parts of 4, 4 and 2 rows.
+        - (0, False), the default, gives one forward pass with a single part.
         """
         return 0, False
 
@@ -205,17 +227,22 @@ class PlainPath:
 
     @contextmanager
     def open(self, payload: Mapping[str, Tensor], client: int) -> Iterator[ClientModule]:
-        """Lend a module that is like a new one and has the weights of row `client` of `payload`."""
+        """Lend a module that is like a new one and has the weights of row `client` of `payload`.
+
+        `client` is a row index here. The methods that run the model, such as `backward`, instead
+        take the lent `ClientModule` as their `client`.
+        """
         if self._idle:
             lent = self._idle.pop()
         else:
             # The module may be reused for training, even if it is built during an evaluation.
             with torch.inference_mode(mode=False), torch.enable_grad():
-                lent = ClientModule(self.build(), self.keys, {*self.shared})
+                lent = ClientModule(self.build(), self.keys, shared={*self.shared})
         lent.load(payload, client)
         yield lent
-        # The snapshot is incomplete if the module has state that cannot be restored, such as a
-        # Python generator. Such a module is discarded.
+        # The module is discarded if the `with` block has raised an error, which skips these lines.
+        # It is also discarded if its snapshot is incomplete, which means that it has state that
+        # cannot be restored, such as a Python generator.
         if lent.snapshot.complete:
             lent.snapshot.restore()
             lent.mode = None
@@ -278,6 +305,7 @@ class PlainPath:
         """
         for value in client.parameters.values():
             value.grad = None
+        batch_seed = key
         if loss:  # A custom loss may couple the samples, so the batch is one part and one pass.
             part_size, separate_passes = 0, False
         else:
@@ -288,11 +316,12 @@ class PlainPath:
         for start in range(0, len(x), pass_size):
             inputs = x[start : start + pass_size]
             labels = y[start : start + pass_size]
-            pass_seed = key + start
+            pass_seed = batch_seed + start
             self._seed(pass_seed)
-            # Inside this context, dropout draws its masks from the given seed. If the pass has
-            # several parts of `part_size` samples, each gets the masks that it would get in a pass
-            # of its own. `place` is None because only one client runs, without vmap.
+            # Inside `with dropout`, PyTorch's dropout functions draw their masks from `pass_seed`.
+            # `parts` is (samples in this pass, samples per part). A part that starts at sample i of
+            # the mini-batch gets the seed `batch_seed + i`, whether or not it has its own pass.
+            # `place` is needed only when several clients run under vmap.
             dropout = ClientDropout([pass_seed], place=None, parts=(len(inputs), part_size))
             if loss:
                 with dropout:
@@ -320,7 +349,7 @@ class PlainPath:
             {name: value.new_zeros(value.shape) for name, value in payload.trained.items()}
         )
         buffers = {name: value for name, value in payload.items() if name not in grads}
-        seeds = dropout_keys(payload)
+        seeds = dropout_keys(payload)  # one integer per client
         losses = []
         with self.keeping_generators():
             for row, stop in enumerate(accumulate(counts)):
@@ -334,7 +363,7 @@ class PlainPath:
                         if grad is not None:
                             grads[name][row] = grad
                     client.store(buffers, row)
-        if DRAWS in payload:  # This entry holds the seeds, and the next mini-batch needs new ones.
+        if DRAWS in payload:  # The clients' next mini-batches need new seeds.
             payload[DRAWS] += 1
         return grads, torch.stack(losses)
 
@@ -384,11 +413,13 @@ class PlainPath:
             inputs, labels: the samples.
             size: the batch size.
             keep: if it is given, the logits are written to this tensor, as (clients, samples, …).
-            total: if it is given, it replaces the model's loss. It takes logits and labels with a
-                leading client axis, and returns each client's loss summed over the batch.
+            total: a loss function to use instead of the method `self.total`, or None. It takes
+                logits and labels with a leading client axis, and returns each client's loss summed
+                over the batch.
         """
         device = self.learner.device
         task = self.learner.task
+        custom_loss = total
         clients = len(next(iter(payload.values())))
 
         def scored() -> Iterator[tuple[slice, slice, Tensor, Tensor]]:
@@ -408,8 +439,8 @@ class PlainPath:
                         logits = self.forward(client.module, x, training=False)
                         if keep is not None:
                             keep[row, batch] = logits.to(keep)
-                        if total:
-                            loss = total(logits[None], y[None])
+                        if custom_loss:
+                            loss = custom_loss(logits[None], y[None])
                         else:
                             loss = self.total(client.module, logits, y).double()[None]
                         yield batch, slice(row, row + 1), task.scores(logits[None], y[None]), loss
@@ -429,19 +460,3 @@ class _Call(nn.Module):
 
     def forward(self, x: Tensor, training: bool) -> Outputs:
         return self.path.outputs(self.client, x, training)
-
-
-def dropout_keys(payload: Mapping[str, Tensor]) -> list[int]:
-    """Return each client's seed for its next mini-batch, or zeros if `payload` has no seeds."""
-    clients = len(next(iter(payload.values())))
-    return payload[DRAWS].tolist() if DRAWS in payload else [0] * clients
-
-
-def same_values(first: Tensor, second: Tensor) -> bool:
-    """Return whether two tensors are equal, with NaN equal to itself."""
-    if torch.equal(first, second):
-        return True
-    if first.shape != second.shape:
-        return False
-    both_nan = first.isnan() & second.isnan()
-    return bool(((first == second) | both_nan).all())

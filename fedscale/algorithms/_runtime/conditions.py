@@ -6,9 +6,12 @@ fedscale warns about the conditions that its hooks (methods such as `client_upda
 
 A condition counts as applied in any of these cases:
 
-- A hook reads the setting from its `config`, as a manual update of the weights does.
+- A hook reads the setting from its `config`, as in `w -= client.config.local.lr * w.grad`.
 - A hook clips the gradients to the run's norm.
 - An optimizer steps with the run's value, whether fedscale or a hook has created it.
+
+`ConditionWatcher.watching` detects the first two cases. `ConditionWatcher.record_own_step` detects
+the third for an optimizer that a hook has created.
 """
 
 from __future__ import annotations
@@ -27,9 +30,13 @@ _SCHEDULE_SETTINGS = "decay", "warmup_rounds", "lr_schedule"
 
 
 class _WatchedSetting:
-    """A descriptor that calls `report` when a setting is read from a `watched` component.
+    """A descriptor that calls `report` when the setting `name` is read from a `watched` component.
 
-    It is installed on the components' base class, under the setting's name.
+    A component is an object with a group of settings, such as `config.local`, and stores their
+    values in its `__dict__`. To observe reads of `config.local.lr`, `ConditionWatcher.watching`
+    temporarily sets `Local.lr = _WatchedSetting("lr", …)` on that component's base class. Python
+    then calls `__get__` whenever `lr` is read from any `Local`. It returns the stored value as
+    usual, and reports the read only if the component is one of the `watched` ones.
     """
 
     def __init__(self, name: str, watched: list[Any], report: Callable[[], None]) -> None:
@@ -38,7 +45,8 @@ class _WatchedSetting:
         self.report = report
 
     def __get__(self, part: Any, kind: type) -> Any:
-        # The descriptor is on a base class, so it also sees components that lack the setting.
+        # `part` is the component that is read, or None if the class itself is read. It may lack
+        # the setting: a descriptor for `momentum` on `Optimizer` is also called for an `Adam`.
         if part is None or self.name not in vars(part):
             raise AttributeError(self.name)
         if id(part) in self.watched:
@@ -51,62 +59,69 @@ class _WatchedSetting:
 
 
 class ConditionWatcher:
-    """Records the conditions that hooks apply in the `Effort` of the current call.
-
-    Attributes:
-        config: the configuration that hooks see, whose settings are watched.
-        batch_config: the same for `client_update` when it trains on a single mini-batch.
-        active: the keys of the conditions that the run turns on.
-    """
+    """Records which conditions a run's hooks apply, by adding their keys to `effort.applied`."""
 
     def __init__(self, run: Any) -> None:
         self.run = run
+        # These are the keys of the conditions that the run turns on. For example, the list has
+        # "optimizer.weight_decay" only if the weight decay is not 0.
         self.active = active_conditions(run)
-        # The set `effort.applied` collects the keys of the applied conditions. `HookCaller` puts a
-        # new `Effort` here before every call of a hook.
+        # An `Effort` is the record of what one call of a hook has done, and its set `applied` has
+        # the keys of the conditions that the call has applied. The code in `hooks.py` assigns the
+        # call's own record to this attribute before every call.
         self.effort = Effort()
-        # Hooks get copies, so that the engine's own use of a setting does not count.
-        parts = {"optimizer": run.optimizer.model_copy(), "local": run.local.model_copy()}
-        self.config = run.model_copy(update=parts)
-        # When the client's data is a single mini-batch, training takes one epoch over it.
+
+        # Hooks see `self.config` as their `config`. Only its copies of these two components are
+        # watched, so the engine can read the settings of `run` without that being recorded.
+        copies = {"optimizer": run.optimizer.model_copy(), "local": run.local.model_copy()}
+        self.config = run.model_copy(update=copies)
+        # With `regime.mix_after=batch`, `client_update` is called once per mini-batch, and sees
+        # `self.batch_config` instead. It has one epoch and no step limit, so that a hook's own loop
+        # over the epochs takes exactly one step.
         one_batch = run.local.model_copy(update={"epochs": 1, "steps": 0})
-        self.batch_config = run.model_copy(update=parts | {"local": one_batch})
+        self.batch_config = run.model_copy(update=copies | {"local": one_batch})
         self._settings = self._watched_settings()
 
+    def _settings_of_condition(self, condition: str) -> list[str]:
+        """Return the keys of the settings by whose reading a hook applies `condition`."""
+        if condition == SCHEDULE:  # The learning rate schedule consists of three settings.
+            return [f"local.{name}" for name in _SCHEDULE_SETTINGS]
+        if condition == "optimizer.name":
+            # This condition is the choice of an optimizer other than SGD. A hook applies it by
+            # reading a setting that not all optimizers have, such as Adam's `beta1`.
+            specific_settings = (
+                type(self.run.optimizer).model_fields.keys() - Optimizer.model_fields.keys()
+            )
+            return [f"optimizer.{name}" for name in specific_settings]
+        # Any other condition is one setting and has its key, such as "optimizer.weight_decay".
+        return [condition]
+
     def _conditions_by_setting(self) -> dict[str, str]:
-        """Map the key of each setting to watch to the condition that reading it applies."""
+        """Map the key of each watched setting, such as "local.decay", to its condition's key."""
         condition_of = {"local.lr": LEARNING_RATE}  # The learning rate is watched in every run.
         for condition in self.active:
-            if condition == SCHEDULE:  # This one condition covers three settings.
-                condition_of |= {f"local.{name}": condition for name in _SCHEDULE_SETTINGS}
-            elif condition == "optimizer.name":
-                # The condition is the choice of an optimizer other than SGD. A hook applies it by
-                # reading a setting that not all optimizers have, such as Adam's `beta1`.
-                specific_settings = (
-                    type(self.run.optimizer).model_fields.keys() - Optimizer.model_fields.keys()
-                )
-                condition_of |= {f"optimizer.{name}": condition for name in specific_settings}
-            else:  # The condition is a single setting, such as "optimizer.weight_decay".
-                condition_of[condition] = condition
+            for setting in self._settings_of_condition(condition):
+                condition_of[setting] = condition
         return condition_of
-
-    def _watched_settings(self) -> list[tuple[type, _WatchedSetting]]:
-        """Return a descriptor for each watched setting, with the class on which it is installed."""
-        descriptors: list[tuple[type, _WatchedSetting]] = []
-        for key, condition in self._conditions_by_setting().items():
-            slot, name = key.split(".")  # The slot is "local" or "optimizer".
-            parts = [getattr(config, slot) for config in (self.config, self.batch_config)]
-            descriptor = _WatchedSetting(name, parts, self._reporter(condition))
-            descriptors.append((Local if slot == "local" else Optimizer, descriptor))
-        return descriptors
 
     def _reporter(self, key: str) -> Callable[[], None]:
         """Return a function that marks the condition `key` as applied in the current `effort`."""
         return lambda: self.effort.applied.add(key)
 
+    def _watched_settings(self) -> list[tuple[type, _WatchedSetting]]:
+        """Return a (base class, descriptor) pair for each setting, for `watching` to install."""
+        descriptors: list[tuple[type, _WatchedSetting]] = []
+        for setting, condition in self._conditions_by_setting().items():
+            slot, name = setting.split(".")  # The slot is "local" or "optimizer".
+            components = [getattr(config, slot) for config in (self.config, self.batch_config)]
+            descriptor = _WatchedSetting(name, components, self._reporter(condition))
+            base = Local if slot == "local" else Optimizer
+            descriptors.append((base, descriptor))
+        return descriptors
+
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Watch the settings and gradient clipping in the `with` block."""
+        """Install the descriptors and a wrapper of gradient clipping during the `with` block."""
         with ExitStack() as undo:
             for base, descriptor in self._settings:
                 # If `watching` blocks are nested, the outer one has installed the descriptor.
@@ -135,11 +150,14 @@ class ConditionWatcher:
         applied = self.effort.applied
         for group in optimizer.param_groups:
             for name in "weight_decay", "momentum":
-                # Either optimizer may lack the setting, as Adam lacks `momentum`.
+                # If both optimizers lack the setting, as Adam lacks `momentum`, both values are
+                # None and match. That has no effect, because the condition is then not active.
                 if group.get(name) == vars(configured).get(name):
                     applied.add(f"optimizer.{name}")
-        # `Adam` and `AdamW` are fedscale's components. In PyTorch, AdamW is a subclass of Adam that
-        # sets `decoupled_weight_decay`.
+
+        # The condition "optimizer.name" is applied if the run and the hook use the same kind of
+        # Adam. `Adam` and `AdamW` are fedscale's components. In PyTorch, AdamW is a subclass of
+        # Adam that sets `decoupled_weight_decay`.
         if isinstance(optimizer, torch.optim.Adam) and type(configured) in (Adam, AdamW):
             # Adam and AdamW differ only in weight decay, so without it either one matches.
             is_decoupled = bool(optimizer.defaults.get("decoupled_weight_decay"))

@@ -1,7 +1,9 @@
 """Trains prompts and linear classifiers on a frozen backbone, for many clients at once.
 
 The clients' mini-batches are concatenated, and a list `counts` gives each client's number of
-images. They are processed in chunks that fit the CPU cache, with one forward pass per chunk.
+images. The images are split into chunks that fit the CPU cache, and each chunk gets one forward
+pass. The backbone does not take pixels, but the tokens into which `PromptLearner.inputs` has
+embedded the images.
 
 The clients' parameters are in a `Payload`, a dict of tensors with one row per client:
 
@@ -37,18 +39,19 @@ from fedscale.tasks.base import Task, padding_label
 from fedscale.tasks.classification import CLASSES
 
 CHUNK_VALUES = {"cpu": 2**21, "cuda": 2**23}
-"""Chunk size by device type, in activation values (images × tokens × width).
+"""The chunk size by device type, in activation values (images × tokens × width).
 
-The CPU value was tuned with benchmarks/local_update.py. The CUDA value limits activations to about
-2 GB for ViT-B in bfloat16 on the reference GPU; see `pass_size`.
+It applies to everything but training on a CPU. The CPU value was tuned with
+benchmarks/local_update.py. The CUDA value limits activations to about 2 GB for ViT-B in bfloat16 on
+the reference GPU, and `pass_size` adapts it to the memory of other GPUs.
 """
 PASSES = 8
-"""A CPU training step is split into at most this many passes, if `STEP_VALUES` allows it."""
+"""The preferred number of chunks of a training step on a CPU, where they run in parallel."""
 STEP_VALUES = (2**16, 2**19)
-"""The smallest and the largest preferred size of such a pass, in activation values.
+"""The smallest and the largest preferred chunk size for training on a CPU, in activation values.
 
-For `nano`, passes of 16 images are 13 % slower per image than passes of 128, and passes of 40 are 4
-% slower. ViT-B reaches full speed at 4 images.
+Small chunks are inefficient. For the bundled backbone `nano`, chunks of 16 images are 13 % slower
+per image than chunks of 128, and chunks of 40 are 4 % slower. ViT-B reaches full speed at 4 images.
 """
 
 
@@ -99,13 +102,18 @@ class PromptLearner(Learner):
         If each image selects its prompts from a pool, its prompt-free CLS feature is appended as an
         extra token, to serve as the query for that selection.
         """
+        # The other methods receive this result as their argument `inputs`. With a pool, the image
+        # tokens are `inputs[:, :-1]` and the query is `inputs[:, -1]`. They also accept tokens to
+        # which `model.project` has appended precomputed values along the last axis. To drop any
+        # such values, they read the query as `inputs[:, -1, :width]`.
         tokens = self.model.tokens(images)
         if not self.selected:
             return tokens
         with torch.no_grad():
             # Without prompts, `model.features` returns the plain CLS features (images, width).
-            parts = tokens.split(_chunk_size(self.model, tokens, prompts=0))
-            queries = torch.cat([*parallel_map(self.model.features, parts, self.device)])
+            # `parallel_map` works like `map`, but uses several threads on a CPU.
+            token_chunks = tokens.split(_chunk_size(self.model, tokens, prompts=0))
+            queries = torch.cat([*parallel_map(self.model.features, token_chunks, self.device)])
         return torch.cat([tokens, queries[:, None].to(tokens.dtype)], 1)
 
     def initial(
@@ -152,6 +160,7 @@ class PromptLearner(Learner):
             Each image's client (images,), and the similarities and the pool indices of its nearest
             prompts, both (images, selected).
         """
+        # `owners` has each image's client. For example, the counts [2, 1] give [0, 0, 1].
         owners, _ = _padded_indices(tuple(counts), max(counts), prompts.device)
         keys = F.normalize(prompts, dim=-1)[owners]  # (images, pool, width)
         cosine = torch.einsum("bd,bnd->bn", F.normalize(query.float(), dim=-1), keys)
@@ -188,7 +197,7 @@ class PromptLearner(Learner):
         takes_vote = self.batchwise and training
         if not takes_vote:
             return allowed
-        query = inputs[:, -1, : self.model.width]  # The method `inputs` appended it as a token.
+        query = inputs[:, -1, : self.model.width]  # The last token is the query, (images, width).
         owners, _, index = self._nearest(query, prompts, counts, allowed)
         # `votes[client, prompt]` counts the client's images that have selected the prompt.
         votes = index.new_zeros(prompts.shape[:2])
@@ -210,19 +219,20 @@ class PromptLearner(Learner):
         select their prompts from a pool, also return each image's summed cosine similarity to its
         selection; otherwise the second result is None. `allowed` comes from `_selectable`.
         """
-        if self.selected:
-            # The method `inputs` appended the query as the last token.
-            query = inputs[:, -1, : self.model.width]
+        # `model.features(tokens, prompt_sets, counts)` gives the first set of prompts to the first
+        # `counts[0]` images, the second set to the next `counts[1]` images, and so on. Without
+        # `counts`, it takes one set per image. All sets must have the same number of prompts.
+        if self.selected:  # Each image selects its own set of prompts.
+            query = inputs[:, -1, : self.model.width]  # The last token is the query.
             chosen, similarity = self._select(query, prompts, counts, allowed)
-            # Without `counts`, the backbone expects one set of prompts per image.
             return self.model.features(inputs[:, :-1], chosen), similarity
-        # With `counts`, the backbone expects one set of prompts per client, all of the same length.
-        if prompt_counts is None:
+        if prompt_counts is None:  # The prompts are not padded.
             return self.model.features(inputs, prompts, counts), None
-        if len(set(prompt_counts)) == 1:
+        if len(set(prompt_counts)) == 1:  # All clients have the same amount of padding.
             unpadded_prompts = prompts[:, : prompt_counts[0]]
             return self.model.features(inputs, unpadded_prompts, counts), None
-        # The lengths differ, so the backbone runs once for each group of clients with equal length.
+
+        # Otherwise, the backbone runs once for each group of clients with equally many prompts.
         batches = list(inputs.split(counts))
         features_by_client: dict[int, Tensor] = {}
         for length in sorted(set(prompt_counts)):
@@ -264,7 +274,9 @@ class PromptLearner(Learner):
         `payload` holds the clients' stacked parameters. `inputs` and `labels` concatenate their
         batches, whose sizes are `counts`. `chunk` limits the images per forward pass.
         """
-        pad = pad or max(counts)  # the size to which every client's batch is padded
+        # Before the classifier, every client's batch is padded to `pad` rows. The caller passes a
+        # constant, so that a client's rounding errors do not depend on the other batch sizes.
+        pad = pad or max(counts)
         chunk = chunk or _training_chunk_size(self.model, inputs, payload["prompts"].shape[1], pad)
         names = [name for name in payload if name != PROMPT_COUNTS]
         grads = Payload({name: torch.zeros_like(payload[name]) for name in names})
@@ -275,9 +287,10 @@ class PromptLearner(Learner):
 
         def chunk_gradients(job: tuple[slice, slice, list[int]]) -> tuple[slice, Payload, Tensor]:
             """Return one chunk's clients, and its contribution to their gradients and losses."""
-            # `clients` and `samples` are the chunk's slices of the clients and of `inputs`. `sizes`
-            # has each client's number of images in the chunk, which may be a part of its batch.
-            clients, samples, sizes = job
+            # `clients` and `samples` are the chunk's slices of the clients and of `inputs`.
+            # `chunk_counts` has each client's number of images in the chunk. That is less than its
+            # entry of `counts` if its batch is divided among several chunks.
+            clients, samples, chunk_counts = job
             # Detaching the chunk's parameters gives it an autograd graph of its own.
             leaves = {name: payload[name][clients].detach().requires_grad_() for name in names}
             prompt_counts = (
@@ -286,32 +299,35 @@ class PromptLearner(Learner):
             features, similarity = self._features(
                 inputs[samples],
                 leaves["prompts"],
-                sizes,
+                chunk_counts,
                 prompt_counts,
                 None if allowed is None else allowed[clients],
             )
 
-            # Pad every client's batch to `pad` rows, so that one product applies all the heads.
-            # For each image, `owners` is its client in the chunk and `padded_rows` its new row.
-            owners, padded_rows = _padded_indices(tuple(sizes), pad, features.device)
-            padded = features.new_zeros(len(sizes) * pad, features.shape[1])
+            # Pad every client's images to `pad` rows, so that one product applies all the heads.
+            # For each image, `owners` is its client in the chunk and `padded_rows` its new row. For
+            # example, the counts [2, 1] with pad = 3 give the owners [0, 0, 1] and rows [0, 1, 3].
+            num_clients = len(chunk_counts)
+            owners, padded_rows = _padded_indices(tuple(chunk_counts), pad, features.device)
+            padded = features.new_zeros(num_clients * pad, features.shape[1])
             padded = padded.index_copy(0, padded_rows, features)
             targets = labels.new_full((len(padded), *labels.shape[1:]), padding_label(labels))
             targets = targets.index_copy(0, padded_rows, labels[samples])
-            logits = _apply_heads(leaves, padded.view(len(sizes), pad, -1))
+            logits = _apply_heads(leaves, padded.view(num_clients, pad, -1))
 
-            # `task.padded` returns per-sample losses, which are 0 for the padding rows.
+            # `task.padded` returns per-sample losses, which are 0 where the target is the padding
+            # label.
             sample_losses = self.task.padded(logits.flatten(0, 1), targets)
             # Divide by the whole batch's size, so that the losses of its chunks add up to a mean.
-            batch_sizes = on_device(tuple(counts[clients]), sample_losses.device)
-            loss = sample_losses.view(len(sizes), pad).sum(1) / batch_sizes
+            whole_batch_sizes = on_device(tuple(counts[clients]), sample_losses.device)
+            loss = sample_losses.view(num_clients, pad).sum(1) / whole_batch_sizes
             total = loss.sum()
             if similarity is not None:  # This term is trained, but is not in the reported loss.
-                total = total - self.pull * (similarity / batch_sizes[owners]).sum()
+                total = total - self.pull * (similarity / whole_batch_sizes[owners]).sum()
             chunk_grads = torch.autograd.grad(total, list(leaves.values()))
             return clients, Payload(zip(leaves, chunk_grads, strict=True)), loss.detach()
 
-        # `parallel_map` yields the results in order; on a CPU, it computes them in several threads.
+        # `chunks` yields one `job` per chunk, and `parallel_map` yields their results in order.
         for clients, chunk_grads, loss in parallel_map(
             chunk_gradients, chunks(counts, chunk), self.device
         ):
@@ -361,18 +377,19 @@ class PromptLearner(Learner):
             samples, clients = job
             x = inputs[samples].to(self.device)
             query = None
-            if self.selected:  # The method `inputs` appended the query as the last token.
+            if self.selected:  # Separate the last token, which is the query, from the image tokens.
                 query = x[:, -1, : self.model.width]
                 x = x[:, :-1]
-            # The image tokens' queries, keys and values in the first block do not depend on the
+            # The first attention layer's projections of the image tokens do not depend on the
             # prompts. `project` computes them once for all of these clients, and appends them to
-            # each token. Tokens that are wider than the model have been projected already.
-            if x.shape[2] == self.model.width:
+            # each token along the last axis. Tokens wider than the model already have them.
+            lacks_projections = x.shape[2] == self.model.width
+            if lacks_projections:
                 x = self.model.project(x)
             results = []
             for client in range(clients.start, clients.stop):
                 active_prompts = prompts[client : client + 1, : int(prompt_counts[client])]
-                # All `len(x)` images count as this one client's batch.
+                # `active_prompts` has a single client, so `[len(x)]` gives it all of the images.
                 if query is not None:
                     chosen, _ = self._select(query, active_prompts, [len(x)])
                     features = self.model.features(x, chosen)
@@ -457,14 +474,17 @@ def _training_chunk_size(model: FastPrompted, tokens: Tensor, prompts: int, pad:
     """
     if model.device.type != "cpu":
         return _chunk_size(model, tokens, prompts)
-    # On a CPU, passes run in parallel threads, so the images are spread over up to `PASSES` passes.
+    # On a CPU, chunks run in parallel threads. The images are therefore spread evenly over `PASSES`
+    # chunks, or over fewer if a chunk would otherwise have less than `fewest_images`.
     values_per_image = (tokens.shape[1] + prompts) * model.width
     fewest_images, most_images = (max(1, values // values_per_image) for values in STEP_VALUES)
-    passes = max(1, min(PASSES, len(tokens) // fewest_images))
-    images_per_pass = math.ceil(len(tokens) / passes)
-    # A pass has room for a whole client batch unless that exceeds `most_images`. How a batch is
-    # split, and thus its rounding, therefore does not depend on the other clients.
-    return min(most_images, max(pad, images_per_pass))
+    num_chunks = max(1, min(PASSES, len(tokens) // fewest_images))
+    even_share = math.ceil(len(tokens) / num_chunks)
+    # Dividing a client's batch among chunks changes the rounding errors of its gradient, so the
+    # division must not depend on `even_share`, which varies with the other clients. With these
+    # bounds, a batch stays whole if it has at most `most_images`, and is otherwise cut into pieces
+    # of that size.
+    return min(most_images, max(pad, even_share))
 
 
 def chunks(counts: Sequence[int], size: int) -> Iterator[tuple[slice, slice, list[int]]]:
