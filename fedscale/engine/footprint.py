@@ -1,9 +1,12 @@
 """Estimate the memory and temporary disk space that a run needs.
 
 `PayloadSizes` measures one client's payload: its parameters, buffers and algorithm state.
-`footprint` multiplies these sizes by the number of copies that the workers hold, which depends on
-how the run stores its clients, and returns a `MemoryEstimate`. The numbers of copies are rough
-allowances, not exact counts.
+`footprint` multiplies these sizes by the number of copies that the workers hold, and returns a
+`MemoryEstimate`. The numbers of copies are rough allowances, not exact counts.
+
+Each worker process owns a share of the clients, and normally trains them in small groups, called
+chunks. Some custom components need the dense layout instead, in which a worker processes all its
+clients at once.
 """
 
 from __future__ import annotations
@@ -81,8 +84,9 @@ class PayloadSizes:
         # protocols such as SSD-FL, whose cycles consist of several rounds.
         stores_optimizer_state = run.trains and (run.optimizer.carry or run.regime.cycles)
         moments = 0
-        if stores_optimizer_state:  # Allow for Adam's two moments of each trained parameter.
-            moments = 2 * sum(sizes[name] for name in blocks.trained(initial))
+        if stores_optimizer_state:
+            parameters = blocks.trained(initial)  # This leaves out buffers and algorithm state.
+            moments = 2 * sum(sizes[name] for name in parameters)  # Adam has two moments for each.
         # The server optimizer's state is among the initial arrays, but no client keeps it.
         server_state = sum(size for name, size in sizes.items() if name.startswith(SERVER_STATE))
         total = sum(sizes.values()) + statistics + moments
@@ -96,7 +100,7 @@ class MemoryEstimate:
     """The estimated peak resource use of a run.
 
     Attributes:
-        worker_bytes: the main memory of one worker.
+        worker_bytes: the main memory of the worker that needs the most.
         total_bytes: the main memory of all workers and the data.
         disk_bytes: the private client state that is kept in temporary files.
         advice: a suggestion of which settings to change to save the most memory.
@@ -128,21 +132,25 @@ class MemoryEstimate:
         workers_on = Counter(worker["host"] for worker in workers)
         for worker in workers:
             share = workers_on[worker["host"]] / len(workers)  # The host's share of the run
-            self.require(max(self.worker_bytes, int(share * self.total_bytes)), worker["memory"])
+            # The host must hold that share, and at least the worker that needs the most memory.
+            needed_memory = max(self.worker_bytes, int(share * self.total_bytes))
+            self.require(needed_memory, worker["memory"])
             for_disk.require(int(share * self.disk_bytes), worker["disk"], "temporary disk space")
 
 
 def dense_reason(run: RunConfig) -> str:
-    """Explain why a server-based run must store a separate model for every client.
+    """Explain why a server-based run needs the dense layout, with a separate model per client.
 
     For example, a custom `receive` hook may change the global model differently on each client.
     Return "" if the configuration gives no such reason.
     """
     if not (run.regime.server and run.trains):
         return ""
-    # With the default `receive` of the local update rule, a client adopts the global model.
+    # `run.local` is the local update rule. With its default `receive` hook, every client adopts the
+    # global model.
     if not overrides_hook(run.local, "receive"):
         return ""
+    # The trained parameters are the prompts, if the run has any, and otherwise the backbone's.
     trained_component = run.prompts or run.backbone
     if getattr(trained_component, "init", "") == "per_client":
         return f"{run.local.as_setting} starts from a different model on every client"
@@ -157,9 +165,34 @@ def spills(run: RunConfig, dense: bool) -> bool:
 
     This suits server-based runs in which a round reads only the sampled clients' state.
     """
-    # Two kinds of run read every client's state: `dense` runs, whose workers process all clients at
-    # once, and those in which the server trains a final model from all clients' models (`serves`).
-    return run.regime._shares_one_model() and not (dense or run.serves)
+    return _reads_only_sampled_clients(run, dense)
+
+
+def _reads_only_sampled_clients(run: RunConfig, dense: bool) -> bool:
+    """Return whether the clients share a server's model, and only the sampled ones are read."""
+    # `run.regime` is the communication protocol. In gossip, for example, no model is shared.
+    if not run.regime._shares_one_model():
+        return False
+    # With `run.serves`, the server trains a final model from all clients' models.
+    reads_all_clients = dense or run.serves
+    return not reads_all_clients
+
+
+@dataclass(frozen=True)
+class _ClientCost:
+    """The bytes that grow with the number of clients, and the advice that reduces them.
+
+    Attributes:
+        per_worker: the main memory of every worker.
+        gathered: the additional main memory of the one worker that collects the clients' models,
+            for example to aggregate them.
+        disk: the temporary files of all workers together.
+    """
+
+    per_worker: int
+    gathered: int
+    advice: str
+    disk: int = 0
 
 
 def footprint(
@@ -170,48 +203,43 @@ def footprint(
     `sizes` describes one client's state; `data` and `weights` are the bytes of the dataset and the
     frozen weights. `dense` means that a worker processes all its clients at once.
     """
-    # `run.blocks()` has each worker's range of client IDs.
-    num_workers = len(run.blocks())
+    client_ranges = run.blocks()  # one range of client IDs per worker
+    num_workers = len(client_ranges)
     owned = math.ceil(run.data.clients / num_workers)  # clients per worker
     chunk = min(scheduling.chunk_size(sizes.total), owned)  # clients that train at a time
     if dense:
         client_cost = _dense_cost(run, sizes, owned)
-    elif spills(run, dense):  # The clients share the server's model.
+    elif _reads_only_sampled_clients(run, dense):
         chunk = min(chunk, cohort_size(run))  # The cohort is the clients that a round samples.
         client_cost = _server_cost(run, sizes, owned, num_workers)
     else:  # Every client has its own model, as in gossip.
         client_cost = _gossip_cost(run, sizes, owned, chunk)
 
+    # Every worker holds its process, the models that it is training, and its clients' state. One
+    # worker also holds the gathered models.
     model_bytes = (CHUNK_COPIES * chunk + _SHARED_COPIES) * sizes.total + weights
-    worker_bytes = PROCESS_BYTES + model_bytes + client_cost.per_worker
-    # The advice that is given addresses the largest of these amounts.
-    bytes_by_advice = {
-        "choose a smaller model, or set backbone.train=lora or head": model_bytes * num_workers,
-        client_cost.advice: client_cost.per_worker * num_workers + client_cost.gathered,
-        "lower data.train_size": data,
-        "lower workers": PROCESS_BYTES * (num_workers - 1),
-    }
+    ordinary_worker = PROCESS_BYTES + model_bytes + client_cost.per_worker
     return MemoryEstimate(
-        worker_bytes=worker_bytes + client_cost.gathered,
-        total_bytes=worker_bytes * num_workers + client_cost.gathered + data,
+        worker_bytes=ordinary_worker + client_cost.gathered,
+        total_bytes=ordinary_worker * num_workers + client_cost.gathered + data,
         disk_bytes=client_cost.disk,
-        advice=max(bytes_by_advice, key=bytes_by_advice.__getitem__),
+        advice=_best_advice(client_cost, model_bytes, data, num_workers),
     )
 
 
-@dataclass(frozen=True)
-class _ClientCost:
-    """The bytes that grow with the number of clients, and the advice that reduces them.
-
-    Attributes:
-        per_worker: the main memory of every worker.
-        gathered: the additional main memory of the one worker that collects the clients' models.
-    """
-
-    per_worker: int
-    gathered: int
-    advice: str
-    disk: int = 0
+def _best_advice(client_cost: _ClientCost, model_bytes: int, data: int, num_workers: int) -> str:
+    """Return the advice that addresses the largest use of memory, summed over all workers."""
+    for_models = model_bytes * num_workers
+    for_clients = client_cost.per_worker * num_workers + client_cost.gathered
+    for_extra_processes = PROCESS_BYTES * (num_workers - 1)
+    largest = max(for_models, for_clients, data, for_extra_processes)
+    if for_models == largest:
+        return "choose a smaller model, or set backbone.train=lora or head"
+    if for_clients == largest:
+        return client_cost.advice
+    if data == largest:
+        return "lower data.train_size"
+    return "lower workers"
 
 
 def _dense_cost(run: RunConfig, sizes: PayloadSizes, owned: int) -> _ClientCost:
@@ -231,33 +259,35 @@ def _server_cost(run: RunConfig, sizes: PayloadSizes, owned: int, workers: int) 
     """Return the cost of clients that share one model, and keep only their private state."""
     cohort = cohort_size(run)
     ever_sampled = min(run.data.clients, cohort * run.rounds)
-    private_bytes = ever_sampled * sizes.private
-    advice = "lower regime.clients_per_round"
-    copies = 3  # This allows for each gathered model and two temporary copies of it.
+    private_bytes = ever_sampled * sizes.private  # Only these clients ever get a private state.
     # An asynchronous server keeps the older global models from which clients are still training,
     # and a checkpoint copies them. For a synchronous server, their number is 0.
     stale_models = run.regime._models_in_flight(run)
-    if stale_models:
-        gathered_models = copies * (cohort + stale_models)
-        advice = "lower regime.concurrency"
-    elif aggregates_alone(run) or "robust aggregation" in run.merge.offers:
-        # `aggregates_alone` means that a hook, such as an algorithm's `aggregate`, reads the
-        # individual updates. Such hooks and robust rules also flatten or copy the messages, so the
-        # allowance is doubled.
-        gathered_models = 2 * copies * cohort
-    elif overrides_hook(run.merge, "merge"):
-        # Any other aggregation rule with its own `merge` method needs all messages on one worker.
-        gathered_models = copies * cohort
-    else:
-        gathered_models = 0  # The mean needs only a running sum.
-    # A worker keeps private state in memory up to its budget, and the rest in temporary files.
-    exceeds_budget = owned * sizes.private > state.MEMORY_BUDGET
+    gathered_models = _gathered_models(run, cohort, stale_models)
+    # A worker keeps at most `MEMORY_BUDGET` bytes of private state in memory. It cannot know which
+    # of its clients will be sampled, so it uses temporary files unless all of them would fit.
+    uses_disk = owned * sizes.private > state.MEMORY_BUDGET
     return _ClientCost(
         per_worker=min(private_bytes // workers, state.MEMORY_BUDGET),
         gathered=gathered_models * sizes.sent,
-        advice=advice,
-        disk=private_bytes if exceeds_budget else 0,
+        advice="lower regime.concurrency" if stale_models else "lower regime.clients_per_round",
+        disk=private_bytes if uses_disk else 0,
     )
+
+
+def _gathered_models(run: RunConfig, cohort: int, stale_models: int) -> int:
+    """Return how many models the server holds at once while it aggregates `cohort` updates."""
+    copies = 3  # This allows for each gathered model and two temporary copies of it.
+    if stale_models:  # The server is asynchronous.
+        return copies * (cohort + stale_models)
+    # A hook may read the individual updates, as an algorithm's own `aggregate` does.
+    hook_reads_updates = aggregates_alone(run)
+    # `run.merge` is the aggregation rule, and `offers` is a set of texts that name its properties.
+    if hook_reads_updates or "robust aggregation" in run.merge.offers:
+        return 2 * copies * cohort  # Such hooks and rules also flatten or copy the updates.
+    if overrides_hook(run.merge, "merge"):  # Any rule but the mean needs all updates at once.
+        return copies * cohort
+    return 0  # The mean needs only a running sum.
 
 
 def _gossip_cost(run: RunConfig, sizes: PayloadSizes, owned: int, chunk: int) -> _ClientCost:
@@ -276,8 +306,8 @@ def _gossip_cost(run: RunConfig, sizes: PayloadSizes, owned: int, chunk: int) ->
 def _snapshot_bytes(run: RunConfig, sizes: PayloadSizes) -> int:
     """Return the memory for two copies of all clients' payloads, if one worker must collect them.
 
-    The server collects them to train a final model (`run.serves`). The diagnostics of a protocol
-    with cycles collect them to compare the models before and after a round.
+    The server collects them to train a final model (`run.serves`). In a protocol with cycles, such
+    as SSD-FL, the diagnostics collect them to compare the models before and after a round.
     """
     if run.serves or (run.diagnostics and run.regime.cycles):
         return 2 * run.data.clients * sizes.total

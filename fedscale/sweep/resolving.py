@@ -1,7 +1,8 @@
 """Expand a sweep's methods, grid and seeds into run configurations, and collect warnings.
 
 A `Point` is a method with one combination of settings. `resolve_runs` builds a run for each point
-and seed, and the functions whose names end in `_notes` or `_hint` produce its warnings.
+and seed, in one way for a grid and in another for a hyperparameter search. The functions whose
+names end in `_notes` or `_hint` produce its warnings.
 
 Besides a grid of values, a sweep may compare cases and baselines. A case is a named group of
 settings. A baseline is a point with a label, which is its name; all other points have the label "".
@@ -25,119 +26,186 @@ MAX_HINTED_SEED = 30
 """`--seeds N` up to this value may have been meant as a count, so it triggers a hint."""
 
 
+_LabelledRun = tuple[RunConfig, str]
+"""A run's configuration, and the label of the point from which it was built."""
+
+
+class _Resolved(NamedTuple):
+    """The result of `resolve_runs`.
+
+    Attributes:
+        base: The configuration of the sweep's first method, without any grid values.
+        runs: The distinct runs.
+        notes: Warnings for the user.
+        space: The search space, or None for a grid.
+    """
+
+    base: RunConfig
+    runs: list[_LabelledRun]
+    notes: tuple[str, ...]
+    space: Space | None
+
+
 def resolve_runs(
     sweep: SweepSpec, request: Request, points: Sequence[Point]
 ) -> tuple[RunConfig, list[tuple[RunConfig, str]], tuple[str, ...], Space | None]:
     """Build one run configuration for each method, combination of grid values and seed.
 
-    Duplicate runs are dropped, and a method ignores settings that it does not have. The result has
-    four items: the first method's configuration without grid values, the runs as (configuration,
-    baseline name or "") pairs, warnings for the user, and the search space (None for a grid).
+    Duplicate runs are dropped, and a method ignores settings that it does not have. `_Resolved`
+    describes the four items of the result.
 
     Raises:
         ConfigError: A configuration is invalid, or no method has one of the keys.
     """
-    is_search = request.search != "grid"
-    # A base is a method's configuration without grid values. A search needs one for every method.
-    base_methods = sweep.methods if is_search else sweep.methods[:1]
-    base_points = [Point(method, {}) for method in base_methods]
-    # `sweep.config` raises an error for a key that the method does not have, unless it is given a
-    # list `spare`, to which it then appends such keys. Here they are discarded.
-    bases = {point.method: sweep.config(request, point, spare=[]) for point in base_points}
-    space = None
-    if is_search:
-        space = Space(bases, sweep.axes)
-        space.check()
-    # The trials of a search create their own runs later, so its bases are only checked for the
-    # keys that they ignore.
-    only_check = base_points if is_search else []
-    all_points = [*points, *only_check]
-    runs, ignored_by, duplicate_notes = _expand(sweep, request, all_points, only_check)
+    if request.search == "grid":
+        return _resolve_grid(sweep, request, points)
+    return _resolve_search(sweep, request, points)
 
-    # These keys were set on the command line, in the sweep's definition, or as axes of its grid.
-    user_keys = {*request.overrides, *sweep.overrides, *sweep.axes}
-    ignored = sorted(user_keys & ignored_by.keys())
-    for key in ignored:
-        is_ignored_by_all = len(ignored_by[key]) == len(all_points)
-        if is_ignored_by_all:
-            # Without `spare`, this call raises the error that explains why the key does not apply.
-            sweep.config(request, all_points[-1])
 
-    base = bases[sweep.methods[0]]
-    # These configurations, which exclude the baselines, should all use the same data.
-    compared = list(bases.values()) if is_search else [run for run, label in runs if not label]
-    notes = []
-    if is_search:
-        notes += _ignored_case_notes(sweep, base, user_keys)
-    for key in ignored:
-        names = ", ".join(dict.fromkeys(ignored_by[key]))
-        notes.append(f"{key} does not apply to {names} and is ignored there")
-    notes += duplicate_notes
+def _resolve_grid(sweep: SweepSpec, request: Request, points: Sequence[Point]) -> _Resolved:
+    """Resolve a grid, whose `points` are its baselines and all combinations of its values."""
+    base, _ = _build_config(sweep, request, Point(sweep.methods[0], {}))
+    runs, notes = _expand(sweep, request, points, only_check=[])
+    without_baselines = [run for run, label in runs if not label]
     notes += _replaced_component_notes(runs)
-    notes += _data_mismatch_notes(compared, sweep.axes)
+    notes += _data_mismatch_notes(without_baselines, sweep.axes)
     notes += _seed_count_hint(request)
-    return base, runs, tuple(notes), space
+    return _Resolved(base, runs, tuple(notes), space=None)
 
 
-class _Expansion(NamedTuple):
-    """The runs of a sweep's points, and what was noticed while building them.
+def _resolve_search(sweep: SweepSpec, request: Request, baselines: Sequence[Point]) -> _Resolved:
+    """Resolve a hyperparameter search, in which only the `baselines` get their runs in advance.
 
-    Attributes:
-        runs: The distinct runs, each with its point's label.
-        ignored_by: For each key that some points ignore, a list with one entry per such point: the
-            name of the component or method that does not have the setting.
-        duplicate_notes: Warnings about cases or baselines that are the same run.
+    Each trial creates its own runs later, by applying sampled values to the base configuration of
+    a method.
     """
+    base_points = [Point(method, {}) for method in sweep.methods]
+    base_by_method = {}
+    for point in base_points:
+        config, _ = _build_config(sweep, request, point)
+        base_by_method[point.method] = config
+    space = Space(base_by_method, sweep.axes)
+    space.check()  # This rejects invalid ranges, and searched settings that no method has.
 
-    runs: list[tuple[RunConfig, str]]
-    ignored_by: dict[str, list[str]]
-    duplicate_notes: list[str]
+    runs, expansion_notes = _expand(sweep, request, baselines, only_check=base_points)
+    base = base_by_method[sweep.methods[0]]
+    notes = _ignored_case_notes(sweep, base, _user_keys(sweep, request))
+    notes += expansion_notes
+    notes += _replaced_component_notes(runs)
+    notes += _data_mismatch_notes(list(base_by_method.values()), sweep.axes)
+    notes += _seed_count_hint(request)
+    return _Resolved(base, runs, tuple(notes), space)
+
+
+def _build_config(sweep: SweepSpec, request: Request, point: Point) -> tuple[RunConfig, list[str]]:
+    """Return a point's configuration, and the keys that it ignores because they do not apply."""
+    # `sweep.config` appends these keys to the list that is passed as `spare`.
+    ignored_keys: list[str] = []
+    config = sweep.config(request, point, spare=ignored_keys)
+    return config, ignored_keys
+
+
+def _user_keys(sweep: SweepSpec, request: Request) -> set[str]:
+    """Return the keys that were set on the command line, in the sweep's definition, or as axes."""
+    return {*request.overrides, *sweep.overrides, *sweep.axes}
 
 
 def _expand(
     sweep: SweepSpec, request: Request, points: Sequence[Point], only_check: Sequence[Point]
-) -> _Expansion:
-    """Build one run per point and seed. If two points give the same run, the first one is kept.
+) -> tuple[list[_LabelledRun], list[str]]:
+    """Return one run per point and seed, and warnings about ignored keys and duplicate runs.
 
-    The points in `only_check` get no runs, but the keys that they ignore are recorded.
+    The points in `only_check` get no runs, but the keys that they ignore are reported too.
     """
-    by_run_id: dict[str, tuple[RunConfig, str]] = {}
+    all_points = [*points, *only_check]
+    distinct = _DistinctRuns()
+    # For each key, this lists who ignores it, with one entry for every point that does.
     ignored_by: dict[str, list[str]] = {}
-    duplicate_notes: dict[str, str] = {}
-    for point in counted(points, "planning", "configurations"):  # `counted` prints the progress.
-        unused_keys: list[str] = []
-        config = sweep.config(request, point, spare=unused_keys)
-        for key in unused_keys:
-            ignored_by.setdefault(key, []).append(_ignored_by(config, key))
+    for point in counted(all_points, "planning", "configurations"):  # This prints the progress.
+        config, ignored_keys = _build_config(sweep, request, point)
+        for key in ignored_keys:
+            ignored_by.setdefault(key, []).append(_who_ignores(config, key))
         if point in only_check:
             continue
         for seed in counted(request.seeds, "planning", "seeds"):
-            run = config.replace({"seed": seed})
-            # The run ID is a hash of the settings. If an earlier point has given the same ID, its
-            # run is the listed one. Otherwise this run is, and the two names below are equal.
-            listed_run, listed_label = by_run_id.setdefault(run.run_id, (run, point.label))
-            name = point.label or config.case
-            listed_name = listed_label or listed_run.case
-            if name != listed_name:
-                duplicate_notes[name] = _duplicate_note(name, listed_name)
-    return _Expansion(list(by_run_id.values()), ignored_by, list(duplicate_notes.values()))
+            distinct.add(config.replace({"seed": seed}), point.label)
+
+    notes = _ignored_key_notes(sweep, request, all_points, ignored_by)
+    notes += distinct.note_by_name.values()
+    return list(distinct.by_run_id.values()), notes
 
 
-def _duplicate_note(name: str, listed_name: str) -> str:
+class _DistinctRuns:
+    """Collects runs, and keeps only the first of those that have the same settings.
+
+    Attributes:
+        by_run_id: The runs that were kept. A run's ID is a hash of its settings.
+        note_by_name: A warning for each case or baseline that repeats a run of another name.
+    """
+
+    def __init__(self) -> None:
+        self.by_run_id: dict[str, _LabelledRun] = {}
+        self.note_by_name: dict[str, str] = {}
+
+    def add(self, run: RunConfig, label: str) -> None:
+        """Keep a new run, or record a warning if it was added before under another name."""
+        run_id = run.run_id
+        if run_id not in self.by_run_id:
+            self.by_run_id[run_id] = (run, label)
+            return
+        earlier_run, earlier_label = self.by_run_id[run_id]
+        # A baseline is named by its label, and any other run by its case, which may be "".
+        name = label or run.case
+        earlier_name = earlier_label or earlier_run.case
+        if name != earlier_name:
+            self.note_by_name[name] = _duplicate_note(name, earlier_name)
+
+
+def _duplicate_note(name: str, earlier_name: str) -> str:
     """Say that two cases or baselines are the same run. A plain grid point has the name ""."""
     subject = repr(name) if name else "a swept run"
-    original = repr(listed_name) if listed_name else "a swept run"
+    original = repr(earlier_name) if earlier_name else "a swept run"
     return f"{subject} has the same settings as {original} and is listed once"
 
 
-def _ignored_by(config: RunConfig, key: str) -> str:
+def _who_ignores(config: RunConfig, key: str) -> str:
     """Return the name of the component or method that ignores the setting `key`, for messages."""
     # For the key "merge.epsilon", this is the aggregation rule, or None if the method has none.
     component = getattr(config, key.partition(".")[0])
-    # `ignored_settings` has the keys that a component accepts but that have no effect in this run.
-    if not component or key in config.ignored_settings:
+    if not component:
         return config.method
-    return component.as_setting  # for example, "merge.name=mean"
+    # The component may have the setting, while the rest of the run leaves it without an effect. For
+    # example, `local.prompt_lr` has no effect in a method that trains no prompts.
+    if key in config.ignored_settings:
+        return config.method
+    # The component does not have the setting. It is named by a text such as "merge.name=mean".
+    return component.as_setting
+
+
+def _ignored_key_notes(
+    sweep: SweepSpec, request: Request, points: Sequence[Point], ignored_by: dict[str, list[str]]
+) -> list[str]:
+    """Return a warning for each key that the user has set and that some of the `points` ignore.
+
+    For each key, `ignored_by` has one name per point that ignores it.
+
+    Raises:
+        ConfigError: All points ignore one of these keys.
+    """
+    notes = []
+    for key in sorted(_user_keys(sweep, request) & ignored_by.keys()):
+        is_ignored_by_all = len(ignored_by[key]) == len(points)
+        if is_ignored_by_all:
+            _raise_for_ignored_keys(sweep, request, points[-1])
+        names = ", ".join(dict.fromkeys(ignored_by[key]))  # Each name is listed once.
+        notes.append(f"{key} does not apply to {names} and is ignored there")
+    return notes
+
+
+def _raise_for_ignored_keys(sweep: SweepSpec, request: Request, point: Point) -> None:
+    """Raise the ConfigError that explains why a key does not apply to `point`."""
+    # Unless `sweep.config` gets a list in which to collect such keys, it raises this error itself.
+    sweep.config(request, point)
 
 
 def _ignored_case_notes(sweep: SweepSpec, base: RunConfig, explicit: Collection[str]) -> list[str]:
@@ -161,14 +229,14 @@ def _seed_count_hint(request: Request) -> list[str]:
     The list is empty unless the user typed a single small seed greater than 1.
     """
     first, *further = request.seeds
-    is_from_command_line = request.typed
+    is_from_command_line = request.typed  # It is False for a sweep that is started from Python.
     looks_like_count = not further and 1 < first <= MAX_HINTED_SEED
     if not (is_from_command_line and looks_like_count):
         return []
     return [f"--seeds {first} runs only seed {first}; for {first} seeds use --seeds 0-{first - 1}"]
 
 
-def _replaced_component_notes(runs: Sequence[tuple[RunConfig, str]]) -> list[str]:
+def _replaced_component_notes(runs: Sequence[_LabelledRun]) -> list[str]:
     """Return a warning for each method that overrides have changed from its published form.
 
     This happens when a sweep of several methods replaces a method's local training algorithm
@@ -184,7 +252,8 @@ def _replaced_component_notes(runs: Sequence[tuple[RunConfig, str]]) -> list[str
             part = getattr(run, slot)
             if part is not None:  # AFL, for example, does not train.
                 used_classes.setdefault((run.method, slot), set()).add(type(part))
-    if len({method for method, _ in used_classes}) < 2:
+    methods = {method for method, _ in used_classes}
+    if len(methods) < 2:
         return []
 
     notes = []
