@@ -1,12 +1,13 @@
-"""Proxies that detect when a custom component's method needs all clients in one call.
+"""A proxy that detects when a custom aggregation rule needs all clients in one call.
 
-To save memory, such methods normally receive only some of the clients, in their `clients` or
-`neighbourhood` argument. Code that indexes tensors by client ID would then be wrong. The proxies
-raise `DenseLayoutError` on any risky access, and the run retries with all clients.
+A rule's argument `neighbourhood`, of the class `Near`, describes one aggregation: the clients that
+aggregate, and the models that they have received. In gossip, every client aggregates. With a
+server, a single aggregating client stands for the server.
 
-A `neighbourhood`, of the class `Near`, describes one aggregation. It has the aggregating clients,
-whose IDs are `ids`, and the models that they have received from the clients `senders`. In gossip,
-every client aggregates. With a server, a single aggregating client stands for the server.
+To save memory, a neighbourhood normally holds only some of the clients. If only the clients 4 and 9
+have sent models, for example, then row 0 of `neighbourhood.received` belongs to client 4. Code that
+indexes such tensors by client ID would be wrong. `GuardedNear` raises `DenseLayoutError` on any
+such risky access, and the run then retries with all clients.
 """
 
 from __future__ import annotations
@@ -20,58 +21,40 @@ from fedscale.engine.errors import DenseLayoutError
 from fedscale.local.clients import Near
 from fedscale.payload import Payload
 
-# These attributes of `Near` are always hidden. In them, the index i stands for the client
-# `senders[i]`, whereas a custom aggregation rule may take it for the client with the ID i.
 _SENDER_AXIS = frozenset(
-    {"received", "weights", "heard", "reported", "senders", "one", "sender_indices"}
-)
-# The next two sets have the attributes with the data and the state of the aggregating clients. They
-# are hidden on a server, where they describe a single client but a rule may expect all clients.
-_CLIENT_DATA = frozenset(
     {
-        "data",
-        "rows",
-        "features",
-        "losses",
-        "active",
-        "share",
-        "note",
-        "one",
-        "participation_weight",
-        "log",
+        "senders",  # the IDs of the clients that have sent a model
+        "received",  # their models
+        "weights",  # their aggregation weights
+        "reported",  # their training losses
+        "sender_indices",  # returns the rows of `received` that one client aggregates
+        "heard",  # an alias of `sender_indices`
+        "one",  # returns the neighbourhood of one client, which would have no proxy
     }
 )
-_CLIENT_STATE = frozenset({"ids", "payload", "trained", "before"})
+"""The attributes of `Near` that expose one row per sender instead of one per client ID."""
+
+_AGGREGATING_CLIENTS = frozenset(
+    {
+        "ids",  # the IDs of the clients that aggregate
+        "payload",  # their parameters and other state
+        "trained",  # their trainable parameters
+        "before",  # their parameters and state before this round's training
+        "data",  # their training samples
+        "rows",  # the indices of these samples in the training set
+        "features",  # computes the features of one client's samples
+        "losses",  # evaluates each client's model on its samples
+        "active",  # whether each client was sampled in this round
+        "participation_weight",  # each client's factor for a mean over the whole population
+        "share",  # an alias of `participation_weight`
+        "log",  # records a custom metric with one value per client
+        "note",  # an alias of `log`
+    }
+)
+"""The attributes of `Near` that describe the aggregating clients."""
 
 
-class _Guard:
-    """A proxy for a group of clients that restricts what a custom hook can access.
-
-    Reading an attribute listed in `hidden`, or assigning any attribute, raises DenseLayoutError.
-    """
-
-    def __init__(self, clients: Any, hidden: Set[str]) -> None:
-        """Wrap `clients`, whose attribute `part` is the custom component that is being called."""
-        # `vars` bypasses `__setattr__`, which refuses all assignments.
-        vars(self).update(_clients=clients, _hidden=hidden)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        # `as_setting` is the text that selects the component, such as "merge.name=MyRule".
-        raise DenseLayoutError(
-            f"{self._clients.part.as_setting} needs all clients in one call because its code "
-            f"assigns to neighbourhood.{name}"
-        )
-
-    def __getattr__(self, name: str) -> Any:
-        if name in self._hidden:
-            raise DenseLayoutError(
-                f"{self._clients.part.as_setting} needs all clients in one call because its code "
-                f"reads neighbourhood.{name}"
-            )
-        return getattr(self._clients, name)
-
-
-class GuardedNear(_Guard):
+class GuardedNear:
     """A proxy for the `neighbourhood` that is passed to a custom aggregation rule.
 
     Only some clients' models are loaded, but the rule may assume one tensor row for every client
@@ -80,10 +63,23 @@ class GuardedNear(_Guard):
     """
 
     def __init__(self, neighbourhood: Near) -> None:
-        # In gossip, the aggregating clients may read their own data and state. They may not read
-        # `loss`, which has an entry for every client, because they know only their neighbours'.
-        hidden = (_CLIENT_DATA | _CLIENT_STATE) if neighbourhood.on_server else {"loss"}
-        super().__init__(neighbourhood, _SENDER_AXIS | hidden)
+        hidden: Set[str] = _SENDER_AXIS
+        # On a server, only one client aggregates, but a rule may expect to find all clients in
+        # these attributes. In gossip, the aggregating clients may read their own data and state.
+        if neighbourhood.on_server:
+            hidden = _SENDER_AXIS | _AGGREGATING_CLIENTS
+        # This sets `self._wrapped` and `self._hidden` without calling `__setattr__`.
+        vars(self).update(_wrapped=neighbourhood, _hidden=hidden)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Refuse every assignment."""
+        raise _needs_all_clients(self._wrapped, f"assigns to neighbourhood.{name}")
+
+    def __getattr__(self, name: str) -> Any:
+        """Return an attribute of the wrapped neighbourhood, unless it is hidden."""
+        if name in self._hidden:
+            raise _needs_all_clients(self._wrapped, f"reads neighbourhood.{name}")
+        return getattr(self._wrapped, name)
 
     @property
     def loss(self) -> torch.Tensor:
@@ -92,22 +88,26 @@ class GuardedNear(_Guard):
         In gossip, reading this raises DenseLayoutError, because only the neighbours' losses are
         known.
         """
-        # Python does not call `__getattr__` for a property. The explicit call raises the error if
-        # `loss` is hidden, and otherwise returns the wrapped object's losses, one per sender.
-        sender_losses = self.__getattr__("loss")
-        # `self.run` is forwarded to the wrapped object, and `data.clients` counts all clients.
-        losses = sender_losses.new_zeros(self.run.data.clients)
-        losses[self._clients.senders] = sender_losses
+        neighbourhood = self._wrapped
+        if not neighbourhood.on_server:
+            raise _needs_all_clients(neighbourhood, "reads neighbourhood.loss")
+        sender_losses = neighbourhood.loss  # one value per sender
+        population = neighbourhood.run.data.clients  # the number of clients in the run
+        losses = sender_losses.new_zeros(population)
+        losses[neighbourhood.senders] = sender_losses
         return losses
 
     def mean(self, values: Payload | None = None, by: torch.Tensor | None = None) -> Payload:
         """Return a weighted average of the received parameters for each aggregating client.
 
-        Pass `values` to average other tensors, and `by` to multiply the aggregation weights. Both
-        are indexed by client ID.
+        Args:
+            values: other tensors to average instead, with one row per client ID.
+            by: factors that multiply the aggregation weights, with one entry per client ID.
         """
-        senders = self._clients.senders
-        population = self.run.data.clients
+        # The wrapped method expects one entry per sender, so both arguments are reduced to those.
+        neighbourhood = self._wrapped
+        senders = neighbourhood.senders
+        population = neighbourhood.run.data.clients
         if values is not None:
             if any(len(value) != population for value in values.values()):
                 raise ValueError(
@@ -119,5 +119,14 @@ class GuardedNear(_Guard):
         if by is not None:
             # The factors are broadcast to the shape (aggregating clients, all clients), and then
             # reduced to (aggregating clients, senders), which is the shape of the weights.
-            by = torch.as_tensor(by).expand(len(self._clients.ids), population)[:, senders]
-        return Payload(self._clients.mean(values, by))
+            by = torch.as_tensor(by).expand(len(neighbourhood.ids), population)[:, senders]
+        return Payload(neighbourhood.mean(values, by))
+
+
+def _needs_all_clients(neighbourhood: Near, access: str) -> DenseLayoutError:
+    """Return the error that reports a rule's risky `access`, such as "reads neighbourhood.ids"."""
+    # `part` is the component whose method is running, and `as_setting` is the text that selects it,
+    # such as "merge.name=MyRule".
+    return DenseLayoutError(
+        f"{neighbourhood.part.as_setting} needs all clients in one call because its code {access}"
+    )

@@ -12,7 +12,7 @@ import difflib
 import dis
 import inspect
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property
 from itertools import islice, pairwise
 from pathlib import Path
@@ -39,10 +39,6 @@ OTHER_NAMES = {
 """Maps method names from other frameworks, and from fedscale's other components, to the hooks."""
 INTERNAL = "__", "model_", "_abc"
 """The prefixes of the class attributes that Python and pydantic add."""
-_INDIRECT_READS = {"algorithm", "model_dump", "model_copy", "dict", "flat", "__dict__"}
-"""Names through which a method can read any setting without naming it."""
-_WHOLE_MODEL = "model"
-"""Stands for the names of a model's tensors before the run starts, when they are still unknown."""
 STATE_ADVICE = (
     "an algorithm is shared by all clients and is not checkpointed; keep values in client.state or "
     "server.state"
@@ -79,7 +75,7 @@ def check_hooks(kind: type[Part], base: type[Part]) -> None:
         if name in HOOKS:
             _check_signature(name, method, base, where)
         elif not name.startswith("_"):
-            _check_later_hook(kind, name, method, where)
+            _check_select_or_metrics(kind, name, method, where)
             _check_hook_name(name, base, where, is_helper=_is_helper(kind, name, methods))
 
 
@@ -113,11 +109,11 @@ def _check_hook_name(name: str, base: type[Part], where: str, is_helper: bool) -
     intended = _intended_hook(name, base)
     if not intended:
         return
-    # A helper may have a name that resembles a hook's. However, it must not override a method such
-    # as `initial`, which `base` inherits from `Part` and which is a hook of other components only.
-    if is_helper and not hasattr(base, name):
-        return
-    raise ConfigError(f"{where} is never called; did you mean {intended}()?")
+    # `Algorithm` inherits some methods from `Part`, such as `initial`, that are hooks of other
+    # components only. Overriding one of them is a mistake even if the class calls it itself.
+    overrides_inherited_method = hasattr(base, name)
+    if overrides_inherited_method or not is_helper:
+        raise ConfigError(f"{where} is never called; did you mean {intended}()?")
 
 
 def _intended_hook(name: str, base: type[Part]) -> str:
@@ -126,140 +122,176 @@ def _intended_hook(name: str, base: type[Part]) -> str:
         return OTHER_NAMES[name]
     if hasattr(base, name):  # The method overrides one that exists, so it is not misspelled.
         return ""
-    # `HOOKS[0]`, `check_model`, is left out, because helpers are often called `check_...`.
-    hooks = [*HOOKS[1:], "search_space"]
+    # `check_model` is left out, because helpers are often called `check_...`.
+    hooks = [hook for hook in HOOKS if hook != "check_model"]
+    hooks.append("search_space")  # Every component has this hook, which returns ranges for tuning.
     matches = difflib.get_close_matches(name, hooks, n=1, cutoff=0.7)
     return matches[0] if matches else ""
 
 
-def _check_later_hook(kind: type, name: str, method: Callable[..., Any], where: str) -> None:
+def _check_select_or_metrics(kind: type, name: str, method: Callable[..., Any], where: str) -> None:
     """Reject a method that is meant as `select` or `metrics` but has the wrong name or arguments.
 
-    These two are not in `HOOKS`, because a class may also use their names for its own helpers.
-    `LATER_HOOKS` maps each of them to the names of its arguments.
+    These two hooks are not in `HOOKS`. They were added in later releases, so an older class may use
+    their names for its own helpers.
     """
     if _mentions(kind, name):  # The class calls the method itself, so it is a helper.
         return
     arguments = tuple(inspect.signature(method).parameters)[1:]  # without `self`
+    # One of the two items is ("select", ("server", "candidates")).
     for hook, expected in LATER_HOOKS.items():
-        # For `select(self, server, candidates)`, the first test finds a wrong name, as in
-        # `choose(self, server, candidates)`, and the second finds `select(self, server)`.
+        # The method `choose(self, server, candidates)` has the right arguments but a wrong name.
         has_same_arguments = arguments == expected
+        # The method `select(self, server)` has the right name but lacks an argument.
         has_name_and_first_argument = name == hook and arguments[:1] == expected[:1]
         is_meant_as_hook = has_same_arguments or has_name_and_first_argument
-        # `has_hook` is true if the class defines the hook in a form that fedscale will call.
+        # Nothing is wrong if the class has a working hook, whether it is this method or another.
         if is_meant_as_hook and not declarations.has_hook(kind, hook):
             signature = f"{hook}(self, {', '.join(expected)})"
             raise ConfigError(f"{where} is never called; define it as {signature}")
 
 
+_UNKNOWN_TENSORS = ["model"]
+"""Takes the place of the names of a model's tensors, which are unknown until the run starts."""
+
+
 def check_run(algorithm: Any, run: RunSettings) -> None:
     """Raise a ValueError that names a component with which the algorithm cannot run."""
-    # Each `_..._conflicts` function returns {error message: whether the conflict exists}, and
-    # `refuse` raises the first message whose conflict exists. In these messages, a component's
-    # `as_setting` is the text that selects it, such as "merge.name=mean".
-    refuse(algorithm, _general_conflicts(run))
-    # This checks that the run supports the optional features in the code, such as `fs.To`.
+    _refuse_first(algorithm, _general_conflicts(run))
+    # An algorithm's code may use optional features, such as `fs.To` for a separate message to each
+    # receiver. This call raises an error if the run does not support one of them.
     features.check_features(algorithm, run)
-    refuse(algorithm, _local_training_conflicts(algorithm, run))
+    _refuse_first(algorithm, _local_training_conflicts(algorithm, run))
     if algorithm._has_server_hooks:  # The class defines `select`, `broadcast` or `aggregate`.
-        refuse(algorithm, _server_conflicts(algorithm, run))
+        _refuse_first(algorithm, _server_conflicts(algorithm, run))
     if overrides_hook(algorithm, "aggregate"):
-        refuse(algorithm, _aggregate_conflicts(algorithm, run))
-    # An algorithm that evaluates separately scores each client with a model of its own. Unseen
-    # clients never train, so they need a server's message to build that model from.
-    if algorithm._evaluates_separately and run.data.client_splits.unseen_clients:
-        cause = "without a server, unseen clients receive no message; remove data.unseen_clients"
-        refuse(algorithm, {cause: not run.regime.server})
-    if algorithm.uploads is not None:  # The class declares the keys of its updates.
-        model_tensors = [_WHOLE_MODEL] if "model" in algorithm.uploads else []
+        _refuse_first(algorithm, _aggregate_conflicts(algorithm, run))
+    if algorithm._evaluates_separately:  # Each client is scored with a model of its own.
+        _refuse_first(algorithm, _evaluation_conflicts(run))
+    # A class may declare the keys of its updates, as in `uploads = ("model", "control")`. The
+    # updates can then be checked now, instead of in the first round.
+    if algorithm.uploads is not None:
+        model_tensors = _UNKNOWN_TENSORS if "model" in algorithm.uploads else []
         check_upload(run, algorithm.uploads, model_tensors)
 
 
-def _general_conflicts(run: RunSettings) -> dict[str, object]:
-    """Return the conflicts with components that no algorithm can work with."""
+def _refuse_first(algorithm: Part, conflicts: Iterable[str]) -> None:
+    """Raise a ValueError with the algorithm's name and the first message, if there is any."""
+    # `refuse` takes a dict that says for each message whether it applies, and here all of them do.
+    refuse(algorithm, dict.fromkeys(conflicts, True))
+
+
+# Each of the following functions yields one error message per conflict. In these messages, a
+# component's `as_setting` is the text that selects it, such as "merge.name=mean".
+
+
+def _general_conflicts(run: RunSettings) -> Iterator[str]:
+    """Yield the conflicts with components that no algorithm can work with."""
     head = run.head  # the model's classifier
-    merge = run.merge  # the aggregation rule
-    regime = run.regime  # the communication protocol
-    has_closed_form_head = head.from_statistics
-    # The rule "ntk" trains the model during aggregation, with the neural tangent kernel.
-    merge_replaces_training = not run.trains or merge.key == "ntk"
-    is_centralized = "pooled data" in regime.offers  # `offers` is a set of capability tags.
-    return {
-        f"{head.as_setting} computes the classifier itself; use head.name=trained": (
-            has_closed_form_head
-        ),
-        f"{merge.as_setting} does its own training; use merge.name=mean": merge_replaces_training,
-        f"{regime.as_setting} has no clients; use regime.name=server or gossip": is_centralized,
-    }
+    if head.from_statistics:  # It is fitted in closed form.
+        yield f"{head.as_setting} computes the classifier itself; use head.name=trained"
+
+    # `merge` is the aggregation rule. It takes the place of local training if the run has none. The
+    # rule "ntk" also trains the model during aggregation, with the neural tangent kernel.
+    merge = run.merge
+    if not run.trains or merge.key == "ntk":
+        yield f"{merge.as_setting} does its own training; use merge.name=mean"
+
+    # `regime` is the communication protocol, and `offers` is a set of texts that name its
+    # capabilities. Only centralized training pools the clients' data.
+    regime = run.regime
+    if "pooled data" in regime.offers:
+        yield f"{regime.as_setting} has no clients; use regime.name=server or gossip"
 
 
-def _local_training_conflicts(algorithm: Part, run: RunSettings) -> dict[str, object]:
-    """Return the conflicts with settings that change how clients train."""
-    calls_train = _mentions(type(algorithm), "train")
-    has_own_loop = overrides_hook(algorithm, "client_update") and not calls_train
+def _local_training_conflicts(algorithm: Part, run: RunSettings) -> Iterator[str]:
+    """Yield the conflicts with settings that change how clients train."""
     # The built-in component "train" is ordinary local training. A user's component has an `origin`.
     has_other_local_training = run.local.key != "train" or run.local.origin
+    if has_other_local_training:
+        yield (
+            f"client_update() replaces {run.local.as_setting}; use a method with local.name=train, "
+            "such as fedavg or dpsgd"
+        )
+
+    calls_train = _mentions(type(algorithm), "train")  # as in `client.train(...)`
+    has_own_loop = overrides_hook(algorithm, "client_update") and not calls_train
     # With `devices.late=partial`, a slow client must stop training at the round's deadline.
-    must_stop_own_loop = has_own_loop and getattr(run.devices, "late", "") == "partial"
-    return {
-        f"client_update() replaces {run.local.as_setting}; use a method with local.name=train, "
-        "such as fedavg or dpsgd": has_other_local_training,
-        "only client.train() can stop after a given number of steps, which devices.late=partial "
-        "needs; use devices.late=drop": must_stop_own_loop,
-    }
+    if has_own_loop and getattr(run.devices, "late", "") == "partial":
+        yield (
+            "only client.train() can stop after a given number of steps, which "
+            "devices.late=partial needs; use devices.late=drop"
+        )
 
 
-def _server_conflicts(algorithm: Part, run: RunSettings) -> dict[str, object]:
-    """Return the conflicts of a custom `select`, `broadcast` or `aggregate`."""
+def _server_conflicts(algorithm: Part, run: RunSettings) -> Iterator[str]:
+    """Yield the conflicts of a custom `select`, `broadcast` or `aggregate`."""
     overridden = [name for name in ("broadcast", "aggregate") if overrides_hook(algorithm, name)]
     hook = f"{overridden[0]}()" if overridden else "select()"  # The messages name one hook.
 
     # The trained parameters are the prompts, if the run has any, and otherwise the backbone's.
-    initializer = run.prompts or run.backbone
-    has_per_client_init = getattr(initializer, "init", "") == "per_client"
-    lacks_shared_model = has_per_client_init and (run.regime.server or "broadcast" in overridden)
+    trained_component = run.prompts or run.backbone
+    has_per_client_init = getattr(trained_component, "init", "") == "per_client"
+    if has_per_client_init and (run.regime.server or "broadcast" in overridden):
+        slot = trained_component.slot  # "prompts" or "backbone"
+        yield f"{hook} needs one initial model; set {slot}.init=shared"
 
-    sends_no_updates = getattr(run.regime, "average", "") == "none"
+    if getattr(run.regime, "average", "") == "none":
+        yield f"{hook} needs clients that send updates; remove regime.average=none"
 
-    # A state dict cannot describe the clients' models if the aggregation rule keeps layers on the
-    # clients, changes their number of prompts ("pfpt"), or builds a final model on the server
-    # ("serve" is an alias of the hook `finalize`).
-    merge = run.merge
-    private_layers = merge.not_sent(Step(round=1, weights=[1.0]))  # A dummy round suffices here.
-    exceeds_state_dict = private_layers or merge.key == "pfpt" or overrides_hook(merge, "serve")
-    return {
-        f"{hook} needs one initial model; set {initializer.slot}.init=shared": lacks_shared_model,
-        f"{hook} needs clients that send updates; remove regime.average=none": sends_no_updates,
-        f"with {merge.as_setting}, the clients' models are more than a state dict that {hook} "
-        "could see; use merge.name=mean and merge.head=mixed": exceeds_state_dict,
-    }
+    if _exceeds_state_dict(run.merge):
+        yield (
+            f"with {run.merge.as_setting}, the clients' models are more than a state dict that "
+            f"{hook} could see; use merge.name=mean and merge.head=mixed"
+        )
 
 
-def _aggregate_conflicts(algorithm: Part, run: RunSettings) -> dict[str, object]:
-    """Return the conflicts of a custom `aggregate`."""
+def _exceeds_state_dict(merge: Part) -> bool:
+    """Return whether one state dict cannot describe the models under the aggregation rule."""
+    # `not_sent` names the layers that stay on the clients, such as FedBN's BatchNorm layers. Its
+    # argument is the plan of a round, for which a dummy suffices here.
+    dummy_round = Step(round=1, weights=[1.0])
+    if merge.not_sent(dummy_round):
+        return True
+    if merge.key == "pfpt":  # PFPT's probabilistic matching changes the number of prompts.
+        return True
+    # With `finalize`, the server builds another model after the last round, as in distillation.
+    return overrides_hook(merge, "finalize")
+
+
+def _aggregate_conflicts(algorithm: Part, run: RunSettings) -> Iterator[str]:
+    """Yield the conflicts of a custom `aggregate`."""
     regime = run.regime
-    calls_default = _mentions(type(algorithm), "aggregate")  # as in `super().aggregate(...)`
     # `_delivers_updates` says whether the protocol passes new updates to each aggregation.
-    is_unsupported_protocol = not regime._delivers_updates(run)
-    skips_training = "training in every round" not in regime.offers
-    conflicts: dict[str, object] = {
-        f"a custom aggregate() does not work with {regime.as_setting}; use regime.name=server, "
-        "fedbuff, gossip or push_sum": is_unsupported_protocol,
-        "a custom aggregate() needs new updates in every round; remove regime.train_rounds": (
-            skips_training
-        ),
-    }
+    if not regime._delivers_updates(run):
+        yield (
+            f"a custom aggregate() does not work with {regime.as_setting}; use regime.name=server, "
+            "fedbuff, gossip or push_sum"
+        )
+    if "training in every round" not in regime.offers:
+        yield "a custom aggregate() needs new updates in every round; remove regime.train_rounds"
+
+    calls_default = _mentions(type(algorithm), "aggregate")  # as in `super().aggregate(...)`
     for part in default_aggregation(run):
-        cause = f"aggregate() replaces {part.as_setting}"
-        conflicts[f"{cause}; call super().aggregate(server, updates) in it"] = not calls_default
+        if not calls_default:
+            yield (
+                f"aggregate() replaces {part.as_setting}; call super().aggregate(server, updates) "
+                "in it"
+            )
+
     # Transforms are the components that change updates: privacy, compression and attacks.
     for transform in transforms(run):
-        # `_needs_average` returns why a transform needs the default aggregation, or "".
+        # `_needs_average` returns why a transform needs the default aggregation, or "". With
+        # central differential privacy, for example, the hook would see updates without noise.
         if cause := transform._needs_average(run):
-            message = f"a custom aggregate() does not work with {transform.as_setting}: {cause}"
-            conflicts[message] = True
-    return conflicts
+            yield f"a custom aggregate() does not work with {transform.as_setting}: {cause}"
+
+
+def _evaluation_conflicts(run: RunSettings) -> Iterator[str]:
+    """Yield the conflicts of an algorithm that scores each client with a model of its own."""
+    # Unseen clients never train, so they need a server's message to build that model from.
+    if run.data.client_splits.unseen_clients and not run.regime.server:
+        yield "without a server, unseen clients receive no message; remove data.unseen_clients"
 
 
 def default_aggregation(run: RunSettings) -> list[Part]:
@@ -278,8 +310,8 @@ def check_upload(run: RunSettings, keys: Any, model: list[str]) -> None:
     Args:
         run: the run's configuration.
         keys: the keys of the dict that `client_update` returns, such as "model" and "control".
-        model: the names of the model's tensors in that update. `check_run` does not know them yet,
-            and passes `[_WHOLE_MODEL]` instead.
+        model: the names of the model's tensors in that update, or `_UNKNOWN_TENSORS` if the run has
+            not started yet.
     """
     for transform in transforms(run):
         # Some transforms, such as privacy, must act on everything that a client sends.
@@ -288,11 +320,19 @@ def check_upload(run: RunSettings, keys: Any, model: list[str]) -> None:
                 f"{transform.as_setting}: the update's {others[0]!r} would leave the clients "
                 'unprotected; upload only "model", and record numbers with client.log()'
             )
-        # `_check_message` raises if the tensors lack what the transform acts on, as when an attack
-        # on prompts finds none. A model whose tensors are still unknown may include prompts.
-        are_tensors_unknown = model == [_WHOLE_MODEL]
-        tensors = [_WHOLE_MODEL, "prompts"] if are_tensors_unknown else list(model)
+        # Unknown tensors are assumed to include prompts, so that a valid run is never refused.
+        tensors = ["model", "prompts"] if model == _UNKNOWN_TENSORS else list(model)
+        # This raises an error if the tensors lack what the transform acts on, as when an attack on
+        # prompts finds none.
         transform._check_message(run, tensors)
+
+
+_INDIRECT_READS = {"algorithm", "model_dump", "model_copy", "dict", "flat", "__dict__"}
+"""Names through which a method can read any setting without naming it.
+
+Examples are `self.model_dump()`, `client.config.algorithm`, which holds the algorithm's settings,
+and `client.config.flat()`, which returns all settings of the run.
+"""
 
 
 def unread_settings(algorithm: Part) -> list[str]:
@@ -305,7 +345,7 @@ def unread_settings(algorithm: Part) -> list[str]:
     # is skipped, because it reads all settings.
     codes = [code for cls in classes for code in code_objects(cls, skip="__hash__")]
     names = {name for code in codes for name in code.co_names}  # the attributes and globals used
-    names.add("exchanges")  # The engine reads this setting.
+    names.add("exchanges")  # The engine reads this setting, to repeat the hooks within a round.
     unread = [
         name
         for name, field in type(algorithm).model_fields.items()
