@@ -4,15 +4,21 @@
 if there would be too many lines. `rounds_curve` plots learning curves. Every figure has two panels,
 which usually show two different metrics.
 
-The figures start from `sweep_table`, which averages each configuration over its seeds. A reference
-is a baseline that the sweep declares for comparison; its lines are dashed.
+The figures start from the summary table that `sweep_table` returns. It has one row per
+configuration, averaged over seeds, and these columns in this order:
+
+    name        the method, or the label of a reference
+    reference   whether the row is a reference, a baseline that the sweep declares for comparison
+    local.lr    one such column for each swept setting
+    runs        the number of completed seeds
+    accuracy    one such column for each metric, with its standard deviation in `accuracy_std`
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import cycle, product
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -52,9 +58,9 @@ MARKERS = "osD"
 MAX_LINES = 24
 """Maximum number of lines in a figure. Larger sweeps use a scatter plot or show only the best."""
 _CHOSEN = "_chosen"
-"""The column name under which the metric that the user chose with the argument `y` is plotted.
+"""The name of an extra column with a copy of the metric that the user chose with the argument `y`.
 
-`sweep_table` averages a column of this name over seeds, as it does any custom metric.
+`sweep_table` takes this column for a custom metric, and therefore averages it over seeds.
 """
 
 
@@ -103,25 +109,23 @@ def sweep_curve(
     """
     if y:  # Filling forward puts each run's last recorded value into its final round.
         rounds = rounds.assign(**{_CHOSEN: rounds.groupby("run_id")[y].ffill()})
-    # `table` has one row per configuration. Its columns are "name" (the method, or a reference's
-    # label), the flag "reference", the swept settings, "runs" (the number of completed seeds), and
-    # each metric's mean and its standard deviation in "<metric>_std".
     table = sweep_table(rounds, key, runs=runs, order=order)
     finals = summarize_runs(rounds)  # one row per completed run, with its final metrics
     if finals.empty:
         raise ValueError(_NOTHING_TO_DRAW)
-    others = _line_keys(table, key, varying_keys(rounds if runs is None else runs))
+    swept_keys = varying_keys(rounds if runs is None else runs)
+    others = _line_keys(table, key, swept_keys)
     num_lines = len(table[["name", *others]].drop_duplicates())
-    title = describe(finals)
+    title = describe(finals)  # It names the methods, the data and the number of clients.
     if num_lines > MAX_LINES:
         return configuration_scatter(table, [key, *others], title, y)
 
     curve = _Curve(table, finals, key, others)
     figure, all_axes = canvas(title)  # a figure with two panels
-    # `panels` chooses two metrics and returns a `Panel` for each. A panel names the metric's
-    # `column` in `table` and its `recorded` column in `rounds`, and has a `factor` for display,
-    # such as 100 for percentages.
-    for axes, panel in zip(all_axes, _with_chosen(panels(finals, beside), y), strict=True):
+    # `panels` chooses two metrics, usually the primary metric and `beside`. For each, it returns a
+    # `Panel` with the metric's column names, its axis label and its factor for display.
+    shown_panels = _with_chosen(panels(finals, beside), y)
+    for axes, panel in zip(all_axes, shown_panels, strict=True):
         curve.draw(axes, panel)
         axes.set_ylabel(panel.label)
         axes.set_xlabel(axis_label(key))
@@ -130,10 +134,25 @@ def sweep_curve(
             _set_diagnostic_scale(axes, table, panel)
     has_several_seeds = table["runs"].max() > 1
     caption = "mean ± standard deviation; faint dots: single runs" if has_several_seeds else ""
-    # `finish` adds a legend of one panel's lines. The primary metric's panel has all lines, whereas
-    # a method may not have recorded `y`.
-    score_axes = all_axes[1 if y else 0]
-    return finish(figure, score_axes, caption, _not_completed(table, [key, *others]))
+    # `finish` adds a legend for the lines of one panel, headed by the caption and the note.
+    note = _not_completed(table, [key, *others])
+    return finish(figure, _legend_axes(all_axes, y), caption, note)
+
+
+def _with_chosen(default: list[Panel], y: str) -> list[Panel]:
+    """Return the default panels, or a panel for the column `y` followed by the primary metric's."""
+    if not y:
+        return default
+    chosen = Panel(column=_CHOSEN, recorded=_CHOSEN, factor=1.0, label=plot_text(y))
+    return [chosen, default[0]]
+
+
+def _legend_axes(all_axes: Sequence[Axes], y: str) -> Axes:
+    """Return the panel whose lines the legend lists, which is that of the primary metric.
+
+    It is the second panel if the first one shows `y`, which some methods may not have recorded.
+    """
+    return all_axes[1] if y else all_axes[0]
 
 
 def _set_diagnostic_scale(axes: Axes, table: pd.DataFrame, panel: Panel) -> None:
@@ -149,24 +168,39 @@ def _set_diagnostic_scale(axes: Axes, table: pd.DataFrame, panel: Panel) -> None
 def _line_keys(table: pd.DataFrame, x_key: str, varying: Sequence[str]) -> list[str]:
     """Return the varying settings, other than the x axis, whose values get separate lines."""
     others = [name for name in varying if name != x_key]
+    return [name for name in others if not _is_implied(table, x_key, name)]
+
+
+def _is_implied(table: pd.DataFrame, x_key: str, setting: str) -> bool:
+    """Return whether the component that the x axis selects determines its own `setting`.
+
+    For example, the x axis `graph.name` may show "ring", which has no `graph.degree`, and
+    "regular", which always has the degree 4. The degree then differs between the runs, but it must
+    not split a line in two.
+    """
     if not x_key.endswith(".name"):
-        return others
-    # The x axis selects a component, as `graph.name` does. If only the graph "regular" has a
-    # `graph.degree`, and always the same one, then the x axis implies that setting. It must not
-    # split a line, although it differs between the runs.
+        return False
     prefix = x_key.removesuffix("name")  # such as "graph."
-    settings = [name for name in others if name.startswith(prefix)]
-    by_component = table.groupby(x_key, dropna=False)
-    implied = [name for name in settings if by_component[name].nunique(dropna=False).max() == 1]
-    return [name for name in others if name not in implied]
+    if not setting.startswith(prefix):
+        return False
+    values_per_component = table.groupby(x_key, dropna=False)[setting].nunique(dropna=False)
+    return bool(values_per_component.max() == 1)
 
 
-def _with_chosen(default: list[Panel], y: str) -> list[Panel]:
-    """Return the default panels, or a panel for the column `y` beside the primary metric."""
-    if not y:
-        return default
-    chosen = Panel(column=_CHOSEN, recorded=_CHOSEN, factor=1.0, label=plot_text(y))
-    return [chosen, default[0]]
+class _Line(NamedTuple):
+    """The configurations that `_Curve` draws with one colour and one legend entry.
+
+    Attributes:
+        is_reference: Whether they are a reference.
+        values: Their name, followed by their values of the swept settings that are not on the axis.
+        rows: Their rows of the summary table, without those that have no completed run.
+        is_band: Whether they lack the setting on the x axis, and so become a horizontal band.
+    """
+
+    is_reference: bool
+    values: list[Any]
+    rows: pd.DataFrame
+    is_band: bool
 
 
 class _Curve:
@@ -187,12 +221,25 @@ class _Curve:
         # coordinate, whereas a category's coordinate is its index.
         self.position = x_positions(table.loc[table["runs"] > 0, key].dropna())
         self.categorical = any(value != x for value, x in self.position.items())
-        self.lines = table.groupby(["reference", *self.line_keys], dropna=False)
-        self.offsets = self._line_offsets(table)
+        self.lines = self._group_into_lines(table)
+        # `offsets` maps the index of each line with markers to its shift along x.
+        with_markers = [index for index, line in enumerate(self.lines) if not line.is_band]
+        self.offsets = dict(zip(with_markers, self._line_offsets(table), strict=False))
+
+    def _group_into_lines(self, table: pd.DataFrame) -> list[_Line]:
+        """Return the lines that have at least one completed run."""
+        lines = []
+        groups = table.groupby(["reference", *self.line_keys], dropna=False)
+        for (reference, *values), all_rows in groups:
+            rows = all_rows[all_rows["runs"] > 0]
+            if not rows.empty:
+                is_band = bool(rows[self.key].isna().all())
+                lines.append(_Line(bool(reference), values, rows, is_band))
+        return lines
 
     def _line_offsets(self, table: pd.DataFrame) -> np.ndarray:
         """Return each line's shift along x, which puts the markers of one category side by side."""
-        # Rows that lack the setting become horizontal bands, which need no shift.
+        # Horizontal bands need no shift, so their rows are left out.
         points = table[table[self.key].notna() & (table["runs"] > 0)]
         num_lines = len(points.drop_duplicates(["reference", *self.line_keys]))
         markers_overlap = self.categorical and points[self.key].duplicated().any()
@@ -205,22 +252,19 @@ class _Curve:
         """Plot the metric that `panel` names: its mean over seeds, and a faint dot for each run."""
         swept_looks = cycle(product(MARKERS, COLORS))
         reference_looks = cycle(product(MARKERS, GREYS))
-        offsets = iter(self.offsets)  # There is one for each line that is not a horizontal band.
-        for (reference, *line_values), all_rows in self.lines:
-            rows = all_rows[all_rows["runs"] > 0]
-            if rows.empty:
-                continue
-            marker, default_color = next(reference_looks if reference else swept_looks)
-            label = legend_text(line_values, self.line_keys, rows["runs"].tolist())
+        for index, line in enumerate(self.lines):
+            marker, default_color = next(reference_looks if line.is_reference else swept_looks)
+            # The label is a text such as "fedavg, graph.name=ring (3 runs)".
+            label = legend_text(line.values, self.line_keys, line.rows["runs"].tolist())
             # The user may have chosen a colour for the line's label or for one of its values.
-            color = legends.color(names_of(label, line_values), default_color)
-            mean, std = _mean_and_std(rows, panel)
-            if rows[self.key].isna().all():
+            color = legends.color(names_of(label, line.values), default_color)
+            mean, std = _mean_and_std(line.rows, panel)
+            if line.is_band:
                 _horizontal_band(axes, mean.iloc[0], std.iloc[0], color, label)
                 continue
-            offset = next(offsets)
+            offset = self.offsets[index]
             axes.errorbar(
-                self._x(rows, offset),
+                self._x(line.rows, offset),
                 mean,
                 yerr=std,
                 marker=marker,
@@ -228,11 +272,13 @@ class _Curve:
                 label=label,
                 zorder=3,
                 color=color,
-                linestyle=self._line_style(bool(reference)),
+                linestyle=self._line_style(line.is_reference),
             )
-            if rows["runs"].max() > 1:
-                # `records_of` selects the runs that belong to this line.
-                line_runs = records_of(self.finals, bool(reference), self.line_keys, line_values)
+            if line.rows["runs"].max() > 1:
+                # `records_of` selects the runs that belong to this line. A metric's column in these
+                # results is `panel.recorded` ("accuracy_mean"), whereas its column in the summary
+                # table is `panel.column` ("accuracy").
+                line_runs = records_of(self.finals, line.is_reference, self.line_keys, line.values)
                 x = self._x(line_runs, offset)
                 _faint_dots(axes, x, panel.factor * line_runs[panel.recorded], color)
 
@@ -293,10 +339,7 @@ def configuration_scatter(
         y: The name of the column that `sweep_curve` plots instead of the primary metric.
     """
     figure, all_axes = canvas(title, shared=False)  # The panels have different x axes.
-    # `sweep_table` lists the names of the primary metrics in `attrs`. `measures.score` looks up a
-    # metric's description, including its factor for display, from the setting `task.measures`.
-    first_score_name = table.attrs["scores"][0]
-    score = measures.score({"task.measures": first_score_name})
+    score = _primary_metric(table)
     if y:
         column = _CHOSEN
         factor = 1.0
@@ -333,8 +376,16 @@ def configuration_scatter(
         split = table.attrs.get("split", "test")
         axes.set_ylabel(plot_text(y) or score_label(score, f"on the {split} set"))
         set_x_scale(axes, list(position.items()))
-    note = "one point per configuration: mean ± standard deviation over seeds"
-    return finish(figure, all_axes[0], note, _not_completed(table, keys))
+    caption = "one point per configuration: mean ± standard deviation over seeds"
+    return finish(figure, all_axes[0], caption, _not_completed(table, keys))
+
+
+def _primary_metric(table: pd.DataFrame) -> measures.Measure:
+    """Return the name, title and factor for display of a summary table's primary metric."""
+    name = table.attrs["scores"][0]  # `sweep_table` lists the primary metrics' names here.
+    # `measures.score` describes the primary metric of a run, given the run's settings. It reads
+    # only `task.measures`, the setting that names the metrics.
+    return measures.score({"task.measures": name})
 
 
 def rounds_curve(
@@ -359,19 +410,14 @@ def rounds_curve(
         ValueError: A key is unknown or no run has completed.
     """
     table = sweep_table(rounds, key, runs=runs)
-    columns = list(table.columns)
-    # The table has one row per configuration, and its columns are "name", "reference", the swept
-    # settings, "runs" and the metrics, in this order.
-    keys = columns[columns.index("reference") + 1 : columns.index("runs")]
+    keys = _swept_columns(table)
     done = completed_rounds(rounds)  # the evaluated rounds of the completed runs
     captions = []
-    is_reference = table["reference"]
-    num_swept = int((~is_reference).sum())
-    if num_swept > MAX_LINES:  # Keep only the best swept rows, followed by all references.
-        quality = _objective.ranking(table)  # one number per row, which is higher for better rows
-        best = quality[~is_reference].nlargest(MAX_LINES // 2)
-        table = table.loc[[*best.index, *table.index[is_reference]]]
-        captions.append(f"the best {len(best)} of {num_swept:,} configurations")
+    num_swept = int((~table["reference"]).sum())
+    if num_swept > MAX_LINES:
+        table = _best_and_references(table)
+        num_best = int((~table["reference"]).sum())
+        captions.append(f"the best {num_best} of {num_swept:,} configurations")
     if table["runs"].max() > 1:
         captions.append("mean and standard deviation over seeds")
 
@@ -390,8 +436,22 @@ def rounds_curve(
         is_nearly_constant = high - low < 1e-4 * high
         if is_nearly_constant:  # The automatic limits would magnify rounding noise.
             axes.set_ylim(0, 1.5 * high)
-    score_axes = all_axes[1 if y else 0]  # The legend lists the primary metric's lines.
-    return finish(figure, score_axes, "; ".join(captions), _not_completed(table, keys))
+    note = _not_completed(table, keys)
+    return finish(figure, _legend_axes(all_axes, y), "; ".join(captions), note)
+
+
+def _swept_columns(table: pd.DataFrame) -> list[str]:
+    """Return a summary table's swept settings, its columns between "reference" and "runs"."""
+    columns = list(table.columns)
+    return columns[columns.index("reference") + 1 : columns.index("runs")]
+
+
+def _best_and_references(table: pd.DataFrame) -> pd.DataFrame:
+    """Return the best swept rows of a summary table, followed by all its references."""
+    is_reference = table["reference"]
+    quality = _objective.ranking(table)  # one number per row, which is higher for better rows
+    best = quality[~is_reference].nlargest(MAX_LINES // 2)
+    return table.loc[[*best.index, *table.index[is_reference]]]
 
 
 def _rounds_with_metric(rounds: pd.DataFrame, y: str) -> pd.DataFrame:
@@ -431,9 +491,9 @@ def _draw_rounds(
     shows_names = not keys or table["name"].iloc[:num_swept].nunique() > 1
     styles = line_styles(table[["name", *keys]].iloc[:num_swept])  # (colour, dash style) pairs
     styles += [(GREYS[index % len(GREYS)], "--") for index in range(num_references)]
-    # A benchmark comes with stored results of baselines, which this sweep did not train itself.
-    # `own_rows` removes their rows from a table.
-    has_stored = len(_baselines.own_rows(done)) < len(done)
+    # A benchmark comes with stored results, which a figure may show beside those of the runs that
+    # the sweep has trained.
+    shows_stored_results = _count_trained(done) < len(done)
     for row, (color, style) in zip(table.to_dict("records"), styles, strict=True):
         reference = bool(row["reference"])
         values = [row[name] for name in ("name", *keys)]
@@ -442,9 +502,10 @@ def _draw_rounds(
             continue
         label_keys = ["name", *keys] if shows_names or reference else keys
         label = legend_text([row[name] for name in label_keys], label_keys, [row["runs"]])
-        is_own = len(_baselines.own_rows(line_rounds)) > 0
-        # `_emphasis` returns plot options that draw the sweep's own lines thicker than stored ones.
-        emphasis = _emphasis(is_own, rcParams["lines.linewidth"]) if has_stored else {}
+        is_trained = _count_trained(line_rounds) > 0
+        # `_emphasis` returns plot options that draw trained runs thicker than stored results.
+        usual_width = rcParams["lines.linewidth"]
+        emphasis = _emphasis(is_trained, usual_width) if shows_stored_results else {}
         # `mean_band` draws the mean over seeds, with a band of one standard deviation.
         mean_band(
             axes,
@@ -455,9 +516,14 @@ def _draw_rounds(
             marker="o",
             markersize=3,
             label=label,
-            _faint=not is_own,
+            _faint=not is_trained,  # The band of a stored result is almost transparent.
             **emphasis,
         )
+
+
+def _count_trained(rounds: pd.DataFrame) -> int:
+    """Return the number of rows that do not come from a benchmark's stored results."""
+    return len(_baselines.own_rows(rounds))
 
 
 def _not_completed(table: pd.DataFrame, keys: Sequence[str]) -> str:

@@ -48,16 +48,16 @@ _TITLES = {
 }
 _GREEK = {"alpha": "α", "beta": "β", "gamma": "γ", "delta": "δ", "epsilon": "ε", "eta": "η"}
 _GREEK |= {"lam": "λ", "mu": "μ", "rho": "ρ", "sigma": "σ", "tau": "τ"}
-_SELECTORS = (".name", ".partition")
+_SELECTOR_SUFFIXES = (".name", ".partition")
 """The endings of the keys that choose a component, such as `merge.name`."""
-_SELF_EXPLANATORY = ("method", "benchmark", "sweep", "case", sweeps.CLIENT, *_SELECTORS)
-"""The endings of the keys whose values are printed without the key, as "FedAvg" is."""
-_CONDITIONS = (
+_CLIENT_KEY = sweeps.CLIENT
+"""The key "client", by which a table shows the results of each client separately."""
+_CONDITION_PREFIXES = (
     *("data.", "backbone.", "graph.", "attack.", "task.", "privacy.", "rounds", "eval_every"),
     *("early_stopping.", "warm_start."),
     *("regime.participation", "regime.clients_per_round"),
 )
-"""Prefixes of the settings that describe the experiment, which compared runs ought to share."""
+"""Prefixes of the experimental conditions, the settings that compared runs ought to share."""
 
 
 def capitalize(text: str) -> str:
@@ -70,8 +70,7 @@ class Arrangement:
     """The runs of each cell of a table, and the printed names of its rows and columns.
 
     Attributes:
-        sweeps: the `Sweeps` object with the loaded runs. The bare name `sweeps` is the module
-            that defines `Sweeps`.
+        sweeps: the loaded runs, together with the user's display names.
         rows, columns: their positions, in the order in which they are printed.
         cells: the runs of each (row, column) that has any, in the order of their seeds.
     """
@@ -86,9 +85,13 @@ class Arrangement:
     ) -> None:
         """Arrange the runs; raise ConfigError if a cell would hold several configurations.
 
-        `order` maps a key to its values in the order in which the user wants them printed. The runs
-        of a cell may normally differ in the seed and in keys such as `eval_every`, which do not
-        affect training. `distinct` lists those of these keys in which they must agree nevertheless.
+        Args:
+            loaded: the runs to arrange.
+            row_keys, column_keys: the keys whose values determine a run's row and its column.
+            order: for some keys, their values in the order in which the user wants them printed.
+            distinct: further keys that count as part of a configuration. For example, runs that
+                differ only in `eval_every` normally count as one configuration and may share a
+                cell. With `distinct=["eval_every"]`, they count as two.
         """
         self.sweeps = loaded
         self.row_keys = row_keys
@@ -97,7 +100,7 @@ class Arrangement:
         self._distinct = distinct
         keys = [*row_keys, *column_keys]
         for key in keys:
-            loaded.check_key(key)
+            loaded.check_key(key)  # This raises a ConfigError if no run has the key.
             if keys.count(key) > 1:
                 raise ConfigError(f"{key}: it is listed twice in the rows and columns; remove one")
         grouped: _Cells = {}
@@ -109,7 +112,7 @@ class Arrangement:
         self.rows = self._sorted({row for row, _ in grouped}, row_keys)
         self.columns = self._sorted({column for _, column in grouped}, column_keys)
         self.cells = {
-            (row, column): self._one_per_seed(grouped[row, column], row + column, distinct)
+            (row, column): self._one_per_seed(grouped[row, column], row + column)
             for row in self.rows
             for column in self.columns
             if (row, column) in grouped
@@ -118,23 +121,25 @@ class Arrangement:
     @property
     def runs(self) -> list[Run]:
         """The runs in the table, each once."""
-        # `run.row` is the run's record in the stored results, not a row of this table.
-        by_id = {run.row["run_id"]: run for runs in self.cells.values() for run in runs}
+        all_runs = [run for runs in self.cells.values() for run in runs]
+        by_id = {_recorded(run, "run_id"): run for run in all_runs}
         return list(by_id.values())
 
     def without_clients(self) -> Arrangement:
         """Return the same table without the key "client", so that each cell holds whole runs."""
-        has_client_key = bool(self.sweeps.by_client)
-        if not has_client_key:
+        # `by_client` maps each client's name to its metrics. It is filled only if the table has the
+        # key "client", and every run is then listed once per client.
+        if not self.sweeps.by_client:
             return self
-        # With that key, every run is listed once per client, so any one client covers all runs.
-        runs = [run for run in self.sweeps.runs if run.client == self.sweeps.runs[0].client]
-        rows = [key for key in self.row_keys if key != sweeps.CLIENT]
-        columns = [key for key in self.column_keys if key != sweeps.CLIENT]
-        if not rows and not columns:
-            rows = ["method"]
+        # The entries of any one client therefore cover all runs.
+        first_client = self.sweeps.runs[0].client
+        runs = [run for run in self.sweeps.runs if run.client == first_client]
+        row_keys = [key for key in self.row_keys if key != _CLIENT_KEY]
+        column_keys = [key for key in self.column_keys if key != _CLIENT_KEY]
+        if not row_keys and not column_keys:
+            row_keys = ["method"]
         whole = replace(self.sweeps, runs=runs)
-        return Arrangement(whole, rows, columns, self._order, self._distinct)
+        return Arrangement(whole, row_keys, column_keys, self._order, self._distinct)
 
     @staticmethod
     def _position(run: Run, keys: Sequence[str]) -> Position:
@@ -188,7 +193,7 @@ class Arrangement:
             "method": [*citations.METHODS],
             "sweep": [*self.sweeps.names],
             "benchmark": [*citations.BENCHMARKS],
-            sweeps.CLIENT: [*self.sweeps.by_client],
+            _CLIENT_KEY: [*self.sweeps.by_client],  # the clients' names
         }
 
         def rank(key: str, value: Any) -> tuple[Any, ...]:
@@ -202,14 +207,21 @@ class Arrangement:
 
         return sorted(positions, key=lambda position: [*map(rank, keys, position)])
 
-    def _one_per_seed(self, runs: list[Run], cell: Position, distinct: Sequence[str]) -> list[Run]:
+    def _differing_keys(self, runs: Sequence[Run]) -> list[str]:
+        """Return the settings in which the runs' configurations differ, most informative first.
+
+        Keys that only tell repetitions apart, such as the seed, are left out.
+        """
+        return sweeps.differing_keys(runs, also=self._distinct)
+
+    def _one_per_seed(self, runs: list[Run], cell: Position) -> list[Run]:
         """Return one run per seed; raise ConfigError if a cell has several configurations.
 
         `cell` holds the values of the row keys, followed by those of the column keys.
         """
         # Several sweeps may hold the same run, or runs with the same configuration and seed.
         unique_runs = list(_one_per_value(runs, "run_id").values())
-        if differing := sweeps.differing_keys(unique_runs, distinct):
+        if differing := self._differing_keys(unique_runs):
             settings = zip([*self.row_keys, *self.column_keys], cell, strict=True)
             name = ", ".join(f"{key}={value}" for key, value in settings if value is not None)
             raise ConfigError(f"{name or 'the table'}: {_ambiguity(unique_runs, differing)}")
@@ -223,29 +235,38 @@ class Arrangement:
         """
         if {"case", "benchmark", "sweep"} & {*self.row_keys}:  # Such rows are meant to differ.
             return []
-        # Rows that show a component, as `attack.name` does, account for all its `attack.*` keys.
-        row_components = {
-            key.partition(".")[0] for key in self.row_keys if key.endswith(_SELECTORS)
-        }
         found = []
         for column in self.columns:
             # A cell has a single configuration, so its first run represents it.
             runs = [cell[0] for (_, other), cell in self.cells.items() if other == column]
-            # A tuned run has a `selection`, whose `chosen` holds the values that tuning chose.
-            tuned = {key for run in runs if run.selection for key in run.selection.chosen}
-            expected_to_differ = {*self.row_keys, *tuned, *row_components}
-            for key in sweeps.differing_keys(runs, self._distinct):
-                is_hash = key.endswith((".code", "sha256"))  # A caption cannot name it usefully.
-                if is_hash or not key.startswith(_CONDITIONS):
+            for key in self._differing_keys(runs):
+                if not _is_condition(key) or self._is_meant_to_differ(key, runs):
                     continue
-                component = key.partition(".")[0]
-                if key in expected_to_differ or component in expected_to_differ:
-                    continue
-                # `differing_keys` also reports a key that some runs merely lack.
+                # A key also counts as differing if some runs merely lack it, which is harmless.
                 values = {run.settings[key] for run in runs if key in run.settings}
                 if len(values) > 1:
                     found.append(key)
         return list(dict.fromkeys(found))
+
+    def _is_meant_to_differ(self, key: str, runs: Sequence[Run]) -> bool:
+        """Return whether the rows or hyperparameter tuning explain why the runs differ in `key`."""
+        # Rows that show the choice of a component, as `attack.name` does, explain differences in
+        # all its settings, here `attack.*`.
+        shown_components = {
+            _component(row_key) for row_key in self.row_keys if row_key.endswith(_SELECTOR_SUFFIXES)
+        }
+        # Only a tuned run has a `selection`, whose `chosen` holds the tuned values by key.
+        tuned_keys = {name for run in runs if run.selection for name in run.selection.chosen}
+        explained = {*self.row_keys, *shown_components, *tuned_keys}
+        return key in explained or _component(key) in explained
+
+    # The remaining methods produce printed names, which are built from the parts up. For a row with
+    # method="fedprox" and local.mu=0.1:
+    # - `key_title` names a key, here "μ";
+    # - `value_title` names a value, here "FedProx" or "0.1";
+    # - `term` combines the two where that is necessary, here to "μ = 0.1";
+    # - `title` joins the terms of all keys, here to "FedProx, μ = 0.1".
+    # At each step, `label` lets a display name that the user has chosen replace the default one.
 
     def label(self, name: str, default: str) -> str:
         """Return the user's label for a method, key, value or quantity, or else `default`."""
@@ -255,24 +276,21 @@ class Arrangement:
 
     def key_title(self, key: str, heading: bool = False) -> str:
         """Return a setting's name in print, such as "α" for data.alpha."""
-
-        def short(key: str) -> str:
-            """Return a key's title, or else its last part; for `attack.name`, that is "attack"."""
-            component, _, last_part = key.rpartition(".")
-            name = component if last_part == "name" else last_part
-            return _TITLES.get(key) or _GREEK.get(name, name.replace("_", " "))
-
-        others = {*self.row_keys, *self.column_keys} - {key}
-        if short(key) in map(short, others):  # Only the full key tells the two apart.
+        title = _short_title(key)
+        other_keys = {*self.row_keys, *self.column_keys} - {key}
+        # For example, `data.alpha` and `regime.alpha` are both "α", so their full keys are printed.
+        is_ambiguous = title in map(_short_title, other_keys)
+        if is_ambiguous:
             return self.label(key, key)
-        return self.label(key, capitalize(short(key)) if heading else short(key))
+        return self.label(key, capitalize(title) if heading else title)
 
     def value_title(self, key: str, value: Any) -> str:
         """Return a setting's value in print, such as "FedAvg"."""
         if value is None:
             return "–"
-        # The names in "client" and "data.test_client" are never taken for a dataset or a method.
-        if key.endswith(sweeps.CLIENT):
+        # The values of "client" and "data.test_client" are clients' names, which are printed as
+        # they are, even if a dataset or a method has the same name.
+        if key.endswith(_CLIENT_KEY):
             return self.label(str(value), str(value) or "–")
         if isinstance(value, bool):
             return self.label(str(value), "yes" if value else "no")
@@ -282,26 +300,30 @@ class Arrangement:
 
     def _name_title(self, key: str, full_name: str) -> str:
         """Return the user's label for a value of `key`, or else its published or short name."""
-        legend = self.sweeps.legend
-        if full_name in legend.parts:  # A custom component's "file.py:Class" becomes "Class".
-            short_name = legend.parts[full_name]
-        elif HASH.fullmatch(full_name):
-            short_name = full_name[:8]
-        else:
-            short_name = full_name
-        # `source` gives "FedAvg" for "fedavg", and keeps a name that has no published form.
+        short_name = self._short_name(full_name)
+        # `source` looks up the paper behind a name. Its `title` is the published spelling, such as
+        # "FedAvg" for "fedavg", or the name itself if there is none.
         default = self.sweeps.source(key, short_name).title or "–"
         # The user may have attached the label to the full or to the short name.
-        labelled_name = full_name if full_name in legend.labels else short_name
-        return self.label(labelled_name, default)
+        if full_name in self.sweeps.legend.labels:
+            return self.label(full_name, default)
+        return self.label(short_name, default)
+
+    def _short_name(self, full_name: str) -> str:
+        """Shorten a custom component's "file.py:Class" to "Class", and a hash to 8 characters."""
+        class_names = self.sweeps.legend.parts  # {"file.py:Class": "Class"}
+        if full_name in class_names:
+            return class_names[full_name]
+        if HASH.fullmatch(full_name):
+            return full_name[:8]
+        return full_name
 
     def term(self, key: str, value: Any) -> str:
         """Return a value that can stand alone, such as "α = 0.1" or "FedAvg"."""
         title = self.value_title(key, value)
         if value in (None, "none"):
             return f"no {self.key_title(key)}"
-        is_partition_name = key == "data.alpha" and isinstance(value, str)  # such as IID
-        if key.endswith(_SELF_EXPLANATORY) or is_partition_name:
+        if _is_self_explanatory(key, value):
             return title
         separator = ": " if isinstance(value, bool) else " = "
         return self.key_title(key) + separator + title
@@ -313,6 +335,40 @@ class Arrangement:
         present = [(key, value) for key, value in pairs if value is not None]
         shown = present or pairs
         return separator.join(self.term(key, value) for key, value in shown)
+
+
+def _recorded(run: Run, field: str) -> Any:
+    """Return a field of a run's record in the stored results, such as its "run_id" or "seed"."""
+    return run.row[field]
+
+
+def _component(key: str) -> str:
+    """Return the component to which a setting belongs, such as "attack" for `attack.name`."""
+    return key.partition(".")[0]
+
+
+def _is_condition(key: str) -> bool:
+    """Return whether a setting is an experimental condition that a caption can usefully name."""
+    is_hash = key.endswith((".code", "sha256"))
+    return key.startswith(_CONDITION_PREFIXES) and not is_hash
+
+
+def _short_title(key: str) -> str:
+    """Return a key's entry in `_TITLES`, or else a title that is derived from the key.
+
+    For example, `local.mu` gives "μ", `local.batch_size` gives "batch size", and `attack.name`
+    gives "attack".
+    """
+    component, _, last_part = key.rpartition(".")
+    name = component if last_part == "name" else last_part
+    return _TITLES.get(key) or _GREEK.get(name, name.replace("_", " "))
+
+
+def _is_self_explanatory(key: str, value: Any) -> bool:
+    """Return whether a value is printed without its key, as "FedAvg" is but "0.1" is not."""
+    if key == "data.alpha":  # Its value is a number, or the name of a partition such as IID.
+        return isinstance(value, str)
+    return key.endswith(("method", "benchmark", "sweep", "case", _CLIENT_KEY, *_SELECTOR_SUFFIXES))
 
 
 def _natural_rank(value: Any) -> tuple[int, float, str]:
@@ -327,7 +383,7 @@ def _natural_rank(value: Any) -> tuple[int, float, str]:
 def _one_per_value(runs: Sequence[Run], field: str) -> dict[Any, Run]:
     """Return one run for each value of a field of the runs' records, preferably a completed one."""
     # Completed runs are sorted last, and so replace the others in the dictionary.
-    return {run.row[field]: run for run in sorted(runs, key=lambda run: run.is_completed)}
+    return {_recorded(run, field): run for run in sorted(runs, key=lambda run: run.is_completed)}
 
 
 def _ambiguity(runs: Sequence[Run], keys: Sequence[str]) -> str:
