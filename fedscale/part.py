@@ -31,20 +31,13 @@ if TYPE_CHECKING:  # These names only appear in annotations, so that editors can
 
     from fedscale import _component_types as types
 
-CORRECTION_PREFIX = "corrected: "
-"""Precedes the label of a bug fix, `Part.correction`, in a stored configuration.
-
-A run's ID is a hash of its configuration, and stored results are reused if the ID matches. The
-configuration therefore has entries such as `merge.code` that change with a component's behaviour.
-A custom component stores the hash of its code there. A built-in component whose results a bug fix
-has changed stores this prefix and the label, so that the two cases can be told apart.
-"""
-
 
 def _unsigned(value: float) -> float:
     return value + 0.0  # Turn -0.0 into 0.0, so that both give the same run ID.
 
 
+# These are the types of numeric settings, whose ranges pydantic checks. A `Probability` lies in
+# [0, 1), so it may be 0 but not 1. A `Fraction` lies in (0, 1], so it may be 1 but not 0.
 Count = Annotated[int, Field(ge=1, le=10**9)]
 Positive = Annotated[float, Field(gt=0, le=1e30, allow_inf_nan=False)]
 NotNegative = Annotated[float, Field(ge=0, le=1e30, allow_inf_nan=False), AfterValidator(_unsigned)]
@@ -87,9 +80,10 @@ class RunSettings(Protocol):
     diagnostics: bool
     compile: bool
     fast_paths: bool
-    # The real component classes import this module, so `types` declares outlines of them. `| Any`
-    # lets `RunConfig`, whose fields have the real classes, satisfy this protocol. Type checkers
-    # still check an expression such as `run.data.clients` against the outline `types.Data`.
+    # The following fields are the slots. Their real classes, such as `Data`, import this module and
+    # cannot be imported here. The module `types` therefore has stand-ins that list their members,
+    # with which a type checker can check an expression such as `run.data.clients`. Adding `| Any`
+    # makes the type checker also accept the real classes, which the actual configuration holds.
     data: types.Data | Any
     task: types.Task | Any
     backbone: types.Backbone | Any
@@ -113,6 +107,7 @@ class RunSettings(Protocol):
     @property
     def trains(self) -> bool:
         """Whether the run includes local training."""
+        # It is False for training-free methods such as AFL, whose slot `local` is None.
         ...
 
     @property
@@ -174,7 +169,11 @@ class Clients(Protocol):
     payload: Payload
     client_stats: ClientStats
     model: types.Learner | Any
+    # The samples are available in two forms, each with its own indices. `data` is ready for the
+    # model: the inputs of client `ids[i]` are `data.inputs[data.rows[i]]`.
     data: Any
+    # `dataset` is the form before preprocessing. The same client has the samples with the indices
+    # `rows[i]` in `dataset.train`, and `partition` lists such indices for every client of the run.
     dataset: Any
     rows: Sequence[np.ndarray]
     partition: Any
@@ -212,8 +211,11 @@ class Clients(Protocol):
         all M clients. The factor is 1 / (the client's column sum in the mixing matrix): k/M with
         uniform server averaging, 1 in gossip, and 0 if the update is not used.
         """
-        # With a server, each of the M rows of the mixing matrix gives a sampled client the weight
-        # 1/k. That client's column therefore sums to M/k, and its factor is k/M.
+        # Entry (i, j) of the mixing matrix is the weight that client i gives to client j's model.
+        # Suppose that a server averages k = 10 of M = 100 clients. All 100 clients adopt that
+        # average, so each gives a sampled client the weight 1/10. That client's column sums to 10,
+        # and its factor is 0.1. The server's mean of the scaled updates is then
+        # (1/10) Σ 0.1 · update = (1/100) Σ update.
         ...
 
     def fit(
@@ -246,6 +248,16 @@ class Clients(Protocol):
         Raises:
             ValueError: there is nothing to train, or the caller is not the `train` hook.
         """
+        # The arguments form three independent pairs:
+        #
+        # - `start` and `fixed` choose the trained and the frozen parameters. `fit()` trains all.
+        # - `correct` changes the gradients, and `aligned` holds its extra arguments. SCAFFOLD calls
+        #   `fit(correct=f, c_u=c_u, c=c)`, where `f(grads, params, c_u, c)` is `grads - c_u + c`.
+        #   Clients with fewer steps finish earlier, so `grads` has fewer rows in later steps. The
+        #   extra arguments are cut to the same rows, which keeps them aligned with `grads`.
+        # - `loss` replaces the loss, and `models` provides its extra arguments. For distillation,
+        #   `fit(loss=f, models={"teacher": parameters})` calls `f(outputs, labels, teacher)`, where
+        #   `teacher` has the outputs of the model with these parameters.
         ...
 
     def features(self, place: int) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
@@ -326,6 +338,7 @@ class Near(Clients, Protocol):
         Raises:
             ValueError: a resulting weight is negative or not finite.
         """
+        # For example, the weights [0.5, 0.5] and `by` = [1, 3] give the weights [0.25, 0.75].
         ...
 
     def each(self, merge: Callable[[torch.Tensor], torch.Tensor]) -> Payload:
@@ -336,6 +349,7 @@ class Near(Clients, Protocol):
         Args:
             merge: combines the senders' tensors, stacked along the first axis, into one tensor.
         """
+        # For example, `each(lambda values: values.quantile(0.5, 0))` is the coordinate-wise median.
         ...
 
     def choose(self, pick: Callable[[torch.Tensor], int | torch.Tensor]) -> Payload:
@@ -344,6 +358,8 @@ class Near(Clients, Protocol):
         Args:
             pick: takes the flattened models, one per row, and returns the index of the chosen row.
         """
+        # For example, `choose(lambda models: models.norm(dim=1).argmin())` selects the model with
+        # the smallest norm.
         ...
 
 
@@ -357,22 +373,27 @@ class Part(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid", validate_default=True)
 
+    # The next three attributes say how a user selects the class. In `merge.name=ot`, "merge" is the
+    # slot, "name" is the selector, and "ot" is the key.
     slot: ClassVar[str] = ""
     """The configuration field that holds this kind of component, such as "merge"."""
     selector: ClassVar[str] = "name"
     """The setting that selects the class, such as "name" in `merge.name`."""
     key: ClassVar[str] = ""
     """The name that selects a built-in class, such as "ot"; empty if it cannot be selected."""
+    # An example of a derived setting is `sha256`, the hash of the file that another setting names.
     derived: ClassVar[tuple[str, ...]] = ()
     """The settings that are computed from other settings."""
     origin: ClassVar[Origin | None] = None
     """Where a custom class was loaded from; None for built-in classes."""
     columns: ClassVar[tuple[str, ...]] = ()
     """The result columns that the component adds through `clients.log` or a metric's `measure`."""
-    # Some slots also accept plain objects through `class_for`, such as a function that builds a
-    # model. The error for an unsuitable value lists these alternatives, using this text.
+    # Some slots also accept plain objects. For `backbone`, `others` is "a torch.nn.Module or a
+    # function that returns one". The error message for an unsuitable value includes that text.
     others: ClassVar[str] = ""
     """A description, for error messages, of what the slot accepts besides a subclass."""
+    # A capability is a tag that a component lists in its property `offers`. For example, a rule
+    # that needs "server" can only be combined with a protocol that offers "server".
     needs: ClassVar[Set[str]] = frozenset()
     """The capabilities that other components must provide, such as `{"server"}`."""
     batched: ClassVar[bool] = True
@@ -382,10 +403,11 @@ class Part(BaseModel):
 
     A custom `eval_parameters` or `not_sent` hook implies it, unless the class sets it to False.
     """
-    # The engine saves memory by calling hooks on groups of clients, called chunks. A custom hook
-    # might assume that it sees all clients, for example by indexing `received` with a client ID. If
-    # the engine detects that, it switches to the dense layout, in which all clients are stored and
-    # processed together in every round.
+    # The engine has two ways of calling hooks. It normally saves memory by passing one group of
+    # clients, called a chunk, at a time. In the other way, called the dense layout, all clients are
+    # stored and processed together in every round. The engine falls back to the dense layout if it
+    # detects that a custom hook expects all clients, for example because the hook indexes
+    # `received` with a client ID. The following flag is a class's promise not to expect that.
     cohort_aware: ClassVar[bool] = False
     """Declares that the hooks work on any chunk, which turns off the fallback to the dense layout.
 
@@ -433,6 +455,7 @@ class Part(BaseModel):
         Args:
             found: the user's object, or a name such as "timm:resnet18" that is not built in.
         """
+        # For example, `Backbone` overrides this method to wrap a `torch.nn.Module` in a new class.
         return None
 
     @classmethod
@@ -442,8 +465,9 @@ class Part(BaseModel):
         Raises:
             ValueError: this kind of component cannot be created from the object.
         """
-        if wrapper := cls.class_for(value):
-            return {"name": wrapper}  # A setting such as `backbone.name` may be a class itself.
+        if component_class := cls.class_for(value):
+            # A setting such as `backbone.name` accepts a class as well as a class's name.
+            return {"name": component_class}
         type_name = value.__name__ if isinstance(value, type) else type(value).__name__
         raise ValueError(
             f"{cls.slot}={type_name}: this value cannot be used as a component; pass an instance "
@@ -462,6 +486,8 @@ class Part(BaseModel):
             found: the replaced component's values of the settings that both classes have.
             new: the settings that the user gave explicitly.
         """
+        # If the user sets `local.name=fedprox` on a run with `local.lr=0.1`, `old` is the previous
+        # local update rule and `found` is {"lr": 0.1}. The new rule starts with the result.
         return found
 
     def check(self, run: RunSettings) -> None:
@@ -550,6 +576,16 @@ class Part(BaseModel):
         )
 
 
+CORRECTION_PREFIX = "corrected: "
+"""Precedes the label of a bug fix, `Part.correction`, in a stored configuration.
+
+A run's ID is a hash of its configuration, and stored results are reused if the ID matches. The
+configuration therefore has entries such as `merge.code` that change with a component's behaviour.
+A custom component stores the hash of its code there. A built-in component whose results a bug fix
+has changed stores this prefix and the label, so that the two cases can be told apart.
+"""
+
+
 def slot_base_class(kind: type[Part]) -> type[Part]:
     """Return the base class that defines a component's role in a run.
 
@@ -568,9 +604,10 @@ def declaring_class(kind: type[Part], setting: str) -> type | None:
 
 def get_hook(part: Part | type[Part], name: str) -> Any:
     """Return a component's hook, even if its class uses `name` for a field or a helper."""
-    # Some hooks have two names, such as `finalize` and its earlier name `serve`. A user's class may
-    # use the newer name for something else, so `lookup_name` translates it to the earlier one,
-    # under which the hook is always found. Other names are returned unchanged.
+    # Some hooks have been renamed, such as `serve` to `finalize`. A user's class from before the
+    # renaming may have an unrelated field or helper called `finalize`. The real hook is always
+    # available under its old name too, so `lookup_name("finalize")` returns "serve". For most other
+    # hooks, `lookup_name` returns the name that it is given.
     return getattr(part, lookup_name(name))
 
 

@@ -22,16 +22,13 @@ from fedscale.updates._transform import transforms
 if TYPE_CHECKING:
     from fedscale.engine.context import RunContext
 
-MAX_ROW_SENDERS = 8
-"""Up to this many senders per receiver, adding their large tensors beats a matrix product."""
-
 
 @dataclass(frozen=True)
 class Exchange:
     """The models that a server or a group of gossip clients aggregates in one call.
 
-    The types `Block` and `Entries` are dicts from names to arrays, and `Entries` may also hold
-    tensors. Each value has one row per client, or a single row that all clients share.
+    Models are dicts from names to arrays. Each array has one row per client, or a single row that
+    all clients share.
 
     Attributes:
         receivers: the C clients that aggregate. A server is represented by client 0.
@@ -43,8 +40,8 @@ class Exchange:
 
     receivers: range | np.ndarray
     senders: np.ndarray
-    before: Block
-    after: Entries
+    before: Block  # A `Block` holds only NumPy arrays, which is how state is stored.
+    after: Entries  # `Entries` may also hold PyTorch tensors, such as the results of training.
     received: Entries
     means: Entries | None = None
 
@@ -64,14 +61,21 @@ class Exchange:
 
         receiver = self.receivers[row]
         kept_senders = self.senders if all_senders else step.mixing.neighbourhood(receiver)
-        # `as_rows` pairs the rows with the senders' IDs, and `assemble` selects rows by these IDs.
+        # The next two calls select the rows of the kept senders. `as_rows` labels each row with its
+        # sender's ID, and `assemble` returns the rows with the given IDs. For example, if the
+        # senders are [2, 5, 7] and [2, 7] are kept, it returns rows 0 and 2. Its argument `shared`
+        # would supply default values for clients without a row.
         rows_by_sender = as_rows(self.received, self.senders)
         received = assemble(shared={}, ids=kept_senders, sources=[rows_by_sender])
         return Exchange(receiver, kept_senders, row_of(self.before), row_of(self.after), received)
 
 
 def aggregates_alone(run: RunConfig) -> bool:
-    """Return whether a hook needs the individual updates that reach one receiver at a time."""
+    """Return whether aggregation has to handle each receiver alone, with that receiver's updates.
+
+    This is the case if a hook (a method that the engine calls on one of the run's components) takes
+    the list of updates that have reached one receiver.
+    """
     if run.algorithm is not None and overrides_hook(run.algorithm, "aggregate"):
         return True
     # Transforms are the privacy, compression and attack components. An omniscient attack, for
@@ -85,38 +89,29 @@ def needs_all_messages(run: RunConfig) -> bool:
     return overrides_hook(run.merge, "merge") or aggregates_alone(run)
 
 
+MAX_ROW_SENDERS = 8
+"""Up to this many senders per receiver, adding their large tensors beats a matrix product."""
+
+
 def mixes_by_row(step: Step) -> bool:
     """Return whether weighted means may be computed by adding the senders' tensors one at a time.
 
-    The alternative is one product with the mixing matrix, which has different rounding errors.
-    Adding is reserved for gossip among few neighbours in which clients send several times a round.
+    The senders' tensors are stacked, so that each is one row. A receiver's mean is either the sum
+    of its neighbours' weighted rows, or the product of the mixing matrix with the whole stack. The
+    two ways have different rounding errors. The sum speeds up gossip in which clients send to a few
+    neighbours several times a round, and all other runs use the product.
     """
+    # A round is split if it has several exchanges of messages, or one after every mini-batch.
     sends_several_times = step._position.is_split
     if not sends_several_times:
         return False
-    if step.mixing.row is not None:  # All receivers share one row of weights, as with a server.
+    # With a server, `step.mixing` stores one vector of weights, `row`, instead of a matrix.
+    has_server = step.mixing.row is not None
+    if has_server:
         return False
-    sender_counts = np.diff(step.mixing.matrix.indptr)  # the entries per row of the CSR matrix
+    # The matrix is in CSR format, so the differences of `indptr` count each receiver's senders.
+    sender_counts = np.diff(step.mixing.matrix.indptr)
     return bool(sender_counts.max() <= MAX_ROW_SENDERS)
-
-
-def only_averages(context: RunContext) -> bool:
-    """Return whether the engine does nothing with the received models except to average them.
-
-    In that case, aggregation modifies none of its inputs, and one call can serve all receivers.
-    A run with an `Algorithm` can qualify too, because such a call still invokes the algorithm's
-    `aggregate` hook separately for each receiver.
-    """
-    run = context.run
-    # `run.local` is the local update rule. Its `receive` hook can change the aggregated model.
-    if run.local is not None and overrides_hook(run.local, "receive"):
-        return False
-    if overrides_hook(run.merge, "merge") or transforms(run):
-        return False
-    if has_custom_hooks(context):
-        return False
-    # `context.dense` is set if a component needs to see all of a worker's clients at once.
-    return not context.dense
 
 
 def has_custom_hooks(context: RunContext) -> bool:
@@ -126,3 +121,26 @@ def has_custom_hooks(context: RunContext) -> bool:
     """
     # `own_parts` lists the user's components, and a component's `slot` names its role in the run.
     return any(part.slot in ("merge", "local") for part in context.run.own_parts)
+
+
+def only_averages(context: RunContext) -> bool:
+    """Return whether the engine does nothing with the received models except to average them.
+
+    In that case, aggregation modifies none of its inputs, and one call can serve all receivers.
+
+    The result describes only the engine's own work, and ignores the `aggregate` hook of an
+    `Algorithm`. The code that runs this hook separates the receivers itself, within that one call.
+    """
+    run = context.run
+    # `run.local` is the local update rule. Its `receive` hook can change the aggregated model.
+    if run.local is not None and overrides_hook(run.local, "receive"):
+        return False
+    # A rule other than the mean, or a transform such as compression, does more than averaging.
+    if overrides_hook(run.merge, "merge") or transforms(run):
+        return False
+    if has_custom_hooks(context):
+        return False
+    # The engine normally processes a worker's clients in groups. It sets `context.dense` if a
+    # custom component needs all of them at once.
+    needs_all_clients_at_once = context.dense
+    return not needs_all_clients_at_once

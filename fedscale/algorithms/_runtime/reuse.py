@@ -30,7 +30,11 @@ class _OpaqueError(Exception):
 
 
 class _Same:
-    """Makes `==` compare a tensor by identity, so that dicts with tensors can be compared."""
+    """A wrapper that equals only the very tensor that it holds, whatever that tensor's values are.
+
+    Comparing two dicts compares their values with `==`, which is elementwise for tensors. With this
+    wrapper, `{"weight": _Same(w)} == {"weight": w}` is simply True.
+    """
 
     __slots__ = ("tensor",)
 
@@ -44,12 +48,6 @@ class _Same:
 class _Snapshot:
     """A record of a new module, which detects later changes to anything but its weights and mode.
 
-    Attributes:
-        layers: (layer, its class, whether it was in training mode, a copy of its attributes).
-        flags: (tensor, its `requires_grad`, a copy of its Python attributes).
-        homes: (tensor, its original `tensor.data`) by `id(tensor)`. The second item is the memory
-            in which the tensor originally lived, and not a copy of its values.
-
     Raises:
         _OpaqueError: a change to one of the attributes could go unnoticed.
     """
@@ -57,16 +55,22 @@ class _Snapshot:
     def __init__(self, module: nn.Module) -> None:
         self._layers = set(module.modules())
         self._found_tensors: dict[int, Tensor] = {}  # `_record` fills this, by `id(tensor)`.
+        # `layers` has one tuple per layer: the layer, its class, whether it is in training mode,
+        # and a copy of its attributes.
         self.layers = [
             (layer, type(layer), layer.training, self._record(vars(layer)))
             for layer in module.modules()
         ]
         # A `FrozenParameter` is shared by all copies of the model, so it is never restored.
-        own = [
+        own_tensors = [
             tensor for tensor in self._found_tensors.values() if type(tensor) is not FrozenParameter
         ]
-        self.flags = [(tensor, tensor.requires_grad, {**vars(tensor)}) for tensor in own]
-        self.homes = {id(tensor): (tensor, tensor.data) for tensor in own}
+        # `flags` has one tuple per tensor: the tensor, whether it requires a gradient, and a copy
+        # of the Python attributes that have been set on it.
+        self.flags = [(tensor, tensor.requires_grad, {**vars(tensor)}) for tensor in own_tensors]
+        # A tensor's home is the memory that it uses now. `tensor.data` refers to that memory
+        # without copying it, so a tensor that is later pointed elsewhere can be moved back.
+        self.homes = {id(tensor): (tensor, tensor.data) for tensor in own_tensors}
 
     def _record(self, value: Any) -> Any:
         """Return a copy that equals `value` until `value` is changed, and collect its tensors.
@@ -96,12 +100,13 @@ class _Snapshot:
 
     def matches(self) -> bool:
         """Return whether only the tensors' values and the layers' modes have changed."""
-        for layer, layer_class, _, expected in self.layers:
-            attributes = vars(layer)
-            # The mode may differ, so it is made equal before the two dicts are compared.
-            expected["training"] = attributes.get("training")
+        for layer, layer_class, _was_training, recorded in self.layers:
+            current = vars(layer)
+            # A change of mode is allowed. Writing the current mode into the record excludes it from
+            # the comparison, and `_was_training` still has the original mode.
+            recorded["training"] = current.get("training")
             try:
-                if type(layer) is not layer_class or expected != attributes:
+                if type(layer) is not layer_class or recorded != current:
                     return False
             except (RuntimeError, ValueError):
                 # An attribute has been replaced by a tensor or an array, for which the comparison
@@ -116,6 +121,9 @@ class _Snapshot:
 
 class ReusedModule:
     """The module of one client. It is built again if a call has changed more than its weights.
+
+    `lend` provides the module for a hook call. During or after the call, the engine reads the
+    module's new weights with `entries`.
 
     A model with attributes that cannot be compared, or with its own way of being copied, loaded or
     put into evaluation mode, is built for every call.
@@ -132,15 +140,30 @@ class ReusedModule:
         # `copies_directly` is false if the model is copied or loaded in its own way.
         self._is_reusable = models.copies_directly
         self._snapshot: _Snapshot | None = None
-        # `entries` sets this if the snapshot matches when a hook has ended. Nothing can change the
-        # module after that, so the next `lend` skips its own comparison.
+        # `entries` and `lend` both compare the module with the snapshot. If `entries` has found a
+        # match after the hook call has ended, nothing can change the module before the next `lend`.
+        # This flag then lets `lend` skip the second comparison.
         self._is_verified = False
         self.module: nn.Module | None = None
         self.parameter_groups: dict[Any, Any] = {}
 
+        # `_prepare_restoring` fills the following attributes for a module that can be reused. They
+        # refer to entries, which are the parameters and buffers that the engine stores for a
+        # client. An entry's name may differ from its key in the state dict.
+        self._keys: Mapping[str, str] = {}  # the state dict key of each entry, by entry name
+        self._tensors: dict[str, Tensor] = {}  # the module's tensor of each entry, by entry name
+        # `_entry_homes` has the original memory of these tensors, in the same order.
+        self._entry_homes: list[Tensor] = []
+        # The module may have other tensors too, such as non-persistent buffers. `_all_homes` has
+        # the memory of the entries, followed by that of these other tensors.
+        self._all_homes: list[Tensor] = []
+        # `_other_initial_values` has copies of the other tensors, from which `lend` resets them.
+        self._other_initial_values: list[Tensor] = []
+
     def _build(self, weights: Mapping[str, Tensor], training: bool) -> nn.Module:
         """Build a new module and, if it can be reused, record how to restore it."""
-        # A reusable module is recorded in training mode, from which both modes can be restored.
+        # A reusable module is always built in training mode, so that the snapshot shows which of
+        # its layers use that mode. The last line switches it to evaluation mode if necessary.
         builds_in_training_mode = training or self._is_reusable
         module = self._models.copy(weights, builds_in_training_mode, self._fixed)
         self.module = module
@@ -151,7 +174,7 @@ class ReusedModule:
             return module
         try:
             snapshot = _Snapshot(module)
-        except _OpaqueError:
+        except _OpaqueError:  # From now on, every call gets a new module.
             self._is_reusable = False
         else:
             self._snapshot = snapshot
@@ -160,19 +183,16 @@ class ReusedModule:
 
     def _prepare_restoring(self, module: nn.Module, snapshot: _Snapshot) -> None:
         """Record which memory `lend` has to overwrite in a new module, and with which values."""
-        # The engine stores each of the model's parameters and buffers as an entry, whose name may
-        # differ from its key in the state dict. `_keys` maps entry names to state dict keys.
         state = module.state_dict(keep_vars=True)
         self._keys = self._models.factory.keys
         self._tensors = {name: state[key] for name, key in self._keys.items()}
 
-        # Divide the tensors' original memory into that of the entries and the rest.
-        remaining = {tensor_id: data for tensor_id, (_, data) in snapshot.homes.items()}
-        entry_data = [remaining.pop(id(tensor)) for tensor in self._tensors.values()]
-        other_data = list(remaining.values())  # for example, non-persistent buffers
-        # The entries will get the weights of each call, and the other tensors their initial values.
-        self._copy_targets = entry_data + other_data
-        self._initial_others = [data.clone() for data in other_data]
+        # Taking the entries out of `remaining` leaves the memory of the other tensors.
+        remaining = {tensor_id: home for tensor_id, (_, home) in snapshot.homes.items()}
+        self._entry_homes = [remaining.pop(id(tensor)) for tensor in self._tensors.values()]
+        other_homes = list(remaining.values())
+        self._all_homes = self._entry_homes + other_homes
+        self._other_initial_values = [home.clone() for home in other_homes]
 
     def lend(self, weights: Mapping[str, Tensor], training: bool) -> nn.Module:
         """Return a module that equals a new one with these `weights`, a complete state dict."""
@@ -182,32 +202,37 @@ class ReusedModule:
         is_unchanged = self._is_verified or snapshot.matches()
         if not is_unchanged:
             return self._build(weights, training)
-        self._is_verified = False
+        self._is_verified = False  # The next hook call may change the module again.
         # A layer that was built in evaluation mode stays in it.
         for layer, _, was_training, _ in snapshot.layers:
             vars(layer)["training"] = training and was_training
         # A hook may have pointed a tensor to other memory, as `vector_to_parameters` does.
-        for tensor, original_data in snapshot.homes.values():
+        for tensor, home in snapshot.homes.values():
             tensor.grad = None
-            tensor.data = original_data
+            tensor.data = home
+        # The entries get this call's weights, and the other tensors get their initial values.
         entry_values = [weights[key] for key in self._keys.values()]
-        copy_all(self._copy_targets, entry_values + self._initial_others)
+        copy_all(self._all_homes, entry_values + self._other_initial_values)
         return self.module
 
     def entries(self, model: Any, is_returned: bool = False) -> dict[str, Tensor] | None:
-        """Return the detached tensors of `model` by entry name.
+        """Return the detached parameters and buffers of `model` by entry name.
 
         The result is None if `model` is not the lent module, or if more than its weights and mode
-        have changed. `is_returned` means that the hook to which the module was lent has ended.
+        have changed. The caller then has to read the model's state dict, which is slower.
+
+        Args:
+            model: the model that a hook has worked with.
+            is_returned: whether that hook call has ended, so that it cannot change `model` again.
         """
         if model is not self.module or self._snapshot is None or not self._snapshot.matches():
             return None
         self._is_verified = is_returned
         entries = {name: tensor.detach() for name, tensor in self._tensors.items()}
-        # Assigning to `tensor.data` can change a shape, which the snapshot does not notice.
-        # `_copy_targets` starts with the entries' original data, and `zip` ignores the rest.
-        pairs = zip(entries.values(), self._copy_targets, strict=False)
-        return entries if all(tensor.shape == data.shape for tensor, data in pairs) else None
+        # Assigning to `tensor.data` can change a shape, which the snapshot does not notice. The
+        # tensor's original memory still has the original shape.
+        pairs = zip(entries.values(), self._entry_homes, strict=False)
+        return entries if all(tensor.shape == home.shape for tensor, home in pairs) else None
 
 
 def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:

@@ -3,8 +3,9 @@
 For example, `deepcopy` shares the hook `lambda *_: model.log.append(1)` with the original, so the
 copy would write to the original's `log`. `faithful_copy` gives the copy a function of its own.
 
-Two other functions prepare a module in place. After `copy_faithfully(module)`, a plain `deepcopy`
-of it calls `faithful_copy`. After `make_portable(module)`, its parameters' hooks survive pickling.
+Two other functions copy nothing, but prepare a module in place for later copies. `copy_faithfully`
+redirects `copy.deepcopy(module)` to `faithful_copy`, and `make_portable` lets the hooks of the
+module's parameters survive pickling.
 """
 
 from __future__ import annotations
@@ -19,11 +20,6 @@ from torch.nn.parameter import UninitializedBuffer, is_lazy
 
 from fedscale._bytecode import referenced_names
 from fedscale.models._state import contents, reachable, tensor_hooks
-
-_ParameterHook = tuple[Any, Callable[..., object], bool]
-"""A parameter, one of its hooks, and whether that is a post-accumulate-grad hook."""
-_HOOKS = "_hooks_of_parameters"
-"""The attribute of a module in which `make_portable` stores a list of `_ParameterHook`."""
 
 
 def faithful_copy(module: nn.Module, memo: dict[int, Any] | None = None) -> nn.Module:
@@ -43,92 +39,19 @@ def faithful_copy(module: nn.Module, memo: dict[int, Any] | None = None) -> nn.M
         if isinstance(item, FunctionType) and _refers_to(item, owned, seen=set())
     ]
 
-    def copy_or_share(value: object) -> object:
-        """Copy a value that refers to the module, and share any other value."""
-        if _refers_to(value, owned, seen=set()):
-            return copy.deepcopy(value, memo)
-        return value
-
-    # The module and these functions refer to each other, so the functions are copied in two steps:
-    # they enter `memo` empty, and are filled once the module's copy exists.
-    cells: dict[int, CellType] = {}
-    for function in functions:
-        memo[id(function)] = _empty_copy(function, cells)
-    has_copier = bool(vars(module).get("__deepcopy__"))  # `copy_faithfully` sets this attribute.
+    # The copy of the module must hold the new functions, and these must refer to that copy. To
+    # break this cycle, the functions are first created with empty variables. The module is copied
+    # next, and the variables are filled last.
+    _create_empty_copies(functions, memo)
     result = _deepcopy_without_copier(module, memo)
     for function in functions:
-        _fill_copy(memo[id(function)], function, cells, copy_or_share)
+        _fill_copy(function, owned, memo)
 
-    # `deepcopy` drops the hooks that are registered on parameters, so they are copied separately.
-    # Those that `make_portable` has moved to an attribute were copied with the module.
-    portable_hooks = vars(result).pop(_HOOKS, [])
-    registered_hooks = copy.deepcopy(_parameter_hooks(module), memo)
-    _register_hooks(portable_hooks + registered_hooks)
-    if has_copier:
+    _copy_parameter_hooks(module, result, memo)
+    # If `deepcopy` of the original is redirected to this function, that of the copy is too.
+    if vars(module).get("__deepcopy__"):
         copy_faithfully(result)
     return result
-
-
-def _deepcopy_without_copier(module: nn.Module, memo: dict[int, Any]) -> nn.Module:
-    """Deep-copy a module without its own `__deepcopy__`, which would call `faithful_copy` again."""
-    copier = vars(module).pop("__deepcopy__", None)
-    try:
-        return copy.deepcopy(module, memo)
-    finally:
-        if copier:
-            vars(module)["__deepcopy__"] = copier
-
-
-def _copy_unsupported_tensors(objects: Iterable[Any], memo: dict[int, Any]) -> None:
-    """Put copies of the tensors that `deepcopy` fails on in `memo`: lazy buffers and non-leaves."""
-    lazy_buffer: Any = UninitializedBuffer  # `Any` turns off type checking of the call below.
-    for item in objects:
-        if is_lazy(item) and not isinstance(item, nn.Parameter):
-            memo[id(item)] = lazy_buffer(requires_grad=False, device=item.device, dtype=item.dtype)
-        elif isinstance(item, Tensor) and not item.is_leaf:
-            memo.setdefault(id(item), item.detach().clone())
-
-
-def _register_hooks(hooks: Iterable[_ParameterHook]) -> None:
-    """Register each hook on its parameter, unless that is frozen."""
-    for parameter, hook, post_accumulate in hooks:
-        if not parameter.requires_grad:
-            continue
-        if post_accumulate:
-            parameter.register_post_accumulate_grad_hook(hook)
-        else:
-            parameter.register_hook(hook)
-
-
-def _empty_copy(function: FunctionType, cells: dict[int, CellType]) -> FunctionType:
-    """Copy a function without its defaults and the contents of its closure.
-
-    A closure has one cell per captured variable. `cells` collects the new cells by the IDs of the
-    old ones, so that functions that share a variable have copies that share it too.
-    """
-    closure = tuple(cells.setdefault(id(cell), CellType()) for cell in function.__closure__ or ())
-    namespace = dict(function.__globals__)
-    return FunctionType(function.__code__, namespace, name=function.__name__, closure=closure)
-
-
-def _fill_copy(
-    new: FunctionType,
-    original: FunctionType,
-    cells: dict[int, CellType],
-    copy_value: Callable[[object], object],
-) -> None:
-    """Fill an `_empty_copy` with the defaults, global variables and closure of its original."""
-    new.__qualname__ = original.__qualname__
-    new.__module__ = original.__module__
-    if original.__defaults__ is not None:
-        new.__defaults__ = tuple(copy_value(value) for value in original.__defaults__)
-    keyword_defaults = original.__kwdefaults__ or {}
-    new.__kwdefaults__ = {name: copy_value(value) for name, value in keyword_defaults.items()}
-    new.__globals__.update({name: copy_value(value) for name, value in _globals(original).items()})
-    for cell in original.__closure__ or ():
-        # `contents` returns a list with the cell's value, or [] if the variable is unassigned.
-        if held := contents(cell):
-            cells[id(cell)].cell_contents = copy_value(held[0])
 
 
 def copy_faithfully(module: nn.Module) -> nn.Module:
@@ -147,27 +70,24 @@ class _Copier:
         return faithful_copy(self.module, memo)
 
 
-def make_portable(module: nn.Module) -> nn.Module:
-    """Move the hooks of parameters to an attribute, which is pickled and is part of the run ID.
-
-    `faithful_copy` registers them again in its copies.
-    """
-    if hooks := _parameter_hooks(module):
-        vars(module)[_HOOKS] = hooks
-        for parameter, *_ in hooks:
-            for registered in tensor_hooks(parameter):  # PyTorch's two dicts of hooks
-                registered.clear()
-    return module
+def _deepcopy_without_copier(module: nn.Module, memo: dict[int, Any]) -> nn.Module:
+    """Deep-copy a module without using its `_Copier`, which would call `faithful_copy` again."""
+    copier = vars(module).pop("__deepcopy__", None)
+    try:
+        return copy.deepcopy(module, memo)
+    finally:
+        if copier:
+            vars(module)["__deepcopy__"] = copier
 
 
-def _parameter_hooks(module: nn.Module) -> list[_ParameterHook]:
-    """Return all hooks that are registered on a module's parameters."""
-    found: list[_ParameterHook] = []
-    for parameter in module.parameters():
-        gradient_hooks, post_accumulate_hooks = tensor_hooks(parameter)
-        found += [(parameter, hook, False) for hook in gradient_hooks.values()]
-        found += [(parameter, hook, True) for hook in post_accumulate_hooks.values()]
-    return found
+def _copy_unsupported_tensors(objects: Iterable[Any], memo: dict[int, Any]) -> None:
+    """Put copies of the tensors that `deepcopy` fails on in `memo`: lazy buffers and non-leaves."""
+    lazy_buffer: Any = UninitializedBuffer  # `Any` turns off type checking of the call below.
+    for item in objects:
+        if is_lazy(item) and not isinstance(item, nn.Parameter):
+            memo[id(item)] = lazy_buffer(requires_grad=False, device=item.device, dtype=item.dtype)
+        elif isinstance(item, Tensor) and not item.is_leaf:
+            memo.setdefault(id(item), item.detach().clone())
 
 
 def _owned(module: nn.Module) -> set[int]:
@@ -188,17 +108,105 @@ def _globals(function: FunctionType) -> dict[str, object]:
 
 
 def _refers_to(value: object, owned: set[int], seen: set[int]) -> bool:
-    """Return whether `value` leads to an `owned` object, also through a function's global names.
+    """Return whether `value` leads to an object whose ID is in `owned`.
 
-    `seen` collects the IDs of the visited objects, which are not searched again.
+    `seen` has the IDs of the objects that the enclosing recursive calls have found. They are not
+    searched again, which ends the recursion if functions refer to each other.
     """
-    # `reachable` maps IDs to objects. It follows attributes and closures, but not global names.
-    objects = reachable(value, seen)
+    # `reachable` follows attributes and closures, and returns the objects that it finds by ID.
+    objects = reachable(value, excluded=seen)
     seen |= objects.keys()
     if not owned.isdisjoint(objects):
         return True
+    # `reachable` does not follow the global variables of functions, so they are searched here.
     functions = (item for item in objects.values() if isinstance(item, FunctionType))
     for function in functions:
         if any(_refers_to(variable, owned, seen) for variable in _globals(function).values()):
             return True
     return False
+
+
+def _create_empty_copies(functions: Iterable[FunctionType], memo: dict[int, Any]) -> None:
+    """Put a copy of each function in `memo`, with an empty closure and no default arguments."""
+    # A closure has one cell per captured variable. The new cells are stored by the IDs of the old
+    # ones, so that functions that share a variable have copies that share it too.
+    new_cells: dict[int, CellType] = {}
+    for function in functions:
+        old_cells = function.__closure__ or ()
+        closure = tuple(new_cells.setdefault(id(cell), CellType()) for cell in old_cells)
+        # The copy has its own global variables, so that `_fill_copy` can replace one of them, such
+        # as a global `model`, without affecting the original function.
+        namespace = dict(function.__globals__)
+        memo[id(function)] = FunctionType(
+            function.__code__, namespace, name=function.__name__, closure=closure
+        )
+
+
+def _fill_copy(original: FunctionType, owned: set[int], memo: dict[int, Any]) -> None:
+    """Give a function's empty copy in `memo` its default arguments, globals and closure."""
+
+    def copy_or_share(value: object) -> object:
+        """Copy a value that refers to the module, and share any other value."""
+        if _refers_to(value, owned, seen=set()):
+            return copy.deepcopy(value, memo)
+        return value
+
+    new: FunctionType = memo[id(original)]
+    new.__qualname__ = original.__qualname__
+    new.__module__ = original.__module__
+    if original.__defaults__ is not None:
+        new.__defaults__ = tuple(copy_or_share(value) for value in original.__defaults__)
+    keyword_defaults = original.__kwdefaults__ or {}
+    new.__kwdefaults__ = {name: copy_or_share(value) for name, value in keyword_defaults.items()}
+    used_globals = _globals(original)
+    new.__globals__.update({name: copy_or_share(value) for name, value in used_globals.items()})
+    for old_cell, new_cell in zip(original.__closure__ or (), new.__closure__ or (), strict=True):
+        is_assigned = bool(contents(old_cell))  # `contents` is [] for a variable without a value.
+        if is_assigned:
+            new_cell.cell_contents = copy_or_share(old_cell.cell_contents)
+
+
+_ParameterHook = tuple[Any, Callable[..., object], bool]
+"""A parameter, one of its hooks, and whether that is a post-accumulate-grad hook."""
+_HOOKS = "_hooks_of_parameters"
+"""The attribute of a module in which `make_portable` stores a list of `_ParameterHook`."""
+
+
+def _parameter_hooks(module: nn.Module) -> list[_ParameterHook]:
+    """Return all hooks that are registered on a module's parameters."""
+    found: list[_ParameterHook] = []
+    for parameter in module.parameters():
+        # `tensor_hooks` returns the two dicts in which PyTorch keeps a tensor's hooks.
+        gradient_hooks, post_accumulate_hooks = tensor_hooks(parameter)
+        found += [(parameter, hook, False) for hook in gradient_hooks.values()]
+        found += [(parameter, hook, True) for hook in post_accumulate_hooks.values()]
+    return found
+
+
+def make_portable(module: nn.Module) -> nn.Module:
+    """Move the hooks of parameters to an attribute, which is pickled and is part of the run ID.
+
+    `faithful_copy` registers them again in its copies.
+    """
+    if hooks := _parameter_hooks(module):
+        vars(module)[_HOOKS] = hooks
+        for parameter, *_ in hooks:
+            for registered in tensor_hooks(parameter):
+                registered.clear()
+    return module
+
+
+def _copy_parameter_hooks(original: nn.Module, result: nn.Module, memo: dict[int, Any]) -> None:
+    """Register the hooks of the original's parameters on those of its deep copy, `result`."""
+    # The hooks that `make_portable` has moved to an attribute were copied with the module.
+    portable_hooks = vars(result).pop(_HOOKS, [])
+    # `deepcopy` has dropped the hooks that are still registered. Copying their list with the same
+    # `memo` replaces each parameter and function in it by the copy that already exists.
+    registered_hooks = copy.deepcopy(_parameter_hooks(original), memo)
+    for parameter, hook, is_post_accumulate in portable_hooks + registered_hooks:
+        if not parameter.requires_grad:  # PyTorch rejects hooks on a frozen parameter.
+            continue
+        if is_post_accumulate:
+            parameter.register_post_accumulate_grad_hook(hook)
+        else:
+            parameter.register_hook(hook)
