@@ -23,13 +23,6 @@ from fedscale.report._effort import Effort
 
 Row = TypeVar("Row")
 """Any key that identifies a row of a table, such as a method name."""
-Position = tuple[Any, ...]
-"""The values that identify a row of a summary table."""
-
-# These columns of a summary table or CSV file hold the three fields of each row's `Note`.
-NOTE = "effort.note"
-BASELINE = "effort.baseline"
-MEASURED = "effort.measured"
 
 _LETTERS = "ᵃᵇᶜᵈᵉᶠᵍʰⁱʲᵏˡᵐⁿᵒᵖʳˢᵗᵘᵛʷˣʸᶻ"
 """The footnote marks. Few fonts have a superscript q."""
@@ -43,7 +36,10 @@ class Note(NamedTuple):
     text: str = ""
     """Such as "2.0 times the gradient computations; ignores weight decay"; "" for an equal row."""
     baseline: str = ""
-    """The printed name of the baseline; "" if the row's effort equals that of the baseline."""
+    """The printed name of the baseline, or "" if `text` makes no comparison with it.
+
+    For example, the text "ignores weight decay" describes the row alone, and has no baseline.
+    """
     is_measured: bool = True
     """Whether the effort of the row's runs was measured."""
 
@@ -136,41 +132,6 @@ def _list_names(titles: Sequence[str]) -> str:
     return f"{listed}, …" if len(names) > _MAX_NAMED else listed
 
 
-def of_baselines(
-    stored: _baselines.Baselines, title: Callable[[str], str]
-) -> tuple[dict[str, str], list[str]]:
-    """Return the marked name of each row of a benchmark's stored results, and the footnotes.
-
-    The benchmark calls all of these rows its baselines. As in any table, one of them is chosen as
-    the row with which the others are compared.
-    """
-    rows = _stored_efforts(stored)
-    # `stored.methods` omits the controls, such as centralized training, which are never chosen.
-    candidates = {name: rows[name] for name in stored.methods if rows[name]}
-    baseline = _effort.default_baseline(candidates) if candidates else None
-    notes = compare(rows, baseline, title, shown=())
-    titles = [title(name) for name in rows]
-    marks, footnotes = write([notes.get(name, Note()) for name in rows], titles)
-    marked_titles = map(marked, titles, marks)
-    return dict(zip(rows, marked_titles, strict=True)), footnotes
-
-
-def _stored_efforts(stored: _baselines.Baselines) -> dict[str, list[Effort]]:
-    """Return the effort of the completed runs of each row of a benchmark's stored results."""
-    rounds = _baselines.as_table(stored, "rounds")
-    runs = _baselines.as_table(stored, "runs")
-    # A selection is a method's tuning result, whose list "best" has one entry per trial.
-    trials_by_method = {
-        name: len(selection["best"]) for name, selection in stored.selections.items()
-    }
-    trials_by_run = {run["run_id"]: trials_by_method.get(run["method"], 0) for run in stored.runs}
-    # `stored.scores` has an entry for every row.
-    rows: dict[str, list[Effort]] = {name: [] for name in stored.scores}
-    for effort in _effort.measure(rounds, runs, trials_by_run).values():
-        rows[effort.method].append(effort)
-    return rows
-
-
 def marked(name: str, mark: str) -> str:
     """Return a row's name, followed by its mark if it has one."""
     return f"{name} {mark}" if mark else name
@@ -182,25 +143,39 @@ def _letters(index: int) -> str:
     return (_letters(prefix - 1) if prefix else "") + _LETTERS[last]
 
 
+# These columns of a summary table or CSV file hold the three fields of each row's `Note`.
+NOTE = "effort.note"
+BASELINE = "effort.baseline"
+MEASURED = "effort.measured"
+
+
 def as_columns(notes: Sequence[Note]) -> dict[str, list[Any]]:
-    """Return the columns that state the rows' notes in a summary table or CSV file."""
+    """Return the columns that state the rows' notes in a summary table or CSV file.
+
+    A column is left out if it tells nothing about individual rows: `NOTE` and `BASELINE` if no row
+    has a text, and `MEASURED` if all rows have the same value.
+    """
     columns: dict[str, list[Any]] = {}
     if any(note.text for note in notes):
         columns[NOTE] = [note.text for note in notes]
         columns[BASELINE] = [note.baseline for note in notes]
-    if len({note.is_measured for note in notes}) > 1:  # Only some of the rows were measured.
+    only_some_are_measured = len({note.is_measured for note in notes}) > 1
+    if only_some_are_measured:
         columns[MEASURED] = [note.is_measured for note in notes]
     return columns
 
 
 def from_columns(table: pd.DataFrame) -> list[Note]:
     """Return the note of each row of a summary table to which `add_columns` was applied."""
-    # If all rows agree, the table has no column `MEASURED`, and `attrs` has their common value.
-    is_measured = table.attrs.get(MEASURED, True)
-    # `filter` skips missing columns. Without "name", a table with no notes would give no records.
+    # A table without the column `MEASURED` has the common value of its rows in `attrs`, the
+    # metadata of a DataFrame.
+    all_are_measured = table.attrs.get(MEASURED, True)
+    # `filter` selects those of the columns that exist. It includes "name", which always exists,
+    # because a table without any columns would give no records instead of one for each row.
+    records = table.filter(["name", NOTE, BASELINE, MEASURED]).to_dict("records")
     return [
-        Note(row.get(NOTE, ""), row.get(BASELINE, ""), row.get(MEASURED, is_measured))
-        for row in table.filter(["name", NOTE, BASELINE, MEASURED]).to_dict("records")
+        Note(row.get(NOTE, ""), row.get(BASELINE, ""), row.get(MEASURED, all_are_measured))
+        for row in records
     ]
 
 
@@ -223,59 +198,125 @@ def add_columns(
     """
     if table.empty:
         return
-    # `by_run` has one row per run, and `identifying_keys` names the settings that vary among them.
-    by_run, identifying_keys = tables.compared_runs(rounds, keys, runs)
-    settings = tables.setting_keys(identifying_keys)  # the same keys without "method"
+    # `compared_runs` returns a table with one row per run, and the names of all settings that vary
+    # among the runs. `setting_keys` removes "method" from these names.
+    by_run, varying = tables.compared_runs(rounds, keys, runs)
+    settings = tables.setting_keys(varying)
     efforts = _effort.measure(rounds, runs, trials)  # by run ID, for the completed runs
-    # These columns identify a row of `table`, and `by_run` has them too. "name" is the method's
-    # name, and "reference" is True for the runs that the sweep has declared as its baseline.
-    index = [name for name in ("reference", "name", *settings) if name in table]
-
-    notes: dict[Position, Note] = {}
-    # `comparisons` splits the runs into comparable groups. The `baseline_runs` of a group are the
-    # declared ones, or else those with the best score.
-    for group, baseline_runs in differences.comparisons(by_run, settings):
-        rows = _efforts_by_row(group, index, efforts)
-        # Only a declared baseline is used for effort. Without one, `compare` chooses it.
-        declared = _positions(baseline_runs[baseline_runs["reference"]], index)
-        baseline = declared[0] if declared else None
-        notes |= compare(rows, baseline, title=partial(_title, index, rows), shown=settings)
-
-    in_order = [notes.get(row, Note()) for row in _positions(table, index)]
-    for name, values in as_columns(in_order).items():
+    notes = _summary_notes(table, by_run, settings, efforts)
+    for name, values in as_columns(notes).items():
         table[name] = values
-    table.attrs[MEASURED] = all(note.is_measured for note in in_order)
+    table.attrs[MEASURED] = all(note.is_measured for note in notes)  # `from_columns` reads this.
+
+
+Position = tuple[Any, ...]
+"""The values that locate a row in a summary table, such as (False, "fedavg", 0.1).
+
+In this example, they come from the identifying columns "reference", "name" and "local.lr". "name"
+is the method's name, and "reference" is True if the sweep has declared the row as a baseline.
+"""
+
+
+def _summary_notes(
+    table: pd.DataFrame,
+    by_run: pd.DataFrame,
+    settings: Sequence[str],
+    efforts: Mapping[str, Effort],
+) -> list[Note]:
+    """Return the note of each row of a summary table, in the table's order.
+
+    `by_run` has one row per run, and `settings` names the settings that vary among these runs.
+    """
+    # Both tables have the identifying columns, so these tell to which row a run belongs.
+    id_columns = [name for name in ("reference", "name", *settings) if name in table]
+    notes: dict[Position, Note] = {}
+    # `comparisons` splits the runs into groups whose scores are comparable. With each group, it
+    # returns the runs against which the table compares the scores of that group.
+    for group, score_baseline in differences.comparisons(by_run, settings):
+        rows = _efforts_by_row(group, id_columns, efforts)
+        baseline = _declared_baseline(score_baseline, id_columns)
+        notes |= compare(rows, baseline, title=partial(_title, id_columns, rows), shown=settings)
+    return [notes.get(row, Note()) for row in _positions(table, id_columns)]
+
+
+def _positions(table: pd.DataFrame, id_columns: Sequence[str]) -> list[Position]:
+    """Return each row's values in the identifying columns, with None for missing ones."""
+    values = table[[*id_columns]].astype(object)
+    return [*values.where(values.notna(), None).itertuples(index=False, name=None)]
 
 
 def _efforts_by_row(
-    group: pd.DataFrame, index: Sequence[str], efforts: Mapping[str, Effort]
+    group: pd.DataFrame, id_columns: Sequence[str], efforts: Mapping[str, Effort]
 ) -> dict[Position, list[Effort]]:
     """Collect the efforts of a group's runs by row; a row without completed runs gets []."""
     rows: dict[Position, list[Effort]] = {}
-    for row, run_id in zip(_positions(group, index), group["run_id"], strict=True):
+    for row, run_id in zip(_positions(group, id_columns), group["run_id"], strict=True):
         row_efforts = rows.setdefault(row, [])
         if run_id in efforts:
             row_efforts.append(efforts[run_id])
     return rows
 
 
-def _positions(table: pd.DataFrame, index: Sequence[str]) -> list[Position]:
-    """Return each row's values in the columns `index`, with None for missing ones."""
-    values = table[[*index]].astype(object)
-    return [*values.where(values.notna(), None).itertuples(index=False, name=None)]
+def _declared_baseline(score_baseline: pd.DataFrame, id_columns: Sequence[str]) -> Position | None:
+    """Return the row of the runs `score_baseline` if the sweep has declared them as its baseline.
 
-
-def _title(index: Sequence[str], rows: Iterable[Position], position: Position) -> str:
-    """Return the name of the row at `position`, whose entries are the values of `index`.
-
-    The name is the row's method, followed by the settings in which that method's `rows` differ.
+    If the sweep declares no baseline, scores are compared with the best row. That row does not suit
+    a comparison of effort, because a method that wins by training longer must carry the mark
+    itself. The result is then None, and `compare` chooses the baseline.
     """
-    name_column = index.index("name")
-    method = position[name_column]
-    same_method = [row for row in rows if row[name_column] == method]
+    declared = _positions(score_baseline[score_baseline["reference"]], id_columns)
+    return declared[0] if declared else None
+
+
+def _title(id_columns: Sequence[str], all_rows: Iterable[Position], row: Position) -> str:
+    """Return a row's method, followed by the settings in which that method's rows differ.
+
+    For example, the title is "fedavg, local.lr=0.1" if `all_rows` has FedAvg with several learning
+    rates, and "fedavg" if it has only one row for that method.
+    """
+    name_column = id_columns.index("name")
+    method = row[name_column]
+    same_method = [other for other in all_rows if other[name_column] == method]
     parts = [tables.format_value(method)]
-    for column, key in enumerate(index):
-        value = position[column]
-        if key != "reference" and any(row[column] != value for row in same_method):
+    for column, key in enumerate(id_columns):
+        value = row[column]
+        if key != "reference" and any(other[column] != value for other in same_method):
+            # `legends.name` applies the label that the user has chosen for the key, if any.
             parts.append(f"{legends.name(key)}={tables.format_value(value) or 'none'}")
     return ", ".join(parts)
+
+
+def of_baselines(
+    stored: _baselines.Baselines, title: Callable[[str], str]
+) -> tuple[dict[str, str], list[str]]:
+    """Return the marked name of each row of a benchmark's leaderboard, and the footnotes.
+
+    `stored` is the leaderboard: the results that come with the benchmark. Although its class is
+    called `Baselines`, only one of its rows is the baseline with which the others are compared.
+    """
+    rows = _stored_efforts(stored)
+    # `stored.methods` omits the controls, such as centralized training, which are never chosen.
+    candidates = {name: rows[name] for name in stored.methods if rows[name]}
+    baseline = _effort.default_baseline(candidates) if candidates else None
+    notes = compare(rows, baseline, title, shown=())
+    titles = [title(name) for name in rows]
+    marks, footnotes = write([notes.get(name, Note()) for name in rows], titles)
+    marked_titles = map(marked, titles, marks)
+    return dict(zip(rows, marked_titles, strict=True)), footnotes
+
+
+def _stored_efforts(stored: _baselines.Baselines) -> dict[str, list[Effort]]:
+    """Return the effort of the completed runs of each row of a benchmark's leaderboard."""
+    rounds = _baselines.as_table(stored, "rounds")
+    runs = _baselines.as_table(stored, "runs")
+    # A selection is a method's tuning result. Its list "best" has the best validation score after
+    # each trial, so the length of that list is the number of trials.
+    trials_by_method = {
+        name: len(selection["best"]) for name, selection in stored.selections.items()
+    }
+    trials_by_run = {run["run_id"]: trials_by_method.get(run["method"], 0) for run in stored.runs}
+    # The keys of `stored.scores` are the names of all rows.
+    rows: dict[str, list[Effort]] = {name: [] for name in stored.scores}
+    for effort in _effort.measure(rounds, runs, trials_by_run).values():
+        rows[effort.method].append(effort)
+    return rows

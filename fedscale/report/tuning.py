@@ -1,8 +1,11 @@
 """Tables and figures for `--tune`: the selected hyperparameters and their validation scores.
 
-`--tune` searches hyperparameters on validation data, and then tests each winner on other seeds. A
-`Selection` is the result of one search, and `tuning.read` loads a sweep's selections from its
-folder.
+`--tune` searches hyperparameters on validation data, and then tests the best configuration, the
+winner, on other seeds. A `Selection` is the result of one such search. In this file, `tuning` is
+the module `fedscale.records.tuning`, whose function `read` loads a sweep's selections.
+
+`as_grid` prepares the results of a tuned sweep for reports, `comparison_table` summarizes them, and
+`budget_curve` draws the progress of the searches.
 
 `rounds` and `runs` are the tables from `fedscale.load`, with one row per round and per run, and
 `records` is either of them. Their dotted columns, such as `local.lr`, hold the run's settings.
@@ -42,12 +45,6 @@ from fedscale.report.tables import compared_runs, sweep_table
 from fedscale.report.titles import TUNED_KEYS
 from fedscale.tasks import measures
 
-_UNTUNED = Selection(
-    name="", condition="", chosen={}, at_edge=[], metric="", best=[], defaults={}, content={}
-)
-"""An empty selection for the untuned rows of a table in which other rows are tuned."""
-_LINE_STYLES = ("-", "--", ":", "-.")
-
 
 def all_selections(folder: files.Place) -> list[Selection]:
     """Return the tuned hyperparameters of a sweep's own methods and of its stored baselines."""
@@ -63,24 +60,33 @@ def origins(folder: files.Place, runs: pd.DataFrame) -> dict[str, tuple[Selectio
     # `selections_by_run_id` computes the run ID that each selection's winning configuration has
     # with each seed in `runs`, and maps these IDs to the selection.
     selection_of = selections_by_run_id(all_selections(folder), runs)
+    no_other_source = ""
     found = {
-        run_id: (selection_of[run_id], "") for run_id in runs["run_id"] if run_id in selection_of
+        run_id: (selection_of[run_id], no_other_source)
+        for run_id in runs["run_id"]
+        if run_id in selection_of
     }
-    # A sweep can also inherit the values that another sweep or its benchmark has tuned.
+    # The remaining runs may have inherited values that another sweep or a benchmark has tuned.
     inherited = _inherited.read(folder)
     if not inherited:
         return found
     other_runs = runs[~runs["run_id"].isin(found)]
     for run in other_runs.to_dict("records"):
-        # The stored configuration is nested JSON, which may lack the settings of later releases.
-        config = fill_added_settings(json.loads(run["config"]))
-        settings = dict(leaves(config))  # by dotted key, such as "local.lr"
+        settings = _flat_settings(run["config"])
         name = run["label"] or run["method"]  # Only a sweep's baselines have a label.
-        # A run may override inherited values. `kept` returns those that it has left unchanged,
-        # with their source, or None if there are none. In that case, the run is not tuned.
-        if unchanged := _inherited.kept(inherited, name, settings):
-            found[run["run_id"]] = unchanged.selection, unchanged.source
+        # A run may override inherited values. `kept` returns None if it uses none of them.
+        # Otherwise, the result has a `selection` with the values that the run still uses, and a
+        # `source` such as "the sweep main".
+        if origin := _inherited.kept(inherited, name, settings):
+            found[run["run_id"]] = origin.selection, origin.source
     return found
+
+
+def _flat_settings(config_json: str) -> dict[str, Any]:
+    """Return the settings of a stored configuration by dotted key, such as "local.lr"."""
+    # A configuration from an older release lacks the settings that were added since.
+    nested = fill_added_settings(json.loads(config_json))
+    return dict(leaves(nested))
 
 
 def trial_counts(folder: files.Place, runs: pd.DataFrame) -> dict[str, int]:
@@ -111,29 +117,43 @@ def as_grid(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
 
     The runs of `--baselines stored` are appended, and marked in the column `stored`.
     """
-    # For example, two methods tuned to local.lr=0.3 and 0.01 would look like a sweep over
-    # `local.lr`. With the untuned value in both rows, they differ only in their method.
     selections = tuning.read(folder)
-    # `records` may already have passed through this function. `own_rows` removes any stored
-    # baselines that were appended then, so that they do not appear twice.
+
+    # Step 1 keeps the sweep's own current runs. If `records` has already passed through this
+    # function, `own_rows` removes the stored baselines that step 3 has appended.
     records = current_winners(folder, _baselines.own_rows(records))
-    # A selection's `defaults` has the untuned value of each setting that tuning has changed.
-    changed_keys = {key for selection in selections for key in selection.defaults}
-    _reset_to_untuned(records, changed_keys, selections)
+
+    # Step 2 makes the results look like those of a plain grid without tuning. Two methods tuned to
+    # local.lr=0.3 and 0.01 would look like a sweep over `local.lr`. With the untuned value in both
+    # rows, they differ only in their method. If there are selections, `current_winners` has
+    # returned a copy, so the caller's table is not modified.
+    _reset_to_untuned(records, selections)
+
+    # Step 3 appends the stored baselines, and names the tuned settings.
     records = _baselines.append_stored(folder, records)
     if not selections:
         return records
-    # A selection's `chosen` has every searched setting, even one whose untuned value has won.
+    return records.assign(**{TUNED_KEYS: " ".join(_tuned_keys(selections))})
+
+
+def _changed_keys(selections: Sequence[Selection]) -> set[str]:
+    """Return the settings in which a winner differs from its configuration before tuning."""
+    # A selection's `defaults` maps each of these settings to its value before tuning.
+    return {key for selection in selections for key in selection.defaults}
+
+
+def _tuned_keys(selections: Sequence[Selection]) -> list[str]:
+    """Return the sorted names of the settings that tuning has changed or searched."""
+    # A selection's `chosen` maps every searched setting to its best value, even if that is the
+    # value from before tuning.
     searched_keys = {key for selection in selections for key in selection.chosen}
-    return records.assign(**{TUNED_KEYS: " ".join(sorted(changed_keys | searched_keys))})
+    return sorted(_changed_keys(selections) | searched_keys)
 
 
-def _reset_to_untuned(
-    records: pd.DataFrame, keys: set[str], selections: Sequence[Selection]
-) -> None:
-    """Overwrite the columns `keys` of the winners' rows with their values before tuning."""
+def _reset_to_untuned(records: pd.DataFrame, selections: Sequence[Selection]) -> None:
+    """Overwrite the tuned settings in the winners' rows with their values before tuning."""
     selection_of = selections_by_run_id(selections, records)
-    for key in keys & {*records.columns}:
+    for key in _changed_keys(selections) & {*records.columns}:
         # A row keeps its value if its own selection has not changed this setting.
         pairs = zip(records["run_id"], records[key], strict=True)
         records[key] = [selection_of[run_id].defaults.get(key, value) for run_id, value in pairs]
@@ -173,22 +193,37 @@ def comparison_table(
     # value is None.
     until = sequential.load_precision(folder)
     selections = all_selections(folder)
-    with _objective.use(folder=folder):  # Rank the rows by the sweep's saved objective.
+    # Within this block, a run's score is the objective that the sweep has saved, such as its loss.
+    with _objective.use(folder=folder):
         table = sweep_table(rounds, keys, runs=runs, order=order, until=until)
         rising = _rising.rising_rows(rounds, runs, keys)
-        _footnotes.add_columns(table, rounds, runs, keys, trial_counts(folder, runs))  # `effort.*`
-    _personalization.add_columns(table, folder, rounds, runs, keys)  # `clients.*`
-    table = _subsets.with_counts(table, runs)  # `subset.*`
-    if stored := _baselines.read(folder, with_runs=False):
-        # Mark the rows of stored baselines, and attach the remarks that belong beside them.
-        stored_names = [*stored.scores]
-        table[_baselines.STORED] = table["name"].isin(stored_names)
-        benchmarks = runs.get("scale", ())  # In a benchmark's runs, this column holds its name.
-        table.attrs["caveats"] = stored.notes + _caveats.sentences(benchmarks)
+        # This call adds the `effort.*` columns in place.
+        _footnotes.add_columns(table, rounds, runs, keys, trial_counts(folder, runs))
+    # The next two calls add the `clients.*` and the `subset.*` columns.
+    _personalization.add_columns(table, folder, rounds, runs, keys)
+    table = _subsets.with_counts(table, runs)
+    _mark_stored_baselines(table, folder, runs)
+    # `attrs` is a DataFrame's metadata. `report.layout` reads it when it formats the table.
     table.attrs["rising"] = rising
     if selections and not table.empty:
         _add_tuning_columns(table, selections, rounds, runs, keys)
     return table
+
+
+def _mark_stored_baselines(table: pd.DataFrame, folder: files.Place, runs: pd.DataFrame) -> None:
+    """If a summary table shows stored baselines, mark their rows in the column `stored`.
+
+    The remarks that belong beside these results go to `attrs["caveats"]`.
+    """
+    stored = _baselines.read(folder, with_runs=False)
+    if not stored:
+        return
+    stored_names = [*stored.scores]
+    table[_baselines.STORED] = table["name"].isin(stored_names)
+    # The column "scale" names a run's choice of dataset and model. For a run on a benchmark, that
+    # is the benchmark's name.
+    benchmarks = runs.get("scale", ())
+    table.attrs["caveats"] = stored.notes + _caveats.sentences(benchmarks)
 
 
 def _add_tuning_columns(
@@ -198,7 +233,7 @@ def _add_tuning_columns(
     runs: pd.DataFrame,
     keys: Sequence[str],
 ) -> None:
-    """Add the `tuned.*` columns to a summary table."""
+    """Add the `tuned.*` columns to a summary table, and describe the searches in its `attrs`."""
     row_selections = _row_selections(table, selections, rounds, runs, keys)
     tuned = list(dict.fromkeys(key for selection in row_selections for key in selection.chosen))
     for key in tuned:
@@ -212,7 +247,14 @@ def _add_tuning_columns(
     # A search is unimproved if no later trial beat its first one.
     is_unimproved = [selection.is_unimproved for selection in row_selections]
     table.attrs["unimproved"] = [*table["name"][is_unimproved]]
+    # "tuned" lists the tuned settings, and "objective" is the metric of `tuned.validation`.
     table.attrs |= {"tuned": tuned, "objective": selections[0].metric}
+
+
+_UNTUNED = Selection(
+    name="", condition="", chosen={}, at_edge=[], metric="", best=[], defaults={}, content={}
+)
+"""An empty selection for the untuned rows of a table in which other rows are tuned."""
 
 
 def _row_selections(
@@ -223,17 +265,22 @@ def _row_selections(
     keys: Sequence[str],
 ) -> list[Selection]:
     """Return the selection behind each row of a summary table."""
-    # `table` has no run IDs, but `by_run`, which has one row per run, does. In both tables, a
-    # configuration is identified by whether it is a baseline ("reference"), by its name, and by the
-    # values of the settings that vary.
-    by_run, varying_keys = compared_runs(rounds, keys, runs)
-    index = ["reference", "name", *varying_keys]
-    # All seeds of a configuration share their selection, so one run of each suffices.
-    one_run_each = by_run.drop_duplicates(index)[[*index, "run_id"]]
-    # `merge` refuses key columns of different types, so both sides are converted to `object`.
-    matched = table[index].astype(object).merge(one_run_each.astype(object), how="left", on=index)
+    # A selection is found by run ID, which `table` lacks because each row summarizes several seeds.
+    # These seeds share their selection, so the ID of any one run of each row is enough.
+    by_run, varying_keys = compared_runs(rounds, keys, runs)  # `by_run` has one row per run.
+    # In both tables, a configuration is identified by whether it is a baseline ("reference"), by
+    # its name, and by the values of the settings that vary.
+    id_columns = ["reference", "name", *varying_keys]
+    one_run_each = by_run.drop_duplicates(id_columns)[[*id_columns, "run_id"]]
+    # A left join gives each row of `table` its run ID, and keeps the order of the rows. `merge`
+    # refuses key columns of different types, so both sides are converted to `object`.
+    table_rows = table[id_columns].astype(object)
+    with_run_ids = table_rows.merge(one_run_each.astype(object), how="left", on=id_columns)
     selection_of = selections_by_run_id(selections, runs)
-    return [selection_of.get(run_id, _UNTUNED) for run_id in matched["run_id"]]
+    return [selection_of.get(run_id, _UNTUNED) for run_id in with_run_ids["run_id"]]
+
+
+_LINE_STYLES = ("-", "--", ":", "-.")
 
 
 def budget_curve(

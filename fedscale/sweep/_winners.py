@@ -26,10 +26,8 @@ from fedscale.records import files, reading, tuning
 from fedscale.records._nested import leaves
 from fedscale.records.keys import LAYOUT_KEYS, OPTIONAL_SLOTS, selector_key
 
-_NOT_INHERITED = ("method", "seed", *LAYOUT_KEYS)
-"""The settings that the new sweep chooses itself. `LAYOUT_KEYS` are resources and labels."""
-_COMPUTED = (".code", "sha256", "task.measures", "data.amounts", "data.masks")
-"""The endings of the stored keys whose values are computed, and so are not inherited."""
+_DEFAULT_SCALE = "offline"
+"""The scale that a sweep has if the user gives neither `--scale` nor `--benchmark`."""
 _LISTED_CONDITIONS = 8
 """An error message names at most this many tuned conditions, so that it stays short."""
 
@@ -65,22 +63,23 @@ class Winners:
             selections = tuning.read(folder)
         except files.StoreError as error:
             raise ConfigError(f"--from {files.display_path(folder)}: {error}") from None
-        by_run_id = selections_by_run_id(selections, runs)
-        # Find each selection's configuration, as JSON, in any one of its runs, which differ only in
-        # their seeds. The keys are `id(selection)`, because a selection is not hashable.
-        configs = {
-            id(by_run_id[run_id]): config
-            for run_id, config in zip(runs["run_id"], runs["config"], strict=True)
-            if run_id in by_run_id
-        }
-        if not selections or len(configs) < len(selections):
+        # A selection is the result of one search. The complete configuration of its winner is
+        # stored, as JSON, with each of the winner's test runs. These differ only in their seeds, so
+        # any one of them will do.
+        selection_of_run = selections_by_run_id(selections, runs)
+        config_of_selection: dict[int, str] = {}  # A selection is not hashable, but its `id` is.
+        for run_id, config_json in zip(runs["run_id"], runs["config"], strict=True):
+            if run_id in selection_of_run:
+                config_of_selection[id(selection_of_run[run_id])] = config_json
+        some_winner_has_no_run = len(config_of_selection) < len(selections)
+        if not selections or some_winner_has_no_run:
             raise ConfigError(
                 f"--from {files.display_path(folder)}: this is not a finished sweep with --tune, "
                 "so it has no winners; give the folder of one, such as results/main"
             )
         winners = []
         for selection in selections:
-            config = json.loads(configs[id(selection)])
+            config = json.loads(config_of_selection[id(selection)])
             settings = dict(leaves(config))  # {"local": {"lr": 0.1}} becomes {"local.lr": 0.1}.
             winners.append(Winner(selection, settings))
         return Winners(folder, winners, objective=_objective.read(folder))
@@ -97,15 +96,19 @@ class Winners:
 
     def scale(self, requested: str) -> str:
         """Return the scale or benchmark of the winners; the `requested` one must not differ."""
+        # A scale, such as "paper", is a choice of dataset and model. For a run on a benchmark, the
+        # setting "scale" holds the benchmark's name.
         stored = str(self.winners[0].settings["scale"])
-        has_request = requested != "offline"  # "offline" is the default value of the option.
-        if has_request and requested != stored:
+        if requested == stored:
+            return stored
+        if requested != _DEFAULT_SCALE:  # The user has asked for another scale or benchmark.
             raise ConfigError(
                 f"{self.option}: it was tuned on {stored}, not on {requested}; remove --scale or "
                 "--benchmark, and change single settings instead"
             )
+        # Without a request, the stored name is adopted. That works only for a built-in name.
         is_built_in = stored in (*scales(), *benchmark_names())
-        if not is_built_in and requested != stored:
+        if not is_built_in:
             raise ConfigError(
                 f"{self.option}: results do not store the code of its benchmark {stored}; pass it "
                 "again as --benchmark FILE.py:NAME"
@@ -146,20 +149,18 @@ class Winners:
         Raises:
             ConfigError: No winner or several match, or a custom component is missing.
         """
+        # Passing a custom method counts as the user's choice of the component "algorithm".
         user_overrides = {**_algorithm_overrides(method), **changes}
-        classes = _algorithm_classes(method)
+        method_classes = _algorithm_classes(method)
         winner = self._winner_at(self.candidates(method, label), changes, swept)
+
+        # Start from everything that distinguishes the winner from the preset, and then remove the
+        # settings that must not be inherited.
         preset = _preset_settings(winner, build)
         inherited = _differences(winner, preset, changes)
         self._omit_components(inherited, winner, user_overrides, preset)
-
-        # If a custom method is a subclass of the tuned class, it may change a setting's default in
-        # order to ablate it. The winner's value must not undo that change.
-        if tuned_class := classes.get(winner.settings["method"]):
-            own_class = next(iter(classes.values()))  # The method's class precedes its parents.
-            for name, tuned_field in tuned_class.model_fields.items():
-                if own_class.model_fields[name].default != tuned_field.default:
-                    inherited.pop(f"algorithm.{name}", None)
+        for key in _ablated_keys(method_classes, winner):
+            inherited.pop(key, None)
         return inherited
 
     def _omit_components(
@@ -174,28 +175,23 @@ class Winners:
         A custom component is never inherited, because a name that is read from results must not
         load code. Raise ConfigError unless the user or the preset supplies that component.
         """
-        # A configuration has one component, a `Part`, in each slot, such as "merge". The user can
-        # choose it by its selector, as in merge.name="mean", or as an object, as in merge=Mean().
+        # A configuration has one component in each slot. For example, the slot "merge" holds the
+        # aggregation rule, and its selector, the key "merge.name", names the rule's class. `BASES`
+        # maps each slot to the base class of its components.
         for slot, base_class in BASES.items():
             selector = selector_key(slot)
-            user_object = user_overrides.get(slot)
-            if isinstance(user_object, Part):
-                # The object decides the class, and the settings that were passed to it.
-                inherited.pop(selector, None)
-                for field in user_object.model_fields_set:
-                    inherited.pop(f"{slot}.{field}", None)
-            elif slot == "data" and user_object is not None:
-                inherited.pop("data.name", None)  # The user has passed the samples themselves.
-            elif user_object is not None or selector in user_overrides:
-                inherited.pop(selector, None)  # The user has chosen only the class.
+            if user_keys := _keys_chosen_by_user(slot, user_overrides):
+                for key in user_keys:
+                    inherited.pop(key, None)
             elif selector in inherited and _is_custom(base_class, winner.settings):
                 name = inherited[selector]
-                if name != preset.get(selector):
+                preset_has_component = name == preset.get(selector)  # A benchmark can supply it.
+                if not preset_has_component:
                     raise ConfigError(
                         f"{self.option}: results do not store the code of {selector}={name}; "
                         f"pass it again as {selector}=FILE.py:NAME"
                     )
-                del inherited[selector]  # The preset already has this component, from a benchmark.
+                del inherited[selector]
 
     def candidates(self, method: Any, label: str) -> list[Winner]:
         """Return a method's winners, one for each tuned condition, or raise ConfigError.
@@ -220,25 +216,26 @@ class Winners:
     def _winner_at(
         self, candidates: Sequence[Winner], changes: Mapping[str, Any], swept: Collection[str]
     ) -> Winner:
-        """Return the one of a method's winners that was tuned at the point `changes`."""
+        """Return the one of a method's winners that was tuned at the point `changes`.
+
+        For example, a sweep over `data.alpha` has one winner for each value of that setting, and
+        `changes` = {"data.alpha": 0.1} selects one of them.
+        """
         grid_keys = _grid_keys(candidates)
         given = _as_settings(changes)
         matching = []
         for winner in candidates:
             compared_keys = grid_keys & set(given) & set(winner.settings)
+            # `matches` also accepts a value as it is typed, such as "1e-1" for 0.1.
             if all(matches(winner.settings[key], given[key]) for key in compared_keys):
                 matching.append(winner)
 
         if len(matching) == 1:
             return matching[0]
-
-        # Several winners match if `changes` leaves a key of the tuned grid open. That is acceptable
-        # if the new sweep varies this key too, because its runs will each have a value for it.
-        open_keys = {key for key in swept if key not in changes}
-        # A swept key may be a slot, such as "merge", which is stored as "merge.name".
-        open_selectors = {selector_key(key) for key in open_keys}
-        varies_open_grid_key = bool((open_keys | open_selectors) & grid_keys)
-        if matching and varies_open_grid_key:
+        # Several winners match if `changes` has no value for a key of the tuned grid. If the new
+        # sweep varies that key too, this call only builds the method's base configuration, and any
+        # winner will do. Each actual run has a value for the key, and gets its own winner.
+        if matching and _sweeps_open_key(grid_keys, changes, swept):
             return matching[0]
         listed = candidates[:_LISTED_CONDITIONS]
         conditions = "; ".join(winner.selection.condition for winner in listed)
@@ -253,6 +250,31 @@ def _grid_keys(winners: Sequence[Winner]) -> set[str]:
     tuned = {key for winner in winners for key in winner.selection.chosen}
     untuned = {key for winner in winners for key in winner.settings} - tuned
     return {key for key in untuned if len({winner.settings.get(key) for winner in winners}) > 1}
+
+
+def _sweeps_open_key(
+    grid_keys: set[str], changes: Mapping[str, Any], swept: Collection[str]
+) -> bool:
+    """Return whether the new sweep varies one of the `grid_keys` that is not in `changes`."""
+    open_keys = {key for key in swept if key not in changes}
+    # A swept key may be a slot, such as "merge", which is stored as "merge.name".
+    open_selectors = {selector_key(key) for key in open_keys}
+    return bool((open_keys | open_selectors) & grid_keys)
+
+
+def _keys_chosen_by_user(slot: str, user_overrides: Mapping[str, Any]) -> list[str]:
+    """Return the keys that the user's choice of a component decides; [] if there is no choice."""
+    selector = selector_key(slot)
+    user_object = user_overrides.get(slot)
+    if isinstance(user_object, Part):
+        # A component object, as in merge=Trimmed(trim=0.2), decides its class and the settings that
+        # were passed to it. Here these are "merge.name" and "merge.trim".
+        return [selector, *(f"{slot}.{field}" for field in user_object.model_fields_set)]
+    if slot == "data" and user_object is not None:
+        return ["data.name"]  # The user has passed the samples themselves, which replace a dataset.
+    if user_object is not None or selector in user_overrides:
+        return [selector]  # The user has chosen only the class, as in merge.name="mean".
+    return []
 
 
 def _as_settings(changes: Mapping[str, Any]) -> dict[str, Any]:
@@ -284,10 +306,12 @@ def _preset_settings(winner: Winner, build: Callable[[], RunConfig]) -> Mapping[
 
 def _algorithm_overrides(method: Any) -> Mapping[str, Any]:
     """Return the overrides that select a custom method's algorithm; {} for a built-in method."""
+    # `custom_method` returns None for a built-in method. For a custom one, it returns the name and
+    # either {"algorithm.name": its class} or {"algorithm": an instance of that class}.
     custom = custom_method(method)
     if not custom:
         return {}
-    _, overrides = custom
+    _name, overrides = custom
     return overrides
 
 
@@ -296,9 +320,37 @@ def _algorithm_classes(method: Any) -> dict[str, Any]:
     overrides = _algorithm_overrides(method)
     if not overrides:
         return {}
-    # The overrides hold either the class, under "algorithm.name", or an instance of it.
     algorithm_class = overrides.get("algorithm.name") or type(overrides["algorithm"])
     return {cls.__name__: cls for cls in algorithm_class.__mro__}
+
+
+def _ablated_keys(method_classes: Mapping[str, Any], winner: Winner) -> list[str]:
+    """Return the settings whose defaults a custom method has changed from those of the tuned class.
+
+    For example, an ablation may subclass the tuned algorithm and set the default of `beta` to 0.
+    The winner's value of "algorithm.beta" must not undo that change.
+
+    `method_classes` is the result of `_algorithm_classes`.
+    """
+    tuned_class = method_classes.get(winner.settings["method"])
+    if not tuned_class:
+        return []
+    method_class = next(iter(method_classes.values()))  # The method's class precedes its parents.
+    return [
+        f"algorithm.{name}"
+        for name, tuned_field in tuned_class.model_fields.items()
+        if method_class.model_fields[name].default != tuned_field.default
+    ]
+
+
+_NOT_INHERITED = ("method", "seed", *LAYOUT_KEYS)
+"""The settings that the new sweep chooses itself. `LAYOUT_KEYS` are resources and labels."""
+_COMPUTED = (".code", "sha256", "task.measures", "data.amounts", "data.masks")
+"""The endings of the stored keys whose values are computed, and so are not inherited.
+
+The first two are hashes of code and of files. The others follow from the task: the names of its
+metrics, and whether custom data is read as regression targets or as segmentation masks.
+"""
 
 
 def _differences(
@@ -308,30 +360,51 @@ def _differences(
 
     If the preset could not be built, it is empty, and every setting differs.
     """
-    # Settings have no keys for an optional component that is absent, such as an attack. To remove
-    # such a component from the preset, an override has to set its name to "none".
-    absent = {selector_key(slot): "none" for slot in OPTIONAL_SLOTS}
-    stored = {**absent, **winner.settings}
-    defaults = {**absent, **preset} if preset else {}
+    winner_settings = _with_absent_components(winner.settings)
+    preset_settings = _with_absent_components(preset) if preset else {}
 
-    # If the winner has a custom component, or another component or dataset than the preset, all
-    # settings of that slot are inherited, even those that equal the preset's.
-    replaced_slots = set()
-    for slot, base_class in BASES.items():
-        selector = selector_key(slot)
-        if stored.get(selector) != defaults.get(selector) or _is_custom(base_class, stored):
-            replaced_slots.add(slot)
-    if stored["data.name"] != defaults.get("data.name") and "data.name" not in changes:
+    replaced_slots = _replaced_slots(winner_settings, preset_settings)
+    # The selector of the slot "data" names the partition, so the dataset needs its own comparison.
+    has_other_dataset = winner_settings["data.name"] != preset_settings.get("data.name")
+    if has_other_dataset and "data.name" not in changes:
         replaced_slots.add("data")
 
     differences = {}
-    for key, value in stored.items():
+    for key, value in winner_settings.items():
         if key in _NOT_INHERITED or key.endswith(_COMPUTED):
             continue
+        differs = value != preset_settings.get(key)
+        is_tuned = key in winner.selection.chosen
         slot = key.partition(".")[0]
-        if value != defaults.get(key) or key in winner.selection.chosen or slot in replaced_slots:
+        if differs or is_tuned or slot in replaced_slots:
             differences[key] = value
     return differences
+
+
+def _with_absent_components(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings, with the name "none" for each optional component that they lack.
+
+    For example, a winner without an attack gets attack.name="none". If the preset has an attack,
+    this value then differs from the preset's, and becomes an override that removes the attack.
+    """
+    absent = {selector_key(slot): "none" for slot in OPTIONAL_SLOTS}
+    return {**absent, **settings}
+
+
+def _replaced_slots(
+    winner_settings: Mapping[str, Any], preset_settings: Mapping[str, Any]
+) -> set[str]:
+    """Return the slots in which the winner has a custom component, or another one than the preset.
+
+    All settings of such a slot are inherited, even those that equal the preset's.
+    """
+    slots = set()
+    for slot, base_class in BASES.items():
+        selector = selector_key(slot)
+        has_other_class = winner_settings.get(selector) != preset_settings.get(selector)
+        if has_other_class or _is_custom(base_class, winner_settings):
+            slots.add(slot)
+    return slots
 
 
 def _is_custom(base_class: type[Part], settings: Mapping[str, Any]) -> bool:
@@ -339,12 +412,21 @@ def _is_custom(base_class: type[Part], settings: Mapping[str, Any]) -> bool:
     name = settings.get(selector_key(base_class.slot))
     if name in (None, "none"):
         return False
-    # A custom class stores the hash of its code. A built-in class has this key only if a bug fix
-    # has changed its results, and the value then starts with `CORRECTION_PREFIX`.
-    code = settings.get(f"{base_class.slot}.code")
-    if code and not code.startswith(CORRECTION_PREFIX):
-        return True
-    # Without a hash, a name such as "FILE.py:NAME" still refers to the user's code.
+    return _has_code_hash(base_class.slot, settings) or _is_path_to_code(name, base_class)
+
+
+def _has_code_hash(slot: str, settings: Mapping[str, Any]) -> bool:
+    """Return whether the settings store a hash of the component's code, as for a custom class."""
+    code = settings.get(f"{slot}.code")
+    if not code:
+        return False
+    # A built-in class has this key too if a bug fix has changed its results. The value is then not
+    # a hash, but the label of that fix, which starts with `CORRECTION_PREFIX`.
+    return not code.startswith(CORRECTION_PREFIX)
+
+
+def _is_path_to_code(name: Any, base_class: type[Part]) -> bool:
+    """Return whether a component's name points to the user's code, as "FILE.py:NAME" does."""
     if ":" not in name:
         return False
     # Some names have a colon without being custom: those among the built-in `choices`, and those
