@@ -30,34 +30,43 @@ from fedscale.records.provenance import started_before
 from fedscale.regimes.asynchronous import AsyncGossip, Asynchronous
 from fedscale.regimes.push_sum import PushSum
 
-_LISTED_RUNS = 3
-"""A warning names at most this many run IDs as examples."""
-_LISTED_CAUSES = 2
-"""A warning names at most this many causes, so that it can be read; the manual has all of them."""
-_SAFE_WIDTH = 16
-"""From this many channels on, no processor used oneDNN's faulty 1 × 1 convolution."""
-
 
 class _Correction(NamedTuple):
-    """A corrected bug that leaves run IDs unchanged."""
+    """A corrected bug that leaves run IDs unchanged.
+
+    Two kinds of run are involved. A planned run is one that the current sweep asks for, and has a
+    `RunConfig`. A stored run has already been trained, and is only a row of the sweep's `runs`
+    table. If `may_affect` holds for a planned run, the warning names the stored runs from before
+    `release` that the sweep may reuse for it. `stored_if` and `needs` narrow these down.
+    """
 
     release: str
     """The first release without the bug."""
     may_affect: Callable[[RunConfig], object]
     """Returns a true value if a planned run with this configuration can be affected."""
     cause: str
-    """The condition that completes the sentence "the stored runs are wrong if ..."."""
+    """The condition that completes the sentence "the stored runs are wrong if ...".
+
+    A quoted phrase in it, such as 'Your model', is a heading in docs/upgrading.md.
+    """
     stored_if: Callable[[Any], Any] = lambda stored: True
-    """A further condition on the stored runs from before `release`, which it gets as a DataFrame
-    with one row per run. It returns one bool per run, or a single bool for all of them."""
+    """Returns which stored runs can be affected, for a bug that depends on how they were trained.
+
+    It takes a DataFrame with one row per stored run, and returns either one bool per run or a
+    single bool for all of them.
+    """
     needs: str = ""
-    """A setting that the bug requires, such as "devices.name". `may_affect` sees only planned runs,
-    so this rules out the similar stored runs that do not have the setting switched on."""
+    """The key of a setting without which the bug cannot occur, or "" if there is none.
+
+    For example, a wrong simulated time needs "devices.name". A stored run without that setting is
+    not reported, even if it resembles a planned run that has the setting.
+    """
 
 
 def _has_local_layers(run: RunConfig) -> bool:
     """Return whether a custom component keeps some layers on the clients."""
-    # `run.parts` lists all components. A hook is custom if it is defined outside fedscale.
+    # `run.parts` lists all components. A hook is a component's method that the engine calls, and it
+    # is custom if it is defined outside fedscale. The hook `not_sent` names the local layers.
     return any(has_custom_hook(part, "not_sent") for part in run.parts)
 
 
@@ -84,8 +93,8 @@ def _downloads_differ_from_uploads(run: RunConfig) -> bool:
     """Return whether the server's message can have another size than a client's message."""
     overrides_size = any(type(part).message_bytes is not Part.message_bytes for part in run.parts)
     # With `from_statistics`, clients upload feature statistics and download the fitted classifier.
-    # `run.merge` is the aggregation rule: "products" also sends a residual for each LoRA layer, and
-    # "pfpt" changes the number of prompts.
+    # `run.merge` is the aggregation rule. The rule "products" (FedEx-LoRA) also sends a residual
+    # for each LoRA layer, and the rule "pfpt" changes the number of soft prompts.
     return overrides_size or run.head.from_statistics or run.merge.key in ("products", "pfpt")
 
 
@@ -114,18 +123,23 @@ def _has_algorithm(run: RunConfig, *names: str) -> bool:
     return any(getattr(base, "key", "") in names for base in bases)
 
 
+_SAFE_WIDTH = 16
+"""From this many channels on, no processor used oneDNN's faulty 1 × 1 convolution."""
+
+
 def _trains_thin_resnet(run: RunConfig) -> bool:
     """Return whether a built-in ResNet has few enough channels for oneDNN's faulty convolution."""
     is_resnet = run.backbone.key in ("resnet18", "resnet20")
     return is_resnet and getattr(run.backbone, "width", _SAFE_WIDTH) < _SAFE_WIDTH
 
 
-def _simulates_slow_downloads(run: RunConfig) -> bool:
+def _gossips_between_unequal_devices(run: RunConfig) -> bool:
     """Return whether devices may differ in speed in synchronous rounds without a server."""
     # `run.devices` is the simulated hardware, and `run.regime` is the communication protocol.
     if not run.devices or run.regime.server or isinstance(run.regime, Asynchronous):
         return False
-    return bool(run.devices.origin) or run.devices.key != "uniform"
+    has_custom_devices = bool(run.devices.origin)
+    return has_custom_devices or run.devices.key != "uniform"  # "uniform" devices are all equal.
 
 
 def _uses_chat_template(run: RunConfig) -> bool:
@@ -159,6 +173,32 @@ def _measures_flops(run: RunConfig) -> object:
     return run.devices and not run.devices.sample_flops
 
 
+def _clients_may_miss_rounds(run: RunConfig) -> object:
+    """Return a true value if clients are sampled, or have simulated devices that may drop out."""
+    # A protocol offers "all clients" if every client takes part in every round.
+    samples_clients = "all clients" not in run.regime.offers
+    return samples_clients or run.devices
+
+
+def _has_prompts_on_custom_or_named_model(run: RunConfig) -> object:
+    """Return a true value if a run has prompts on a custom, `timm:` or `hf:` model.
+
+    Causal language models, which predict tokens, do not count.
+    """
+    if not run.backbone.origin or getattr(run.backbone, "predicts_tokens", False):
+        return False
+    return run.prompts and run.prompts.held  # `held` is the number of prompts per client.
+
+
+def _has_metric_function_on_custom_task(run: RunConfig) -> bool:
+    """Return whether the user's function scores a custom task that is not multiclass."""
+    if is_builtin_class(type(run.task)) or run.task._target_type == "multiclass":
+        return False
+    return isinstance(run.metric, CallableComponent)  # This class wraps a plain function.
+
+
+# Each entry gives the release, the condition on a planned run, and the cause. A warning names only
+# the first causes that apply, so the privacy bugs of a release come before its other bugs.
 _CORRECTIONS = (
     _Correction(
         "0.7.0",
@@ -167,6 +207,7 @@ _CORRECTIONS = (
     ),
     _Correction(
         "0.7.0",
+        # The devices "csv" are read from a file. Unseen clients are held out from training.
         lambda run: run.devices and run.devices.key == "csv" and run.data.unseen_clients,
         "the device file names its clients, who got other clients' devices",
         needs="data.unseen_clients",
@@ -195,11 +236,7 @@ _CORRECTIONS = (
     ),
     _Correction(
         "0.6.0",
-        # A protocol offers "all clients" if every client takes part in every round.
-        lambda run: (
-            _has_algorithm(run, "cfl", "fedproto")
-            and ("all clients" not in run.regime.offers or run.devices)
-        ),
+        lambda run: _has_algorithm(run, "cfl", "fedproto") and _clients_may_miss_rounds(run),
         "clients missed rounds, which left CFL's groups unsplit and FedProto's prototypes stale",
     ),
     _Correction(
@@ -228,7 +265,7 @@ _CORRECTIONS = (
     ),
     _Correction(
         "0.5.0",
-        # `backbone.texts` is true for a model of text.
+        # `backbone.texts` is true for a model that takes text as input.
         lambda run: _measures_flops(run) and run.lora and run.backbone.texts,
         "you compare simulated times, which left out a part of LoRA's operations",
         needs="devices.name",
@@ -254,7 +291,7 @@ _CORRECTIONS = (
     ),
     _Correction(
         "0.5.0",
-        _simulates_slow_downloads,
+        _gossips_between_unequal_devices,
         "you compare simulated times and some clients download more slowly than they train",
         needs="devices.name",
     ),
@@ -272,6 +309,7 @@ _CORRECTIONS = (
     ),
     _Correction(
         "0.5.0",
+        # With `graph.resample`, the communication graph changes during the run.
         lambda run: run.compression and run.graph and run.graph.resample,
         "you use their bytes or simulated times, whose first rounds are those of a shorter run",
         stored_if=_continued_a_shorter_run,
@@ -308,14 +346,7 @@ _CORRECTIONS = (
     ),
     _Correction(
         "0.4.0",
-        # This selects runs with prompts on a custom or named model that is not a causal language
-        # model. `prompts.held` is the number of prompts per client.
-        lambda run: (
-            run.backbone.origin
-            and not getattr(run.backbone, "predicts_tokens", False)
-            and run.prompts
-            and run.prompts.held
-        ),
+        _has_prompts_on_custom_or_named_model,
         "they followed a run without prompts on the same worker",
         stored_if=_any_run_lacks_prompts,
     ),
@@ -332,42 +363,10 @@ _CORRECTIONS = (
     _Correction("0.4.0", _has_local_layers, "not_sent() returns layer names such as 'bn'"),
     _Correction(
         "0.4.0",
-        # This selects a custom task other than multiclass classification, together with a metric
-        # that is the user's function.
-        lambda run: (
-            not is_builtin_class(type(run.task))
-            and run.task._target_type != "multiclass"
-            and isinstance(run.metric, CallableComponent)
-        ),
+        _has_metric_function_on_custom_task,
         "the metric evaluates several regression outputs",
     ),
 )
-"""A warning names the first causes that apply, so each release lists its privacy bugs first."""
-
-
-def warn_in_dry_run(original: Any, plan: Any, console: Any, tuning: Any = None) -> None:
-    """Describe a sweep for `--dry-run`, and name the stored runs that may be wrong."""
-    # This function wraps `sweep.dry_run.describe`, which it receives as `original`. `plan` lists
-    # the sweep's runs. With `--tune`, `tuning` is a second plan, which lists the validation runs.
-    original(plan, console, tuning)
-    for stage in filter(None, (tuning, plan)):
-        _print_warnings(stage, console)
-
-
-def warn_before_tuning(original: Any, plan: Any, final: Any, console: Any, *args: Any) -> Any:
-    """Name the stored validation runs that may be wrong, then run the trials of `--tune`."""
-    # This function wraps `sweep.tuning_stage.tune`, which it receives as `original`. Here `plan`
-    # lists the validation runs, and `final` lists the test runs that follow them.
-    _print_warnings(plan, console)
-    return original(plan, final, console, *args)
-
-
-def _print_warnings(plan: Any, console: Any) -> None:
-    if plan.request.fresh:  # No stored run is reused.
-        return
-    # `plan.every` lists the planned runs, and `plan.recorded()` reads the stored `runs` table.
-    for line in reuse_warnings(plan.every, plan.recorded()):
-        console.print(line, highlight=False)
 
 
 def reuse_warnings(planned: Collection[RunConfig], stored: Any) -> list[str]:
@@ -390,6 +389,12 @@ def reuse_warnings(planned: Collection[RunConfig], stored: Any) -> list[str]:
         ordered = [correction.cause for correction in _CORRECTIONS if correction.cause in causes]
         lines.append(_format_warning(release, run_ids, ordered))
     return lines
+
+
+_LISTED_RUNS = 3
+"""A warning names at most this many run IDs as examples."""
+_LISTED_CAUSES = 2
+"""A warning names at most this many causes, so that it can be read; the manual has all of them."""
 
 
 def _format_warning(release: str, run_ids: Sequence[str], causes: Sequence[str]) -> str:
@@ -416,8 +421,8 @@ def _affected_runs(
     if old.empty:
         return
     corrections = [correction for correction in _CORRECTIONS if correction.release == release]
-    # Two conditions, `stored_if` and `needs`, do not depend on the planned run, so they are
-    # evaluated only once. Each gives one bool per stored run, or a single bool for all of them.
+    # The conditions `stored_if` and `needs` concern only the stored runs, so they are evaluated
+    # before the loop. Each gives one bool per stored run, or a single bool for all of them.
     meets_stored_if = {correction: correction.stored_if(old) for correction in corrections}
     relevant = [correction for correction in corrections if np.any(meets_stored_if[correction])]
     has_setting = {correction: _has_setting(old, correction.needs) for correction in relevant}
@@ -426,17 +431,22 @@ def _affected_runs(
         if not applicable:
             continue
         # The following masks have one entry per stored run.
-        components = _component_settings(run)
-        stored_components = old.reindex(columns=list(components))
-        has_same_components = stored_components.eq(list(components.values())).all(axis=1)
+        has_same_components = _has_same_components(old, run)
         is_same_run = old["run_id"].eq(run.run_id)
         for correction in applicable:
-            # `may_affect` has tested only the planned run. Another run with the same components
-            # counts too, unless it lacks the setting that the bug needs.
+            # The sweep may reuse the planned run itself, or a similar one, such as a shorter run.
+            # A similar run counts only if it has the setting that the bug needs.
             is_similar_run = has_same_components & has_setting[correction]
             is_affected = (is_same_run | is_similar_run) & meets_stored_if[correction]
             for run_id in old.loc[is_affected, "run_id"]:
                 yield run_id, correction.cause
+
+
+def _has_same_components(stored: Any, run: RunConfig) -> Any:
+    """Return which stored runs have the same method, model and custom code as a planned run."""
+    components = _component_settings(run)
+    stored_components = stored.reindex(columns=list(components))
+    return stored_components.eq(list(components.values())).all(axis=1)
 
 
 def _has_setting(stored: Any, key: str) -> Any:
@@ -456,3 +466,36 @@ def _component_settings(run: RunConfig) -> dict[str, Any]:
         for key, value in run.flat().items()
         if key in names or (key.endswith(".code") and value)
     }
+
+
+# The next two functions add the warnings to a sweep's output. The decorator `backward_compatible`
+# wraps each around a function of the package `sweep`. A call of that function then arrives here,
+# with the undecorated function as `original`, followed by the arguments of the call.
+
+
+def warn_in_dry_run(original: Any, plan: Any, console: Any, tuning: Any = None) -> None:
+    """Describe a sweep for `--dry-run`, and name the stored runs that may be wrong."""
+    # `original` is `sweep.dry_run.describe`, and `plan` lists the sweep's runs. With `--tune`,
+    # `tuning` is a second plan, which lists the validation runs that precede them.
+    original(plan, console, tuning)
+    for stage in filter(None, (tuning, plan)):
+        _print_warnings(stage, console)
+
+
+def warn_before_tuning(original: Any, plan: Any, final: Any, console: Any, *args: Any) -> Any:
+    """Name the stored validation runs that may be wrong, then run the trials of `--tune`."""
+    # `original` is `sweep.tuning_stage.tune`. Its first argument is the plan of the validation
+    # runs, and `final` is the plan of the test runs that follow them.
+    validation_plan = plan
+    _print_warnings(validation_plan, console)
+    return original(validation_plan, final, console, *args)
+
+
+def _print_warnings(plan: Any, console: Any) -> None:
+    """Print the `reuse_warnings` for the runs of a plan."""
+    if plan.request.fresh:  # With `--fresh`, no stored run is reused.
+        return
+    planned_runs = plan.every
+    stored_runs = plan.recorded()  # This reads the sweep's `runs` table.
+    for line in reuse_warnings(planned_runs, stored_runs):
+        console.print(line, highlight=False)

@@ -5,8 +5,9 @@ example, the title "Uplink (kbit/s)" names the column `upload`, in kilobits per 
 converted to the default units of a `Device`: GFLOP/s, Mbit/s, seconds, and a fraction for the
 availability.
 
-`_parse` reads a whole table. It uses `_columns` for the header, `_title` for one cell of the header
-and `_value` for one cell of a row. Notes are warnings for the user.
+The entry point is `read_device_file`. The functions after it read, in this order, a unit, a title
+(one cell of the header), the whole header, the cells of a row, and the whole table. Notes are
+warnings for the user.
 """
 
 from __future__ import annotations
@@ -20,52 +21,12 @@ from fedscale.data._text_tables import TextTable, split_header, to_number
 from fedscale.data.settings_files import read_unchanged
 from fedscale.timing.devices import Device
 
-_NAMES = {
-    "upload": "upload|uplink|upstream|up|ul",
-    "download": "download|downlink|downstream|down|dl",
-    "bandwidth": "bandwidth|bw|(?:network|link|connection) (?:speed|throughput)|bit ?rate",
-    # The lookahead accepts a title that is only a unit, such as "GFLOPS", without consuming it.
-    "speed": "speed|compute|(?=[kmgt]?flop)",
-    "round trip": "round trip|rtt|ping",
-    "latency": "latency|delay",
-    "availability": "availability|uptime|online",
-    "client": "clients?|id|name|device|site|user|writer|hospital|node|host",
-}
-"""The pattern of each column's names, in the order in which they are tried."""
-_WORD_BOUNDARY = re.compile(
-    r"[\s_()\[\],:.-]+"  # white space and punctuation
-    r"|(?<=[a-z]{3})(?=[A-Z])"  # the capital in "uploadSpeed", but not that in "kB" or "MiB"
-    r"|(?<=[a-z]{4})/"  # the slash in "latency/ms", but not that in "MB/s"
-)
-"""Matches what separates the words of a title."""
-_QUALIFIERS = re.compile(
-    r"(?i)\b(network|link|device|client|cpu|gpu|mean|average|avg|one way|in|id|name|time|rate|"
-    r"speed|bandwidth|bw|latency|delay|compute|probability|fraction)\b"
-)
-"""Matches the words that may accompany a column's name without changing its meaning."""
-_PREFIXES = {"": 1, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12, "ki": 2**10, "mi": 2**20, "gi": 2**30}
-"""The factor of each decimal or binary prefix of a unit."""
-_PER_SECOND = r"(?:ps|(?:/|per)?s(?:ec(?:ond)?)?)"
-"""Matches the end of a rate's unit, such as "ps", "/s" or "persecond"."""
-_TIMES = {
-    r"s|secs?|seconds?": 1,
-    r"ms|msecs?|millis(econds?)?": 1e-3,
-    r"[uµμ]s|microseconds?": 1e-6,
-}
-"""The length in seconds of each unit of time, by the pattern of its names."""
-_END_OF_NUMBER = re.compile(
-    r"(?<=\d)\s*(?=[^\d\s.,'’]+$|$)"  # after the last digit, if one word or nothing follows
-    r"|$"  # otherwise the end of the cell
-)
-"""Matches the place where a cell is split into its number and its unit."""
-_EXAMPLES = {"speed": "GFLOP/s", "latency": "s or ms", "round trip": "s or ms", "availability": "%"}
-"""The units that an error message suggests for the columns that are not bandwidths."""
-
 
 class DeviceFile(NamedTuple):
     """The devices in row order, their client IDs ([] if there are none), and warnings.
 
-    `strict` says that the IDs are in a column called client, so they must identify the clients.
+    `strict` is true if the title of the ID column starts with "client". The IDs must then identify
+    the clients, whereas those in a column such as "name" or "host" may merely label the devices.
     """
 
     devices: list[Device]
@@ -79,7 +40,8 @@ def read_device_file(path: str, digest: str) -> DeviceFile:
     """Read a CSV file of devices whose SHA-256 must equal `digest`."""
     try:
         lines = read_unchanged(path, digest, comments=True)
-        return _parse(split_header(lines, _may_be_header))
+        table = split_header(lines, _may_be_header)  # This finds the header among the first lines.
+        return _parse(table)
     except ValueError as error:
         raise ValueError(f"devices.file={path}: {error}") from None
 
@@ -89,8 +51,23 @@ def _may_be_header(cells: list[str]) -> bool:
     return sum(_title(cell) is not None for cell in cells) > 1
 
 
+_PREFIXES = {"": 1, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12, "ki": 2**10, "mi": 2**20, "gi": 2**30}
+"""The factor of each decimal or binary prefix of a unit."""
+_PER_SECOND = r"(?:ps|(?:/|per)?s(?:ec(?:ond)?)?)"
+"""Matches the end of a rate's unit, such as "ps", "/s" or "persecond"."""
+_TIMES = {
+    r"s|secs?|seconds?": 1,
+    r"ms|msecs?|millis(econds?)?": 1e-3,
+    r"[uµμ]s|microseconds?": 1e-6,
+}
+"""The length in seconds of each unit of time, by the pattern of its names."""
+
+
 def _factor(name: str, unit: str) -> float | None:
-    """Return the factor from `unit` to the column's default unit; None if it is not understood."""
+    """Return the factor from `unit` to the default unit of the column `name`; None if unknown.
+
+    For example, the column "latency" and the unit "ms" give 0.001, because its default is seconds.
+    """
     unit = unit.replace(" ", "")
     lower = unit.lower()
     if not unit:
@@ -116,10 +93,10 @@ def _bandwidth_factor(unit: str) -> float | None:
     prefix, quantity = rate.groups()  # For "kbit/s", these are "k" and "bit".
     if quantity != "b":
         is_bytes = quantity.startswith("byte")
-    elif unit not in (lower, unit.upper()):
-        # In mixed case, the letter decides: "MB/s" means bytes, and "Mb/s" means bits.
-        letter = unit[rate.start(2) : rate.end(2)]
-        is_bytes = letter == "B"
+    elif _has_mixed_case(unit):
+        # The case of the letter decides: "MB/s" means bytes, and "Mb/s" means bits.
+        letter_as_written = unit[rate.start(2) : rate.end(2)]
+        is_bytes = letter_as_written == "B"
     elif lower.endswith("ps"):  # "mbps" and "MBPS" are read as bits.
         is_bytes = False
     else:  # "mb/s" and "MB/S" may mean either.
@@ -127,8 +104,41 @@ def _bandwidth_factor(unit: str) -> float | None:
     return _PREFIXES[prefix] * (8 if is_bytes else 1) / 1e6
 
 
+def _has_mixed_case(text: str) -> bool:
+    """Return whether a text has both capital and small letters."""
+    return text not in (text.lower(), text.upper())
+
+
+_NAMES = {
+    "upload": "upload|uplink|upstream|up|ul",
+    "download": "download|downlink|downstream|down|dl",
+    "bandwidth": "bandwidth|bw|(?:network|link|connection) (?:speed|throughput)|bit ?rate",
+    # The lookahead accepts a title that is only a unit, such as "GFLOPS", without consuming it.
+    "speed": "speed|compute|(?=[kmgt]?flop)",
+    "round trip": "round trip|rtt|ping",
+    "latency": "latency|delay",
+    "availability": "availability|uptime|online",
+    "client": "clients?|id|name|device|site|user|writer|hospital|node|host",
+}
+"""Maps each known column to a pattern of its name and aliases. They are tried in this order."""
+_WORD_BOUNDARY = re.compile(
+    r"[\s_()\[\],:.-]+"  # white space and punctuation
+    r"|(?<=[a-z]{3})(?=[A-Z])"  # the capital in "uploadSpeed", but not that in "kB" or "MiB"
+    r"|(?<=[a-z]{4})/"  # the slash in "latency/ms", but not that in "MB/s"
+)
+"""Matches what separates the words of a title."""
+_QUALIFIERS = re.compile(
+    r"(?i)\b(network|link|device|client|cpu|gpu|mean|average|avg|one way|in|id|name|time|rate|"
+    r"speed|bandwidth|bw|latency|delay|compute|probability|fraction)\b"
+)
+"""Matches the words that may accompany a column's name without changing its meaning."""
+
+
 def _title(title: str) -> tuple[str, str] | None:
-    """Return the column that a header cell names and its unit; None if it is not understood."""
+    """Split a title into the known column that it names and its unit, or return None.
+
+    For example, "Uplink (MB/s)" gives ("upload", "MB/s"), and "ping" gives ("round trip", "").
+    """
     text = _WORD_BOUNDARY.sub(" ", title)
     for name, pattern in _NAMES.items():
         if match := re.search(rf"(?i)\b(?:{pattern})\b", text):
@@ -148,30 +158,51 @@ def _match_titles(header: list[str]) -> dict[str, tuple[int, str]]:
         ValueError: A column occurs twice, has an unknown unit, or seems to be misspelled.
     """
     columns: dict[str, tuple[int, str]] = {}
+    for position in _reading_order(header):
+        title = header[position]
+        found = _title(title)
+        if found is None:
+            _reject_mistyped_title(title)  # Any other unknown title is ignored.
+            continue
+        column, unit = found
+        if column not in columns:
+            columns[column] = (position, unit)
+            continue
+        # The column already has a title. A further alias, such as "uplink" after "upload", is
+        # ignored, and so is a further column of IDs. A second "upload" is an error.
+        if _first_word(title) == column and column != "client":
+            raise ValueError(f"the CSV file has two {column} columns; remove one")
+    return columns
+
+
+def _reading_order(header: list[str]) -> list[int]:
+    """Return the positions of all titles, starting with those that begin with a key of `_NAMES`.
+
+    The first title that is read for a column wins. In the header ["uplink", "upload"], the order
+    [1, 0] thus prefers the column's own name to its alias.
+    """
     first_words = [_first_word(title) for title in header]
-    # The first title for a column wins, so titles that start with a column's own name ("upload")
-    # are read before those with an alias ("uplink").
     with_own_name = [position for position, word in enumerate(first_words) if word in _NAMES]
     others = [position for position, word in enumerate(first_words) if word not in _NAMES]
-    for position in with_own_name + others:
-        title = header[position]
-        word = first_words[position]
-        if found := _title(title):
-            column, column_unit = found
-            if column not in columns:
-                columns[column] = (position, column_unit)
-            elif word == column and column != "client":
-                # A second "upload" is an error, whereas a further alias or ID column is ignored.
-                raise ValueError(f"the CSV file has two {word} columns; remove one")
-        elif word in _NAMES and word != "client":
-            # The title starts with the name of a quantity, so the rest of it is at fault.
-            raise ValueError(
-                f"the CSV column {title!r} has an unknown unit; use one such as "
-                f"{_EXAMPLES.get(word, 'Mbit/s or MB/s')}"
-            )
-        elif close := difflib.get_close_matches(word, Device._fields, n=1, cutoff=0.75):
-            raise ValueError(f"the CSV column {title!r} is unknown; did you mean {close[0]}?")
-    return columns
+    return with_own_name + others
+
+
+_EXAMPLES = {"speed": "GFLOP/s", "latency": "s or ms", "round trip": "s or ms", "availability": "%"}
+"""The units that an error message suggests for the columns that are not bandwidths."""
+
+
+def _reject_mistyped_title(title: str) -> None:
+    """Raise a ValueError if a title that is not understood seems to be meant for a known column."""
+    word = _first_word(title)
+    # In "upload (packets)", the first word names a quantity, so the unit must be at fault.
+    if word in _NAMES and word != "client":
+        raise ValueError(
+            f"the CSV column {title!r} has an unknown unit; use one such as "
+            f"{_EXAMPLES.get(word, 'Mbit/s or MB/s')}"
+        )
+    # In "uplaod", the first word is close to the name of a field of `Device`.
+    if close := difflib.get_close_matches(word, Device._fields, n=1, cutoff=0.75):
+        raise ValueError(f"the CSV column {title!r} is unknown; did you mean {close[0]}?")
 
 
 def _first_word(title: str) -> str:
@@ -190,8 +221,8 @@ def _columns(header: list[str], notes: list[str]) -> dict[str, tuple[int, str]]:
         columns.pop("round trip", None)
     used = {position for position, _ in columns.values()}
     unused = ", ".join(repr(title) for n, title in enumerate(header) if title and n not in used)
-    # The first three fields, speed, upload and download, have no default.
-    if missing := [name for name in Device._fields[:3] if name not in columns]:
+    required = ("speed", "upload", "download")  # The other fields of a `Device` have defaults.
+    if missing := [name for name in required if name not in columns]:
         not_understood = f" (not understood: {unused:.200})" if unused else ""
         raise ValueError(
             f"the column {missing[0]} is missing from the CSV file{not_understood}; its header "
@@ -204,6 +235,90 @@ def _columns(header: list[str], notes: list[str]) -> dict[str, tuple[int, str]]:
     if capitals := [unit for _, unit in columns.values() if unit.endswith("BPS")]:
         notes.append(f"{capitals[0]} is read as bits per second; write Mbit/s or MB/s to be exact")
     return columns
+
+
+def _is_row_of_units(cells: list[str]) -> bool:
+    """Return whether a row has no digits and no spreadsheet errors, such as #N/A."""
+    return not re.search(r"\d|#", "".join(cells))
+
+
+def _append_units(header: list[str], units: list[str]) -> list[str]:
+    """Merge a row of units into the header above it.
+
+    For example, the title "latency" above "(ms)" becomes "latency (ms)". A title that already has
+    that unit stays as it is.
+    """
+    padded_units = units + [""] * len(header)  # The row of units may be shorter than the header.
+    titles = []
+    for title, unit in zip(header, padded_units, strict=False):
+        found = _title(title)
+        unit_in_title = found[1] if found else ""
+        already_has_unit = unit_in_title == unit.strip("()[]")
+        titles.append(title if already_has_unit else f"{title} {unit}")
+    return titles
+
+
+def _join_bracketed_units(header: list[str]) -> None:
+    """Join, in place, titles such as "latency" and "(ms)" that a space-separated file has split."""
+    position = 1
+    while position < len(header):
+        if header[position].startswith(("(", "[")):
+            unit = header.pop(position)
+            header[position - 1] += f" {unit}"
+        else:
+            position += 1
+
+
+_END_OF_NUMBER = re.compile(
+    r"(?<=\d)\s*(?=[^\d\s.,'’]+$|$)"  # after the last digit, if one word or nothing follows
+    r"|$"  # otherwise the end of the cell
+)
+"""Matches the place where a cell is split into its number and its unit.
+
+The word after the number must have no digits and none of the separators that occur within numbers.
+For example, "1'500 kbit/s" splits into "1'500" and "kbit/s", and "20" into "20" and "". A cell
+without such a place, such as "fast", splits into itself and "".
+"""
+
+
+def _is_ambiguous(digits: str, decimal_commas: bool) -> bool:
+    """Return whether a number's only separator may be a decimal mark or a thousands separator.
+
+    "1,500" may be 1.5 or 1500. In a file that has decimal commas, the same is true of "1.500".
+    """
+    separator = "[,.]" if decimal_commas else ","
+    return bool(re.fullmatch(r"[1-9]\d{0,2}" + separator + r"\d{3}", digits))
+
+
+def _value(name: str, cell: str, unit: str, decimal_commas: bool) -> float:
+    """Convert a cell to the column's default unit. A unit in the cell replaces the header's."""
+    digits, own_unit = _END_OF_NUMBER.split(cell, maxsplit=1)
+    if _is_ambiguous(digits, decimal_commas):
+        raise ValueError(
+            f"the device's {name} is {cell!r}, which is ambiguous; write the number without a "
+            "thousands separator, such as 1500 or 1.5 instead of 1,500"
+        )
+    number = to_number(digits)
+    factor = _factor(name, own_unit or unit)
+    if number is None or factor is None:
+        raise ValueError(
+            f"the device's {name} is {cell!r} but must be a number; correct this cell of the CSV "
+            "file"
+        )
+    return factor * number
+
+
+def _device(cells: list[str], columns: dict[str, tuple[int, str]], decimal_commas: bool) -> Device:
+    """Return the validated device that one row describes."""
+    values = {
+        name: _value(name, cells[position], unit, decimal_commas)
+        for name, (position, unit) in columns.items()
+    }
+    round_trip = values.pop("round trip", 0)
+    values.setdefault("latency", round_trip / 2)  # The latency is one-way.
+    device = Device(**values)
+    device.validate()
+    return device
 
 
 def _parse(table: TextTable) -> DeviceFile:
@@ -231,33 +346,40 @@ def _parse(table: TextTable) -> DeviceFile:
             notes.append(f"line {number} ({cells[0]}) is not a device and is ignored")
             continue
         try:
-            if any(cells[len(header) :]):
-                raise ValueError(
-                    "this row of the CSV file has more cells than columns; write decimals with a "
-                    "point (1.5, not 1,5) and give every column a header"
-                )
+            _reject_extra_cells(row, header)
             devices.append(_device(cells, columns, has_decimal_commas))
         except ValueError as error:
             raise ValueError(f"line {number}: {error}") from None
         clients.append("" if client_position is None else cells[client_position])
         line_numbers.append(number)
 
-    # A column such as "name" or "host" may merely label the devices, whereas a column whose title
-    # starts with "client" must identify the clients. If it has numbers, no row may lack one.
-    strict = client_position is not None and header[client_position].lower().startswith("client")
-    if strict and "" in clients and any(to_number(client) is not None for client in clients):
+    id_title = "" if client_position is None else header[client_position]
+    ids_must_identify_clients = id_title.lower().startswith("client")
+    if ids_must_identify_clients:
+        _reject_missing_id(clients, line_numbers)
+    notes += _latency_notes(devices, columns)
+    return DeviceFile(
+        devices, clients if any(clients) else [], notes, strict=ids_must_identify_clients
+    )
+
+
+def _reject_extra_cells(row: list[str], header: list[str]) -> None:
+    """Raise a ValueError if a row has a non-empty cell beyond the header's last column."""
+    if any(row[len(header) :]):
+        raise ValueError(
+            "this row of the CSV file has more cells than columns; write decimals with a "
+            "point (1.5, not 1,5) and give every column a header"
+        )
+
+
+def _reject_missing_id(clients: list[str], line_numbers: list[int]) -> None:
+    """Raise a ValueError if one row has a number as its client ID and another has no ID."""
+    if "" in clients and any(to_number(client) is not None for client in clients):
         line_number = line_numbers[clients.index("")]
         raise ValueError(
             f"line {line_number} of the CSV file has no client ID; fill it in, or "
             "remove the client column to assign the devices in row order"
         )
-    notes += _latency_notes(devices, columns)
-    return DeviceFile(devices, clients if any(clients) else [], notes, strict)
-
-
-def _is_row_of_units(cells: list[str]) -> bool:
-    """Return whether a row has no digits and no spreadsheet errors, such as #N/A."""
-    return not re.search(r"\d|#", "".join(cells))
 
 
 def _latency_notes(devices: list[Device], columns: dict[str, tuple[int, str]]) -> list[str]:
@@ -270,58 +392,3 @@ def _latency_notes(devices: list[Device], columns: dict[str, tuple[int, str]]) -
             f"the latencies are read as up to {longest:g} seconds; add (ms) or (s) to the header"
         ]
     return []
-
-
-def _append_units(header: list[str], units: list[str]) -> list[str]:
-    """Append to each title its cell in a row of units, unless the title already has that unit."""
-    padded_units = units + [""] * len(header)
-    titles = []
-    for title, unit in zip(header, padded_units, strict=False):
-        _, title_unit = _title(title) or ("", "")
-        titles.append(title if title_unit == unit.strip("()[]") else f"{title} {unit}")
-    return titles
-
-
-def _join_bracketed_units(header: list[str]) -> None:
-    """Join, in place, titles such as "latency" and "(ms)" that a space-separated file has split."""
-    position = 1
-    while position < len(header):
-        if header[position].startswith(("(", "[")):
-            unit = header.pop(position)
-            header[position - 1] += f" {unit}"
-        else:
-            position += 1
-
-
-def _device(cells: list[str], columns: dict[str, tuple[int, str]], decimal_commas: bool) -> Device:
-    """Return the validated device that one row describes."""
-    values = {
-        name: _value(name, cells[position], unit, decimal_commas)
-        for name, (position, unit) in columns.items()
-    }
-    round_trip = values.pop("round trip", 0)
-    values.setdefault("latency", round_trip / 2)  # The latency is one-way.
-    device = Device(**values)
-    device.validate()
-    return device
-
-
-def _value(name: str, cell: str, unit: str, decimal_commas: bool) -> float:
-    """Convert a cell to the column's default unit. A unit in the cell replaces the header's."""
-    # For example, "20 Mbit/s" gives ("20", "Mbit/s"), and "20" gives ("20", "").
-    digits, own_unit = _END_OF_NUMBER.split(cell, maxsplit=1)
-    # "1,500" may be 1.5 or 1500, and so may "1.500" in a file with decimal commas.
-    separators = ",." if decimal_commas else ","
-    if re.fullmatch(rf"[1-9]\d{{0,2}}[{separators}]\d{{3}}", digits):
-        raise ValueError(
-            f"the device's {name} is {cell!r}, which is ambiguous; write the number without a "
-            "thousands separator, such as 1500 or 1.5 instead of 1,500"
-        )
-    number = to_number(digits)
-    factor = _factor(name, own_unit or unit)
-    if number is None or factor is None:
-        raise ValueError(
-            f"the device's {name} is {cell!r} but must be a number; correct this cell of the CSV "
-            "file"
-        )
-    return factor * number
