@@ -1,12 +1,16 @@
 """Give the files of a folder their splits, clients and classes, for every format.
 
-A file's split, client and class are its roles. The user can state them in `data.layout`, with a
-pattern such as {client}/{split}/{label}/*. Otherwise the caller guesses them, and the guess is
-reviewed here. The main risk is that test files are read as a client or a class, and trained on. A
-guess that may be wrong gets a warning or is refused, with the patterns that would fit.
+A file's split, client and class are its roles. `assign_roles` returns an `Assignment`, which has an
+`Entry` with the roles of each file, and `read_samples` then reads the files.
 
-`assign_roles` returns an `Assignment`, which has an `Entry` with the roles of each file.
-`read_samples` then reads the files.
+The user can state the roles in `data.layout`, with a pattern such as {client}/{split}/{label}/*
+(`_stated`). Otherwise the caller guesses them, and the guess is reviewed here (`_reviewed`). The
+main risk is that test files are read as a client or a class, and trained on. Two signs reveal it:
+
+- Two names are twins, which means that they differ only in their split, as a_train and a_test do.
+  A guess that trains on twins is refused.
+- A name contains a split word, such as "train", "test" or "val". This may be harmless, as in the
+  class bullet_train, so the guess only gets a warning.
 """
 
 from __future__ import annotations
@@ -14,6 +18,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 
@@ -58,6 +63,7 @@ def assign_roles(
 
 def offer(files: Sequence[File], kind: Kind) -> str:
     """Return the end of an error message that lists the patterns that fit the files, or ""."""
+    # `fitting_layouts` returns some patterns under which the files would form a valid dataset.
     patterns = fitting_layouts(files, kind) if files else []
     # `as_settings` formats patterns as "data.layout=A or data.layout=B".
     return f"; the files fit {as_settings(patterns)}" if patterns else ""
@@ -101,43 +107,39 @@ def _stated(files: Sequence[File], kind: Kind, layout: Layout) -> Assignment:
     check_complete([*train, *test], LABEL)
     check_complete(train, CLIENT)
     check_complete(test, CLIENT)
-    # The user's pattern is trusted for a single name such as bullet_train. Twins such as a_train
-    # and a_test still get a warning, because the pattern may have overlooked test files.
-    twins_warning = _twins_warning(train)
+    # The user's pattern is never refused for its names. Twins still get a warning, because the
+    # pattern may have overlooked test files.
     note = ""
-    if twins_warning:
+    if twins_warning := _twins_warning(train):
         note = f"{twins_warning}; add {SPLIT} to data.layout if they are splits"
     return replace(assignment, note=note)
 
 
+class _Doubt(NamedTuple):
+    """A reason why a guess may be wrong."""
+
+    message: str
+    is_about_file_names: bool = False
+    """Whether the splits seem to be stated in the files' own names, as in cat/test_1.png."""
+
+
 def _reviewed(guess: Assignment, files: Sequence[File], kind: Kind) -> Assignment:
-    """Add a warning and other patterns to a guess that may be wrong, or refuse it."""
+    """Refuse a guess that trains on twins, and add a warning to one that is doubtful."""
     train, _ = guess.splits()
     _refuse_twins(guess, train, files, kind)
 
-    # Each doubt is a message that says why the guess may be wrong. The guess may bring its own.
-    doubts = [guess.doubt] if guess.doubt else []
-    splits_in_file_names = False
-    if names_warning := _split_words_warning(train):
-        doubts.append(names_warning)
-    elif SPLIT not in guess.pattern and len(files) > 1:
-        # The guess trains on all files, so it may have overlooked splits elsewhere in their paths.
-        if folders := _folders_like_splits(train):
-            doubts.append(
-                f"the folders {join_first(folders)} look like splits, but all are trained on"
-            )
-        elif _file_names_show_splits(train):
-            doubts.append("the files' names look like splits, but all files are trained on")
-            splits_in_file_names = True
+    doubts = []
+    if guess.doubt:  # The code that made the guess has reported a doubt of its own.
+        doubts.append(_Doubt(guess.doubt))
+    if doubt := _doubt_about_splits(guess, train, files):
+        doubts.append(doubt)
+    if doubts:
+        return _with_warning(guess, doubts, files, kind)
 
-    # Other patterns are needed only to offer them in a warning, or if the guess has no clients.
-    if CLIENT in guess.pattern and not doubts:
+    if CLIENT in guess.pattern:
         return guess
-    patterns = fitting_layouts(files, kind, in_names=splits_in_file_names)
-    others = [pattern for pattern in patterns if pattern != guess.pattern]
-    # If the run later needs clients that the guess lacks, the error suggests `client_layouts`.
-    guess = replace(guess, client_layouts=tuple(other for other in others if CLIENT in other))
-    return _with_warning(guess, doubts, others) if doubts else guess
+    # The guess is plausible, but has found no clients. A run may still ask for them.
+    return _with_client_layouts(guess, _other_patterns(guess, files, kind))
 
 
 def _refuse_twins(
@@ -154,18 +156,69 @@ def _refuse_twins(
     )
 
 
-def _with_warning(guess: Assignment, doubts: Sequence[str], others: Sequence[str]) -> Assignment:
-    """Add a note that states the `doubts` about a guess and offers the patterns `others`."""
-    note = f"{', and '.join(doubts)}; {as_settings([guess.pattern])} confirms this"
+def _doubt_about_splits(
+    guess: Assignment, train: Sequence[Entry], files: Sequence[File]
+) -> _Doubt | None:
+    """Return the first sign that some of the training files `train` are test files, if any."""
+    if warning := _split_words_warning(train):
+        return _Doubt(warning)
+    # The rest of a path matters only if the guess trains on several files without finding splits.
+    if SPLIT in guess.pattern or len(files) <= 1:
+        return None
+    if folders := _folders_like_splits(train):
+        # `join_first` lists the first few names, for use in a message.
+        return _Doubt(f"the folders {join_first(folders)} look like splits, but all are trained on")
+    if _file_names_show_splits(train):
+        message = "the files' names look like splits, but all files are trained on"
+        return _Doubt(message, is_about_file_names=True)
+    return None
+
+
+def _other_patterns(
+    guess: Assignment, files: Sequence[File], kind: Kind, in_names: bool = False
+) -> list[str]:
+    """Return patterns that fit the files, apart from the guessed one.
+
+    With `in_names`, a pattern may also take the split from a file's own name.
+    """
+    patterns = fitting_layouts(files, kind, in_names=in_names)
+    return [pattern for pattern in patterns if pattern != guess.pattern]
+
+
+def _with_client_layouts(guess: Assignment, patterns: Sequence[str]) -> Assignment:
+    """Store those of `patterns` that have a {client} field on a guess.
+
+    If a run later needs clients that the guess has not found, its error suggests these patterns.
+    """
+    with_clients = tuple(pattern for pattern in patterns if CLIENT in pattern)
+    return replace(guess, client_layouts=with_clients)
+
+
+def _with_warning(
+    guess: Assignment, doubts: Sequence[_Doubt], files: Sequence[File], kind: Kind
+) -> Assignment:
+    """Add a warning (`note`) that states the doubts about a guess and offers other patterns."""
+    in_names = any(doubt.is_about_file_names for doubt in doubts)
+    others = _other_patterns(guess, files, kind, in_names)
+    reasons = ", and ".join(doubt.message for doubt in doubts)
+    note = f"{reasons}; {as_settings([guess.pattern])} confirms this"
     if others:
         note += f", and the files also fit {as_settings(others)}"
-    # If the guessed clients might be classes instead, `guess.unclear` holds an error message. That
-    # error is raised later, unless the run asks for the dataset's own (natural) clients. It offers
-    # the same patterns as the note.
-    unclear = ""
-    if guess.unclear:
-        unclear = f"{guess.unclear}, or set {as_settings([guess.pattern, *others])}"
-    return replace(guess, note=note, unclear=unclear)
+    warned = replace(_with_client_layouts(guess, others), note=note)
+    return _with_patterns_in_error(warned, others)
+
+
+def _with_patterns_in_error(guess: Assignment, others: Sequence[str]) -> Assignment:
+    """Offer the guessed pattern and `others` in the guess's deferred error, if it has one.
+
+    In north/cat/1.png, the folder north may be a client or a class. If the guess cannot tell,
+    `guess.unclear` holds an error message. That error is raised later, unless the run settles the
+    question by asking for the dataset's own (natural) clients.
+    """
+    if not guess.unclear:
+        return guess
+    patterns = as_settings([guess.pattern, *others])
+    return replace(guess, unclear=f"{guess.unclear}, or set {patterns}")
 
 
 def _split_words_warning(train: Sequence[Entry]) -> str:
@@ -178,17 +231,28 @@ def _split_words_warning(train: Sequence[Entry]) -> str:
 
 
 def _twins_warning(train: Sequence[Entry]) -> str:
-    """Return a warning about two clients, or else classes, like a_train and a_test, or ""."""
-    # `twins_within_words` also finds twins without separators, such as northtrain and northtest.
-    clients = {entry.client for entry in train}
-    if pair := _twins(clients) or twins_within_words(clients):
+    """Return a warning about two clients, or else two classes, that are twins, or ""."""
+    if pair := _twin_clients({entry.client for entry in train}):
         return _read_as("clients", join_first(pair))
-    # The clients north and north_test count as twins. Two classes count only if both names have a
-    # split word, because tube and test_tube are plausible classes.
-    classes = {entry.label for entry in train}
-    if pair := _twins(_with_split_word(classes)) or twins_within_words(classes):
+    if pair := _twin_classes({entry.label for entry in train}):
         return _read_as("classes", join_first(pair))
     return ""
+
+
+def _twin_clients(names: Collection[str]) -> list[str]:
+    """Return two clients that are twins, such as north and north_test, or []."""
+    # `_twins` needs the split to be a word of its own. `twins_within_words` finds the twins in
+    # which it is not, such as northtrain and northtest.
+    return _twins(names) or twins_within_words(names)
+
+
+def _twin_classes(names: Collection[str]) -> list[str]:
+    """Return two classes that are twins, such as cat_train and cat_test, or [].
+
+    Unlike for clients, both names must state a split, because tube and test_tube are plausible
+    classes.
+    """
+    return _twins(_with_split_word(names)) or twins_within_words(names)
 
 
 def _read_as(role: str, names: str) -> str:
@@ -208,7 +272,8 @@ def _with_split_word(names: Collection[str]) -> list[str]:
 def _twins(names: Collection[str]) -> list[str]:
     """Return a training name and a test name that differ only in their split word, or []."""
     # Each name's stem is what remains without its last split word and without separators. For
-    # example, north, north_train and North-test all have the stem "north".
+    # example, north, north_train and North-test all have the stem "north". The two dicts map stems
+    # to names, and a name without a split word counts as a training name.
     training: dict[str, str] = {}
     testing: dict[str, str] = {}
     for name in sorted(names):

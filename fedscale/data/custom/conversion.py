@@ -4,7 +4,8 @@ A reader returns each split as a `RawSplit`. The entry point, `convert_splits`, 
 chooses the test set, converts the inputs and summarizes the result. All the arrays that it builds
 cover both splits, with the training split first.
 
-Along the way, it collects notes, which are messages for the user. An empty note is ignored.
+Along the way, it collects notes, which are messages for the user. An empty note is ignored. The
+functions after `convert_splits` implement its steps, in the order in which it takes them.
 """
 
 from __future__ import annotations
@@ -49,6 +50,148 @@ MAX_COPIED_BYTES = 1 << 28
 """Size above which a float32 feature matrix is referenced instead of copied."""
 _MAX_SCALE_ROWS = 2_000_000
 """Maximum number of training rows from which `data.scale=auto` is decided."""
+
+
+def convert_splits(
+    train: RawSplit,
+    test: RawSplit | None,
+    keep: StoreSamples,
+    text: str = "",
+    amounts: bool = False,
+    side: int = 0,
+    encoding: MaskEncoding = UNSTATED,
+) -> tuple[UserData, bool]:
+    """Validate parsed training and test data and convert it to one model-ready dataset.
+
+    Also return whether early fedscale releases misread this data. If so, the caller changes the
+    dataset's hash, so that their results are not reused.
+
+    Args:
+        train, test: the raw splits.
+        keep: stores the samples, in memory or in the cache.
+        text: name of the text column; empty to detect it.
+        amounts: whether integer labels are regression targets.
+        side: side length to which image files are resized; 0 keeps their size.
+        encoding: the stated meaning of the values in segmentation masks.
+    """
+    # The reader has stored each split's samples in `items`. A `Frame` holds a table's columns.
+    for split in _existing_splits(train, test):
+        if isinstance(split.items, Frame):
+            _check_text_sizes(split.items.columns, text)  # It rejects texts that are too long.
+
+    # Encode the labels. `encoded.numbers` has a class index per sample. `encoded.targets` has the
+    # regression targets, multi-label indicators or masks, and is None for classification.
+    has_masks = are_masks(train.labels)
+    if has_masks:
+        encoded = encode_masks(_existing_splits(train, test), side, encoding)
+    else:
+        encoded = _encode_labels(train, test, regression=amounts)
+
+    # Choose the test set. `owners` has the index of each sample's client, or is None without client
+    # IDs. A client may end up without training samples, so `clients` renumbers those that train.
+    owners = labels.encode_clients(train.clients, None if test is None else test.clients)
+    testing = _test_mask(train, test, encoded.numbers, owners)
+    clients = None if owners is None else _training_clients(owners, testing)
+
+    # Convert the inputs. A table's encoders are fitted only to the training rows, `~testing`.
+    samples = convert_samples(train, test, ~testing, text)
+    if not isinstance(samples.items, Texts):  # Only texts can be trained on without labels.
+        _require_labels(train, test)
+    if encoded.targets is not None and has_masks and isinstance(samples.items, np.ndarray):
+        # `match_images` checks that the masks have the images' size, and resizes them to `side`.
+        encoded = replace(encoded, targets=match_images(encoded.targets, samples.items, side))
+    samples = _store(samples, store=keep, side=side)
+
+    data = _build_dataset(train, test, samples, encoded, testing, owners=owners, clients=clients)
+    # A conversion step sets `corrected` if the earliest releases read its data differently.
+    was_misread = samples.corrected or encoded.corrected or train.corrected
+    return data, was_misread
+
+
+def _existing_splits(train: RawSplit, test: RawSplit | None) -> list[RawSplit]:
+    return [train] if test is None else [train, test]
+
+
+def _have_labels(train: RawSplit, test: RawSplit | None = None) -> bool:
+    """Return whether the training split, and the test split if one is given, have labels."""
+    # A reader that finds no labels stores an error message in `lacks`, which is otherwise "".
+    return not any(split.lacks for split in _existing_splits(train, test))
+
+
+def _require_labels(train: RawSplit, test: RawSplit | None) -> None:
+    """Raise the error that the reader has stored for a split without labels, if there is one."""
+    for split in _existing_splits(train, test):
+        if split.lacks:
+            raise BadDataError(split.lacks)
+
+
+def _encode_labels(
+    train: RawSplit, test: RawSplit | None, regression: bool
+) -> labels.EncodedLabels:
+    """Encode the training and test labels so that a class name has the same index in both."""
+    if not _have_labels(train, test):
+        return labels.encode_unlabelled(train.labels, None if test is None else test.labels)
+    if test is None:
+        return labels.encode_labels(train.labels, None, train.classes, regression)
+    if not train.classes:  # The reader has no list of class names by which to match the splits.
+        return labels.encode_labels(train.labels, test.labels, (), regression)
+    # The test set may number its classes differently, so translate its labels by class name.
+    names, new_indices, note = labels.match_classes(train.classes, test.classes)
+    test_labels = labels.renumber(test.labels, new_indices, len(names))
+    encoded = labels.encode_labels(train.labels, test_labels, names, regression)
+    return replace(encoded, notes=(note, *encoded.notes))
+
+
+def _test_mask(
+    train: RawSplit, test: RawSplit | None, classes: np.ndarray, owners: np.ndarray | None
+) -> np.ndarray:
+    """Return a boolean mask over all samples that marks the test set.
+
+    If the dataset has no test split, a fifth of each class is held out, or a fifth of each client
+    for unlabelled data. `classes` and `owners` have each sample's class index and client index.
+    """
+    if test is not None:
+        return np.repeat([False, True], [len(train.labels), len(test.labels)])
+    if owners is not None and not _have_labels(train):
+        return _hold_out_by_group(train, groups=owners)
+    return _hold_out_by_group(train, groups=classes)
+
+
+def _hold_out_by_group(train: RawSplit, groups: np.ndarray) -> np.ndarray:
+    """Return a mask that selects a fifth of each group; `groups` has each sample's group index."""
+    # `labels.hold_out` fails if every group has fewer than `HELD_OUT` (5) samples. In that case,
+    # unlabelled data and conversations are treated as a single group.
+    items = train.items
+    is_dialogue = isinstance(items, Frame) and conversations.has_conversations(items.columns)
+    may_merge_groups = not _have_labels(train) or is_dialogue
+    if may_merge_groups and np.bincount(groups).max(initial=0) < labels.HELD_OUT:
+        groups = np.zeros_like(groups)
+    # `indices` identifies each sample in its source dataset, if a sampler has repeated some.
+    if train.indices is None:
+        return labels.hold_out(groups)
+    # All copies of a repeated sample must end up in the same split. The choice is therefore made
+    # among the first copies, and `inverse` passes it on to every copy.
+    _, first_copies, inverse = np.unique(train.indices, return_index=True, return_inverse=True)
+    is_held_out = labels.hold_out(groups[first_copies])
+    return is_held_out[inverse]
+
+
+def _training_clients(owners: np.ndarray, testing: np.ndarray) -> np.ndarray:
+    """Return each sample's client index, after dropping clients without training samples.
+
+    `owners` holds the original client indices, and `testing` marks the test samples. The remaining
+    clients are renumbered from 0. Samples of dropped or unknown clients get −1.
+    """
+    # If a test split lacks client IDs, `owners` ends after the training split, and is thus shorter
+    # than `testing`. The samples beyond its end keep the index −1.
+    num_with_owner = len(owners)
+    training_owners = owners[~testing[:num_with_owner]]
+    has_training_samples = np.bincount(training_owners, minlength=owners.max() + 1) > 0
+    # For example, [True, False, True] gives the new indices [0, −1, 1].
+    new_index = np.where(has_training_samples, np.cumsum(has_training_samples) - 1, -1)
+    clients = np.full(len(testing), -1)
+    clients[:num_with_owner] = new_index[owners]
+    return clients
 
 
 def convert_samples(
@@ -105,7 +248,7 @@ def _convert_table(
         "inputs": frame.columns.column_names,
         "file": vars(FileFormat.of(frame.columns)),
     }
-    has_labels = not train.lacks  # `lacks` is an error message about missing labels, or "".
+    has_labels = _have_labels(train)
     # `parts` names the columns of conversations, prompts and responses, or sentence pairs.
     if parts := conversations.choose_columns(frame, text, labelled=has_labels):
         return _conversations(frame, parts, table_settings)
@@ -139,8 +282,7 @@ def _table_features(frame: Frame, training: np.ndarray, table_settings: dict[str
         notes=features.notes + numbers.notes,
         about=(about, ignored),
         names=features.names,
-        # `corrected` marks data that the earliest releases read differently. It changes the
-        # dataset's hash, so that the results of those releases are not reused.
+        # The earliest releases read such a table differently if it has columns to ignore.
         corrected=bool(ignored_columns),
         preprocessing={**table_settings, "columns": encoders},
     )
@@ -155,8 +297,8 @@ def _conversations(frame: Frame, parts: list[str], table_settings: dict[str, Any
     notes = conversations.describe_columns(frame.columns, parts)
     about = (f"texts: {' + '.join(parts)}",)
     settings = {**table_settings, "parts": parts}
-    # `revision` is the number of the latest fix to the readers that affects such data. Like
-    # `corrected`, it changes the dataset's hash.
+    # Bug fix number 2 changed how conversations are read. Recording it as the `revision` changes
+    # the dataset's hash, so that results from before that fix are not reused.
     return Samples(Texts.of(texts), tuple(notes), about, preprocessing=settings, revision=2)
 
 
@@ -246,61 +388,64 @@ def _have_similar_range(splits: Sequence[np.ndarray]) -> bool:
     return larger <= 4 * smaller
 
 
-def _encode_labels(
-    train: RawSplit, test: RawSplit | None, regression: bool
-) -> labels.EncodedLabels:
-    """Encode the training and test labels so that a class name has the same index in both."""
-    if train.lacks or (test and test.lacks):  # A split has no labels.
-        return labels.encode_unlabelled(train.labels, None if test is None else test.labels)
-    if test is None:
-        return labels.encode_labels(train.labels, None, train.classes, regression)
-    if not train.classes:
-        return labels.encode_labels(train.labels, test.labels, (), regression)
-    # The test set may number its classes differently, so translate its labels by class name.
-    names, new_indices, note = labels.match_classes(train.classes, test.classes)
-    test_labels = labels.renumber(test.labels, new_indices, len(names))
-    encoded = labels.encode_labels(train.labels, test_labels, names, regression)
-    return replace(encoded, notes=(note, *encoded.notes))
+def _store(samples: Samples, store: StoreSamples, side: int) -> Samples:
+    """Save samples in memory or in the disk cache by calling `store`; return the saved samples.
 
-
-def _test_mask(train: RawSplit, test: RawSplit | None, strata: np.ndarray) -> np.ndarray:
-    """Return a boolean mask over all samples that marks the test set.
-
-    If the dataset has no test split, a fifth of each group in `strata` (usually the classes) is
-    held out.
+    Image files are decoded first, and resized to `side` pixels unless that is 0.
     """
-    if test is not None:
-        return np.repeat([False, True], [len(train.labels), len(test.labels)])
-    items = train.items
-    is_dialogue = isinstance(items, Frame) and conversations.has_conversations(items.columns)
-    # `hold_out` fails if every group has fewer than `HELD_OUT` (5) samples. In that case,
-    # unlabelled data and conversations are treated as a single group.
-    if (train.lacks or is_dialogue) and np.bincount(strata).max(initial=0) < labels.HELD_OUT:
-        strata = np.zeros_like(strata)
-    # `indices` identifies each sample in its source dataset, if a sampler has repeated some.
-    if train.indices is None:
-        return labels.hold_out(strata)
-    # All copies of a repeated sample must end up in the same split. The choice is therefore made
-    # among the first copies, and `inverse` passes it on to every copy.
-    _, first_copies, inverse = np.unique(train.indices, return_index=True, return_inverse=True)
-    is_held_out = labels.hold_out(strata[first_copies])
-    return is_held_out[inverse]
+    if not isinstance(samples.items, EncodedImages):
+        return replace(samples, items=store(samples.items))
+    side = side or samples.items.side  # The reader may have set a default size.
+    decoder = Decoder(samples.items, side)
+    items = store(decoder)
+    # New images must get the same bit shift, which reduces 16-bit pixels to 8 bits.
+    settings = {"shift": decoder.shift, "shrink": bool(side)}
+    return Samples(items, tuple(decoder.notes), preprocessing=settings, revision=decoder.revision)
 
 
-def _training_clients(owners: np.ndarray, testing: np.ndarray) -> np.ndarray:
-    """Return each sample's client index, after dropping clients without training samples.
+def _build_dataset(
+    train: RawSplit,
+    test: RawSplit | None,
+    samples: Samples,
+    encoded: labels.EncodedLabels,
+    testing: np.ndarray,
+    *,
+    owners: np.ndarray | None,
+    clients: np.ndarray | None,
+) -> UserData:
+    """Check the clients, and bundle the converted samples and labels with their metadata.
 
-    `owners` holds the original client indices, and `testing` marks the test samples. The remaining
-    clients are renumbered from 0. Samples of dropped or unknown clients get −1.
+    `owners` and `clients` have each sample's client index before and after `_training_clients` has
+    dropped some clients. Both are None if the dataset has no client IDs.
     """
-    # If the test set has no client IDs, `owners` covers only the training split.
-    training_owners = owners[~testing[: len(owners)]]
-    has_training_samples = np.bincount(training_owners, minlength=owners.max() + 1) > 0
-    # For example, [True, False, True] gives the new indices [0, −1, 1].
-    new_index = np.where(has_training_samples, np.cumsum(has_training_samples) - 1, -1)
-    clients = np.full(len(testing), -1)
-    clients[: len(owners)] = new_index[owners]
-    return clients
+    notes = [_test_clients_note(train, test, clients), _test_columns_note(train, test)]
+    client_names: Any = ()
+    if clients is not None and owners is not None:
+        client_names = _client_names(train, clients)
+        if test is None:  # The held-out test set may have taken all samples of a client.
+            notes.append(dropped_clients_note(owners, clients))
+        # `compare_sites` warns if the clients seem to code their labels or columns differently.
+        notes += compare_sites(train, samples, encoded, clients, client_names)
+
+    # These notes are appended to the reader's note on the training split, which `_metadata` lists.
+    train_with_notes = train.with_notes(*notes) if any(notes) else train
+    splits = _existing_splits(train_with_notes, test)
+    metadata = _metadata(splits, samples, encoded, testing)
+    if clients is not None:
+        metadata = replace(metadata, clients=int(clients.max()) + 1)
+    # Each step reports the number of the latest bug fix that changed how it reads this data. The
+    # largest number enters the dataset's hash, so that results from before a fix are not reused.
+    revision = max(samples.revision, encoded.revision, *(split.revision for split in splits))
+    return UserData(
+        metadata,
+        items=samples.items,
+        labels=encoded.numbers,
+        clients=clients,
+        testing=testing,
+        targets=encoded.targets,
+        revision=revision,
+        client_names=client_names,
+    )
 
 
 def _client_names(train: RawSplit, clients: np.ndarray) -> np.ndarray:
@@ -351,103 +496,6 @@ def _test_columns_note(train: RawSplit, test: RawSplit | None) -> str:
     return ignored_note("columns of the test set", names, train.items.columns.column_names)
 
 
-def _store(samples: Samples, store: StoreSamples, side: int) -> Samples:
-    """Save samples in memory or in the disk cache by calling `store`; return the saved samples.
-
-    Image files are decoded first, and resized to `side` pixels unless that is 0.
-    """
-    if not isinstance(samples.items, EncodedImages):
-        return replace(samples, items=store(samples.items))
-    side = side or samples.items.side  # The reader may have set a default size.
-    decoder = Decoder(samples.items, side)
-    items = store(decoder)
-    # New images must get the same bit shift, which reduces 16-bit pixels to 8 bits.
-    settings = {"shift": decoder.shift, "shrink": bool(side)}
-    return Samples(items, tuple(decoder.notes), preprocessing=settings, revision=decoder.revision)
-
-
-def convert_splits(
-    train: RawSplit,
-    test: RawSplit | None,
-    keep: StoreSamples,
-    text: str = "",
-    amounts: bool = False,
-    side: int = 0,
-    encoding: MaskEncoding = UNSTATED,
-) -> tuple[UserData, bool]:
-    """Validate parsed training and test data and convert it to one model-ready dataset.
-
-    Also return whether early fedscale releases misread this data. If so, the caller changes the
-    dataset's hash, so that their results are not reused.
-
-    Args:
-        train, test: the raw splits.
-        keep: stores the samples, in memory or in the cache.
-        text: name of the text column; empty to detect it.
-        amounts: whether integer labels are regression targets.
-        side: side length to which image files are resized; 0 keeps their size.
-        encoding: the stated meaning of the values in segmentation masks.
-    """
-    splits = [train] if test is None else [train, test]
-    for split in splits:
-        if isinstance(split.items, Frame):
-            _check_text_sizes(split.items.columns, text)  # It rejects texts that are too long.
-
-    missing_labels_error = train.lacks or splits[-1].lacks  # "" if both have labels
-    has_masks = are_masks(train.labels)
-    # `encoded.numbers` has a class index per sample. `encoded.targets` has the regression targets,
-    # multi-label indicators or masks, and is None for classification.
-    if has_masks:
-        encoded = encode_masks(splits, side, encoding)
-    else:
-        encoded = _encode_labels(train, test, regression=amounts)
-
-    # The test set is chosen first, because a table's encoders are fitted to the training rows.
-    # `owners` and `clients` both give each sample's client index, or are None without client IDs.
-    # `owners` numbers all clients, whereas `clients` numbers only those with training samples.
-    owners = labels.encode_clients(train.clients, None if test is None else test.clients)
-    # Unlabelled data is stratified by client.
-    strata = owners if missing_labels_error and owners is not None else encoded.numbers
-    testing = _test_mask(train, test, strata)
-    clients = None if owners is None else _training_clients(owners, testing)
-
-    samples = convert_samples(train, test, ~testing, text)
-    if missing_labels_error and not isinstance(samples.items, Texts):  # Only texts need no labels.
-        raise BadDataError(missing_labels_error)
-    if encoded.targets is not None and has_masks and isinstance(samples.items, np.ndarray):
-        # `match_images` checks that the masks have the images' size, and resizes them to `side`.
-        encoded = replace(encoded, targets=match_images(encoded.targets, samples.items, side))
-    samples = _store(samples, keep, side)
-
-    notes = [_test_clients_note(train, test, clients), _test_columns_note(train, test)]
-    client_names: Any = ()
-    if clients is not None and owners is not None:
-        client_names = _client_names(train, clients)
-        if test is None:
-            notes.append(dropped_clients_note(owners, clients))
-        # `compare_sites` warns if the clients seem to code their labels or columns differently.
-        notes += compare_sites(train, samples, encoded, clients, client_names)
-    if any(notes):
-        # `_metadata` collects the notes of the splits, so these are added to the training split.
-        splits[0] = train.with_notes(*notes)
-
-    metadata = _metadata(splits, samples, encoded, testing)
-    if clients is not None:
-        metadata = replace(metadata, clients=int(clients.max()) + 1)
-    revision = max(samples.revision, encoded.revision, *(split.revision for split in splits))
-    data = UserData(
-        metadata,
-        items=samples.items,
-        labels=encoded.numbers,
-        clients=clients,
-        testing=testing,
-        targets=encoded.targets,
-        revision=revision,
-        client_names=client_names,
-    )
-    return data, samples.corrected or encoded.corrected or train.corrected
-
-
 def _metadata(
     splits: Sequence[RawSplit], samples: Samples, encoded: labels.EncodedLabels, testing: np.ndarray
 ) -> DatasetMetadata:
@@ -477,7 +525,8 @@ def _metadata(
         # An `Info` is only printed, whereas other notes are also saved with a run's results.
         warnings=tuple(note for note in notes if not isinstance(note, Info)),
         preprocessing=json.dumps(preprocessing),
-        # The remaining fields record how the reader interpreted a folder's paths.
+        # The remaining fields are passed on unchanged. They record how the reader has taken the
+        # clients, classes and splits from a folder's paths, and any doubts about that.
         unclear=train.unclear,
         layout=train.layout,
         client_layouts=train.client_layouts,
@@ -511,7 +560,8 @@ def _all_notes(
 
 def _describe_columns(train: RawSplit, samples: Samples) -> str:
     """Return one line that names the input columns, then the label, then the ignored columns."""
-    # The first line of `about`, if any, describes the inputs, and the rest the ignored columns.
+    # `samples.about` may be empty. Otherwise, its first item describes the inputs, and the others
+    # the ignored columns, as in ("2 columns are used: age, weight", "ignored: …").
     inputs = list(samples.about[:1])
     ignored = samples.about[1:]
     if not inputs and train.sample:  # A single column holds whole samples, such as images.
@@ -525,10 +575,10 @@ def _is_in_scale(items: Any, testing: np.ndarray, is_regression: bool) -> bool:
 
     Only float features may need it, and for regression they always do.
     """
-    rows = subsample(~testing, _MAX_SCALE_ROWS)  # indices of training samples
     if items.dtype != np.float32:
         return True
     if is_regression:
         return False
+    rows = subsample(~testing, _MAX_SCALE_ROWS)  # These are indices of training samples.
     training = items.train if isinstance(items, Concatenation) else items
     return FeatureStatistics.of(training, rows).in_scale
