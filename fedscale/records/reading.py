@@ -44,6 +44,8 @@ if TYPE_CHECKING:
 Answer = TypeVar("Answer")
 _RUN_COLUMNS = ("label", "method", "seed", "status", "precision")
 """The columns of `runs` that the other tables get in addition to the settings."""
+_RUN_POSITION = "_order"
+"""A temporary column of another table, with the position of each row's run in `runs`."""
 
 
 def load(
@@ -51,7 +53,11 @@ def load(
     table: str = "rounds",
     where: Mapping[str, Any] | None = None,
 ) -> pd.DataFrame:
-    """Read a result table like `fedscale.load`, but keep runs that a later rerun has replaced."""
+    """Return the rows of a sweep's result table that match `where`, with their runs' settings.
+
+    All stored runs are included. The public `fedscale.load` calls this function, and then removes
+    the runs that a rerun has replaced, for example after a change to a custom component's code.
+    """
     if table not in SCHEMAS:
         raise ValueError(
             f"table={table!r}: there is no result table of that name; choose from "
@@ -77,57 +83,94 @@ def _retry_read(attempt: Callable[[], Answer]) -> Answer:
 
 def _load(place: Place, table: str, where: Mapping[str, Any] | None) -> pd.DataFrame:
     """Read and filter the `runs` table, and join the matching rows of `table` with it."""
-    import pandas as pd  # The import takes a third of a second, so it is done only when needed.
-
-    try:
-        # The listing has the files of each table: `packs` by file name, and the `run_files` of
-        # single runs. `packed` holds the IDs of the runs that are in packs.
-        listing = list_results(*files.locate(place))
-        run_rows, packed = _runs(listing)
-    except StoreError:
-        # `place` may be the parent folder of all sweeps. Standalone runs are stored there in a
-        # sweep called "runs", which has just been mistaken for a damaged `runs` table.
-        if not is_sweep(join(place, RUNS)):
-            raise
-        run_rows = ()  # This leads to the clearer error below, which lists the sweeps.
-    if not len(run_rows):
-        sweep_names = sweeps(place)
-        available_sweeps = f"; sweeps in it: {', '.join(sweep_names)}" if sweep_names else ""
-        raise StoreError(
-            f"{files.display_path(place)}: this is not the folder of a sweep (it has no runs "
-            f"table); pass a path such as results/SWEEP_NAME{available_sweeps}"
-        )
-
-    runs = _sort_runs(_with_defaults(run_rows))
-    # The schema has the fixed columns of `runs`. Every other column is a setting.
-    setting_names = [name for name in runs.columns if name not in SCHEMAS["runs"].names]
-    added_columns = [*_RUN_COLUMNS, *setting_names]
-    if table != "runs":
-        runs = runs[["run_id", *added_columns]]
+    listing, stored_runs, packed = _open_sweep(place)
+    runs = _sort_runs(_with_defaults(stored_runs))
+    if table != "runs":  # Another table gets only these columns of `runs`.
+        runs = runs[["run_id", *_RUN_COLUMNS, *_setting_names(runs)]]
+    # `SCHEMAS` has the fixed columns of each table. In the result, those of `runs` follow them.
     columns = list(dict.fromkeys([*SCHEMAS[table].names, *runs.columns]))
-    # The filter is applied to the runs first, and later to the columns of `table` itself.
+
+    # A filter such as {"seed": 0, "round": 5} may name columns of both tables. `_filter` ignores
+    # the columns that a table lacks, so the same filter is applied to each table in turn.
     wanted = _wanted_values(where, table, columns)
     runs = _filter(runs, wanted).reset_index(drop=True)
     if table == "runs":
         return runs
+    frame = _read_table(listing, table, packed, runs)
+    frame = _filter(_with_run_positions(frame, runs), wanted)
 
+    # Within a run, the rows are sorted by the table's `ROW_KEYS`, such as the round and the client.
+    frame = frame.sort_values([_RUN_POSITION, *ROW_KEYS[table]], kind="stable")
+    frame = frame.reset_index(drop=True)
+    return _join_runs(frame, runs, columns)
+
+
+def _open_sweep(place: Place) -> tuple[Listing, pa.Table, set[str]]:
+    """Return the listing of a sweep's files, its `runs` table and the IDs of its packed runs.
+
+    For each table, the listing has the `packs` by file name, and the `run_files` of single runs.
+
+    Raises:
+        StoreError: `place` is not the folder of a sweep, or cannot be read.
+    """
+    try:
+        listing = list_results(*files.locate(place))
+        stored_runs, packed = _runs(listing)
+    except StoreError:
+        # The user may have passed results/ instead of results/SWEEP_NAME. Runs outside any sweep
+        # are stored in a sweep of their own, whose name `RUNS` is also "runs". The sweep
+        # results/runs/ has then been mistaken for a damaged table, so a clearer error is raised.
+        if is_sweep(join(place, RUNS)):
+            raise _not_a_sweep(place) from None
+        raise
+    if not len(stored_runs):
+        raise _not_a_sweep(place)
+    return listing, stored_runs, packed
+
+
+def _not_a_sweep(place: Place) -> StoreError:
+    sweep_names = sweeps(place)
+    available_sweeps = f"; sweeps in it: {', '.join(sweep_names)}" if sweep_names else ""
+    return StoreError(
+        f"{files.display_path(place)}: this is not the folder of a sweep (it has no runs "
+        f"table); pass a path such as results/SWEEP_NAME{available_sweeps}"
+    )
+
+
+def _setting_names(runs: pd.DataFrame) -> list[str]:
+    """Return the settings in the `runs` table, which are all columns besides its fixed ones."""
+    return [name for name in runs.columns if name not in SCHEMAS["runs"].names]
+
+
+def _read_table(listing: Listing, table: str, packed: set[str], runs: pd.DataFrame) -> pd.DataFrame:
+    """Read the rows of `table` that belong to `runs`, and prepare them for the join with `runs`."""
     _check_runs_are_known(listing, table, packed)
-    tables = _rows(listing, table, packed, set(runs["run_id"]))
-    frame = concatenate_tables(tables or [SCHEMAS[table].empty_table()]).to_pandas()
-    # A custom metric that has the name of a run's column, such as `precision`, gets a suffix.
-    frame = frame.rename(columns={name: f"{name}_metric" for name in added_columns})
+    pieces = _rows(listing, table, packed, set(runs["run_id"]))
+    frame = concatenate_tables(pieces or [SCHEMAS[table].empty_table()]).to_pandas()
+    # A custom metric may have the name of a column of `runs`. For example, the metric `precision`
+    # becomes `precision_metric`, because `precision` is the run's floating-point precision.
+    suffixed = {name: f"{name}_metric" for name in runs.columns if name != "run_id"}
+    frame = frame.rename(columns=suffixed)
     frame["run_id"] = frame["run_id"].astype(str)
+    return frame
 
-    # The temporary column `_order` has the position of each row's run in `runs`. The rows are
-    # sorted by it, and within a run by the table's `ROW_KEYS`, such as the round and the client.
+
+def _with_run_positions(frame: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
+    """Return `frame` with the column `_RUN_POSITION`, which locates each row's run in `runs`."""
     position_of_run = dict(zip(runs["run_id"], range(len(runs)), strict=True))
-    frame = _filter(frame.assign(_order=frame["run_id"].map(position_of_run)), wanted)
-    frame = frame.sort_values(["_order", *ROW_KEYS[table]], kind="stable").reset_index(drop=True)
+    return frame.assign(**{_RUN_POSITION: frame["run_id"].map(position_of_run)})
 
-    # The join repeats each run's row once for every row of `frame` that belongs to it.
-    run_positions = frame.pop("_order").to_numpy(int)
-    run_of_each_row = runs.drop(columns="run_id").take(run_positions)
-    # Columns outside the schema, such as custom metrics, come last.
+
+def _join_runs(frame: pd.DataFrame, runs: pd.DataFrame, columns: list[str]) -> pd.DataFrame:
+    """Replace the column `_RUN_POSITION` of `frame` by the columns of each row's run.
+
+    The result begins with `columns`. Any other columns, such as custom metrics, come last.
+    """
+    import pandas as pd  # The import takes a third of a second, so it is done only when needed.
+
+    # For the positions [0, 0, 1], `take` returns the first run twice, and then the second run.
+    positions = frame.pop(_RUN_POSITION).to_numpy(int)
+    run_of_each_row = runs.drop(columns="run_id").take(positions)
     extra = [name for name in frame.columns if name not in columns]
     return pd.concat([frame, run_of_each_row.reset_index(drop=True)], axis=1)[columns + extra]
 
@@ -166,32 +209,44 @@ def _check_runs_are_known(listing: Listing, table: str, packed: set[str]) -> Non
 def _with_defaults(rows: pa.Table) -> pd.DataFrame:
     """Convert the Arrow table of runs to pandas, filling in settings that older releases lacked.
 
-    A value stays null if the default does not fit the column's type, which happens when a custom
-    component has an unrelated setting of the same name.
+    For example, a run from before the setting `data.label_noise` existed has a null in that column,
+    which becomes 0.0.
     """
     runs = rows.to_pandas()
-    # `LATER` maps each setting added after the first release to the value that older runs imply.
+    # `LATER` maps each setting that was added after the first release to its value in older runs.
     for key in LATER.keys() & set(runs.columns):
+        # The column may belong to an unrelated setting of a custom component, which has the same
+        # name but another type. If the value does not fit that type, the nulls remain.
         try:
             default = pa.scalar(LATER[key]).cast(rows[key].type).as_py()
         except pa.ArrowException:
             continue
-        # A cast may also succeed but change the value, as from 2 to True. The conversion to a text
-        # is accepted.
-        if not isinstance(default, str) and default != LATER[key]:
-            continue
-        # The slot is the kind of component that has the setting, such as "regime". `selector_key`
-        # names the column with each run's choice of that component, such as `regime.name`. Unlike
-        # indexing, `reindex` gives nulls if there is no such column.
-        slot = key.partition(".")[0]
-        component = runs.reindex(columns=[selector_key(slot)]).iloc[:, 0]
-        missing = runs[key].isna()
-        if key in ONLY_FOR:  # Only the components that `ONLY_FOR` names have the setting.
-            missing &= component.isin(ONLY_FOR[key])
-        elif slot in SOMETIMES_EMPTY_SLOTS:  # A run may have no such component.
-            missing &= component.notna()
-        runs.loc[missing, key] = default
+        # A cast can succeed but change the value, as from 2 to True. Only a change to a string, as
+        # from 2 to "2", is accepted.
+        if default == LATER[key] or isinstance(default, str):
+            runs.loc[_needs_default(runs, key), key] = default
     return runs
+
+
+def _needs_default(runs: pd.DataFrame, key: str) -> pd.Series:
+    """Return a mask of the runs that have no value for a setting, although it applies to them."""
+    is_null = runs[key].isna()
+    slot = key.partition(".")[0]  # This is the kind of component, such as "backbone" or "graph".
+    # `ONLY_FOR` has the settings that apply only to some components, with the names of those. For
+    # example, `backbone.batch_norm` applies only to the backbone "mlp".
+    if key in ONLY_FOR:
+        return is_null & _chosen_components(runs, slot).isin(ONLY_FOR[key])
+    # A run may have no component of some kinds. For example, a run with a server has no graph.
+    if slot in SOMETIMES_EMPTY_SLOTS:
+        return is_null & _chosen_components(runs, slot).notna()
+    return is_null
+
+
+def _chosen_components(runs: pd.DataFrame, slot: str) -> pd.Series:
+    """Return the name of each run's component of the kind `slot`, or null if the run has none."""
+    column = selector_key(slot)  # For the slot "graph", this is "graph.name".
+    # Unlike indexing, `reindex` gives nulls if the table has no such column.
+    return runs.reindex(columns=[column]).iloc[:, 0]
 
 
 def _filter(frame: pd.DataFrame, wanted: Mapping[str, list[Any]]) -> pd.DataFrame:
@@ -208,8 +263,7 @@ def _filter(frame: pd.DataFrame, wanted: Mapping[str, list[Any]]) -> pd.DataFram
 def _sort_runs(runs: pd.DataFrame) -> pd.DataFrame:
     """Sort the runs by their label, the settings in which they differ, and their seed."""
     runs["run_id"] = runs["run_id"].astype(str)
-    setting_names = [name for name in runs.columns if name not in SCHEMAS["runs"].names]
-    varying = sorted(name for name in setting_names if runs[name].nunique() > 1)
+    varying = sorted(name for name in _setting_names(runs) if runs[name].nunique() > 1)
     return runs.sort_values(["label", *varying, "seed", "run_id"], kind="stable")
 
 
@@ -315,13 +369,15 @@ def tables(folder: Place) -> list[str]:
 def is_sweep(folder: Place) -> bool:
     """Return whether a folder holds the results of one sweep."""
     system, path = files.locate(folder)
-    entries = set()  # This collects the names of all files and folders inside runs/ and _live/.
+    # A sweep has files in runs/, the folder of its `runs` table, or folders of runs in _live/.
+    # `entries` collects the names of everything that lies directly inside these two folders.
+    entries = set()
     for name in ("runs", LIVE):
         with files.as_store_error(path):
             selector = fs.FileSelector(f"{path}/{name}", allow_not_found=True)
             entries |= {info.base_name for info in system.get_file_info(selector)}
-    has_results = bool(entries - {ALL_COLUMNS})  # `ALL_COLUMNS` is a file without rows.
-    # The parent folder of all sweeps may also have a runs/, which is the sweep of standalone runs.
-    # Unlike a table's folder, that sweep contains a runs/ or _live/ of its own.
-    contains_sweep = bool(entries & {"runs", LIVE})
-    return has_results and not contains_sweep
+    # If runs/runs/ or runs/_live/ exists, then runs/ is not a table, but a sweep that is called
+    # "runs". In that case, `folder` is the parent of all sweeps, such as results/.
+    if entries & {"runs", LIVE}:
+        return False
+    return bool(entries - {ALL_COLUMNS})  # The file `ALL_COLUMNS` has a schema, but no results.

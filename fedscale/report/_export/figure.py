@@ -1,7 +1,8 @@
 """Draw the results of a `fedscale.compare` table at the size in which a paper prints them.
 
-`Plot.draw` lays out one panel for each quantity, such as the accuracy, and each column of the
-table. The x axis determines how a panel shows the table's rows:
+A table has rows, such as methods, and columns, such as datasets. Its cells hold quantities, such as
+the accuracy. `Plot.draw` lays out one panel for each quantity and column. The x axis determines how
+a panel shows the rows:
 
 - "round" or a running total: a learning curve for each row (`_curves`);
 - a setting of the table: the final values against that setting (`_points`);
@@ -52,6 +53,14 @@ _LEGEND_CHARACTERS_PER_INCH = 17
 _MARKERS = "osD^v<>P"
 
 
+def _is_stored(line: Position) -> bool:
+    """Return whether a method's results come with a benchmark, and were not trained in the sweep.
+
+    The name of such a stored baseline ends in the mark `STORED`, as in "fedavg†".
+    """
+    return any(isinstance(setting, str) and setting.endswith(STORED) for setting in line)
+
+
 class Plot:
     """A figure with one panel per quantity and column of a table.
 
@@ -60,12 +69,13 @@ class Plot:
     """
 
     def __init__(self, summary: Summary, panels: Sequence[Value], x: str, width: str) -> None:
+        quantities = panels
         self.summary = summary
         # `grid` is the table's layout. Its `row_keys` and `column_keys` name settings, and each of
         # its `rows` and `columns` is a tuple of their values (a `Position`). With the row keys
         # ["method", "algorithm.mu"], the rows may be ("fedprox", 0.1) and ("fedavg", None).
         self.grid = summary.grid
-        self.x = x or self._default_x(panels)
+        self.x = x or self._default_x(quantities)
         choices = [ROUND, ROWS, *self.grid.row_keys, *self.grid.column_keys, *RUNNING_TOTALS]
         if self.x not in choices:
             raise ConfigError(f"x {x}: this cannot be the x axis; choose from {', '.join(choices)}")
@@ -77,19 +87,55 @@ class Plot:
         # axis is not a row key, as for learning curves, then the lines are the rows themselves.
         self.line_keys = [key for key in self.grid.row_keys if key != self.x]
         self.lines = [*dict.fromkeys(self._line(row) for row in self.grid.rows)]
-        # In the same way, columns that differ only in that setting form one condition.
+        # Likewise, columns that differ only in that setting share a panel. What remains of a column
+        # without the setting is the panel's condition. With α on the x axis, the columns
+        # ("mnist", 0.1) and ("mnist", 1.0) both have the condition ("mnist",).
         self.panel_keys = [key for key in self.grid.column_keys if key != self.x]
-        # `samples[value][row, column]` holds a cell's results for the quantity `value`. Such a
-        # sample has one number per seed (`by_seed`), and their `mean` and `std`.
-        self.samples = {value: summary.samples(value) for value in panels}
-        # Each pair of a quantity and a condition gets a panel if it has any results.
-        self.panels = [
-            (value, condition)
-            for value in panels
-            for condition in dict.fromkeys(map(self._condition, self.grid.columns))
-            if any(sample.by_seed for sample in self._panel_samples(value, condition).values())
-        ]
+
+        # `samples[quantity][row, column]` holds the results of one cell of the table. It is a
+        # statistical sample, with one number per seed (`by_seed`), and their `mean` and `std`.
+        self.samples = {quantity: summary.samples(quantity) for quantity in quantities}
+        self.panels = self._panels_with_results(quantities)
         self.is_wide = width == "page" or (not width and len(self.panels) > 1)
+
+    def _without_x(self, keys: Sequence[str], position: Position) -> Position:
+        return tuple(entry for key, entry in zip(keys, position, strict=True) if key != self.x)
+
+    def _line(self, row: Position) -> Position:
+        """Return the line to which a row belongs."""
+        return self._without_x(self.grid.row_keys, row)
+
+    def _condition(self, column: Position) -> Position:
+        """Return the condition to which a column belongs."""
+        return self._without_x(self.grid.column_keys, column)
+
+    def _panel_samples(self, quantity: Value, condition: Position) -> Samples:
+        """Return the samples that one panel shows, by (row, column)."""
+        return {
+            (row, column): sample
+            for (row, column), sample in self.samples[quantity].items()
+            if self._condition(column) == condition
+        }
+
+    def _panels_with_results(self, quantities: Sequence[Value]) -> list[tuple[Value, Position]]:
+        """Return the (quantity, condition) of each panel, leaving out those that would be empty."""
+        conditions = dict.fromkeys(map(self._condition, self.grid.columns))
+        return [
+            (quantity, condition)
+            for quantity in quantities
+            for condition in conditions
+            if any(sample.by_seed for sample in self._panel_samples(quantity, condition).values())
+        ]
+
+    @property
+    def _rounds(self) -> pd.DataFrame:
+        """The loaded results of the compared sweeps, with one record per run and round."""
+        return self.grid.sweeps.rounds
+
+    @property
+    def _user_colors(self) -> Mapping[str, str]:
+        """The colours that the user has chosen, by name, as in {"fedavg": "black"}."""
+        return self.grid.sweeps.legend.colors
 
     def _default_x(self, quantities: Sequence[Value]) -> str:
         """Choose the x axis that suits the table."""
@@ -115,7 +161,9 @@ class Plot:
     def _suits_curves(self, quantities: Sequence[Value]) -> bool:
         """Return whether learning curves show the quantities better than one point per row does."""
         # A cost, such as time or traffic, is drawn as a curve only if it is a running total.
-        if any(value.is_cost and value.column not in RUNNING_TOTALS for value in quantities):
+        if any(
+            quantity.is_cost and quantity.column not in RUNNING_TOTALS for quantity in quantities
+        ):
             return False
         num_rows = len(self.grid.rows)
         num_panels = len(quantities) * len(self.grid.columns)
@@ -123,35 +171,17 @@ class Plot:
         if num_rows > canvas._CROWDED and num_panels * _dots_height(num_rows) <= MAX_HEIGHT:
             return False
         # A curve needs two points, so some run must have recorded each quantity more than once.
-        rounds = self.grid.sweeps.rounds  # a table with one row per run and round
+        # `by_round` returns a quantity's value in each record, or NaN if it was not recorded.
+        rounds = self._rounds
         curve_lengths = [
-            values.by_round(value, rounds).groupby(rounds["run_id"]).count().max()
-            for value in quantities
+            values.by_round(quantity, rounds).groupby(rounds["run_id"]).count().max()
+            for quantity in quantities
         ]
         return min(curve_lengths) > 1
 
     @property
     def _draws_curves(self) -> bool:
         return self.x in (ROUND, *RUNNING_TOTALS)
-
-    def _without_x(self, keys: Sequence[str], position: Position) -> Position:
-        return tuple(entry for key, entry in zip(keys, position, strict=True) if key != self.x)
-
-    def _line(self, row: Position) -> Position:
-        """Return the line to which a row belongs."""
-        return self._without_x(self.grid.row_keys, row)
-
-    def _condition(self, column: Position) -> Position:
-        """Return the condition to which a column belongs."""
-        return self._without_x(self.grid.column_keys, column)
-
-    def _panel_samples(self, value: Value, condition: Position) -> Samples:
-        """Return the samples that one panel shows, by (row, column)."""
-        return {
-            (row, column): sample
-            for (row, column), sample in self.samples[value].items()
-            if self._condition(column) == condition
-        }
 
     def _panels_across(self) -> int:
         """Return the number of panels that are placed side by side."""
@@ -200,15 +230,15 @@ class Plot:
     ) -> dict[Position, Artist]:
         """Add all panels to the figure, and return the legend handle of each line that is drawn."""
         handles: dict[Position, Artist] = {}
-        for index, (value, condition) in enumerate(self.panels):
+        for index, (quantity, condition) in enumerate(self.panels):
             axes = figure.add_subplot(down, across, index + 1)
             if self.x == ROWS:
                 is_leftmost = index % across == 0
-                self._dots(axes, value, condition, labels if is_leftmost else [])
+                self._dots(axes, quantity, condition, labels if is_leftmost else [])
             elif self._draws_curves:
-                handles |= self._curves(axes, value, condition)
+                handles |= self._curves(axes, quantity, condition)
             else:
-                handles |= self._points(axes, value, condition)
+                handles |= self._points(axes, quantity, condition)
             # `grid.title` returns a name such as "α = 0.1". Names are written in the export's own
             # markup, which `to_plot` converts for matplotlib and `to_text` to plain text.
             title = markup.to_plot(self.grid.title(self.panel_keys, condition))
@@ -225,96 +255,124 @@ class Plot:
 
     def _look(self, line: Position) -> dict[str, Any]:
         """Return a line's colour and dash pattern, as keyword arguments for matplotlib."""
-        # A benchmark's stored baselines were not trained in this sweep. They are sorted last, so
-        # that the sweep's own methods get the first styles, which are solid.
+        # Stored baselines are sorted last, so that the sweep's own methods get the first styles,
+        # which are solid.
         index = sorted(self.lines, key=_is_stored).index(line)
         default_color, style = COLORS_AND_STYLES[index % len(COLORS_AND_STYLES)]
-        # The user may choose a colour by a setting's value, "fedavg", or by its title, "FedAvg".
-        # `STORED` is the mark "†" after the name of a stored baseline.
-        names = [str(setting).removesuffix(STORED) for setting in line]
-        names += map(markup.to_text, map(self.grid.value_title, self.line_keys, line))
-        user_colors = self.grid.sweeps.legend.colors
-        color = next((user_colors[name] for name in names if name in user_colors), default_color)
-        return {"color": color, "linestyle": style}
+        for name in self._color_names(line):
+            if name in self._user_colors:
+                return {"color": self._user_colors[name], "linestyle": style}
+        return {"color": default_color, "linestyle": style}
 
-    def _curves(self, axes: Axes, value: Value, condition: Position) -> dict[Position, Artist]:
-        """Draw each row's mean and standard deviation over training; return the legend handles."""
-        rounds = self.grid.sweeps.rounds  # a table with one row per run and round
-        # The x axis shows the round or a `cost`, such as the total of the bytes sent. `parse` looks
-        # up a quantity by name, and `by_round` returns its value in each row of `rounds`.
-        cost = None if self.x == ROUND else values.parse(self.x, rounds)
-        x = rounds["round"] if cost is None else values.by_round(cost, rounds)
-        points = pd.DataFrame({"x": x, "y": values.by_round(value, rounds)}).dropna()
+    def _color_names(self, line: Position) -> list[str]:
+        """Return the names by which the user can choose a line's colour, in order of priority.
+
+        The line ("fedavg",) has two: its setting's value "fedavg", and the printed title "FedAvg".
+        """
+        raw_names = [str(setting).removesuffix(STORED) for setting in line]
+        titles = [
+            markup.to_text(self.grid.value_title(key, setting))
+            for key, setting in zip(self.line_keys, line, strict=True)
+        ]
+        return raw_names + titles
+
+    def _curves(self, axes: Axes, quantity: Value, condition: Position) -> dict[Position, Artist]:
+        """Draw each row's mean and standard deviation over training; return the legend handles.
+
+        The x axis is not a setting here, so every row of the table is a line of its own.
+        """
+        # `points` has the x and y of each record in `_rounds` in which both were measured.
+        x = self._progress()
+        points = pd.DataFrame({"x": x, "y": values.by_round(quantity, self._rounds)}).dropna()
         # `heading` chooses a unit, such as MB. It returns the number by which to divide the values,
         # and an axis title that names the unit.
-        y_unit, y_title = self.summary.heading(value, [points["y"].max()])
-        if cost is None:
-            x_unit = 1.0
-            x_title = self.grid.label(ROUND, default="Round")  # The user may have renamed it.
-        else:
-            x_unit, x_title = self.summary.heading(cost, [points["x"].max()])
+        y_unit, y_title = self.summary.heading(quantity, [points["y"].max()])
+        x_unit, x_title = self._progress_heading(points["x"])
 
         handles: dict[Position, Artist] = {}
-        for row, column in self._panel_samples(value, condition):
-            runs = self.grid.cells[row, column]  # one run per seed
-            # In a table of single clients, the cell's client supplies the y values instead.
-            if runs[0].client is not None:
-                client_rounds = self.grid.sweeps.rounds_of(runs[0].client, value.column)
-                points = points.assign(y=values.by_round(value, client_rounds))
+        for row, column in self._panel_samples(quantity, condition):
+            runs = self.grid.cells[row, column]  # A cell has one run per seed.
+            # In a table with a cell per client, each curve shows the values of its own client. The
+            # units that were chosen above still apply to all curves.
+            client = runs[0].client
+            if client is not None:
+                points = points.assign(y=self._client_values(quantity, client))
             # `run.row` is the run's record in the sweep's results.
             run_ids = [run.row["run_id"] for run in runs if run.is_completed]
-            mean, std = _over_seeds(points, rounds, run_ids)
+            mean, std = _over_seeds(points, self._rounds, run_ids)
             if len(mean):
                 handles[row] = self._curve(
-                    axes, row, x=mean["x"] / x_unit, y=mean["y"] / y_unit, std=std / y_unit
+                    axes, line=row, x=mean["x"] / x_unit, y=mean["y"] / y_unit, std=std / y_unit
                 )
 
-        if value.is_score:
-            canvas._zoom_if_crowded(axes)  # With many curves, this cuts off the low early scores.
-        if cost is None:
-            axes.xaxis.set_major_locator(MaxNLocator(5, integer=True, steps=[1, 2, 5, 10]))
-        # Other quantities, such as the loss, get a logarithmic axis if they span a wide range.
-        if not (value.is_score or value.is_cost) and scales.is_wide(points["y"]):
-            axes.set_yscale("log")
+        # In a table with a cell per client, `points` now has the values of the last client.
+        self._scale_curve_axes(axes, quantity, points["y"])
         axes.set(xlabel=markup.to_plot(x_title), ylabel=_wrapped(y_title))
         return handles
 
+    def _progress(self) -> pd.Series:
+        """Return the x coordinate of each record in `_rounds`: its round or a running total."""
+        if self.x == ROUND:
+            return self._rounds["round"]
+        total = values.parse(self.x, self._rounds)  # This looks up a quantity by its name.
+        return values.by_round(total, self._rounds)
+
+    def _progress_heading(self, x: pd.Series) -> tuple[float, str]:
+        """Return the unit and the title of the curves' x axis, whose coordinates are `x`."""
+        if self.x == ROUND:
+            return 1.0, self.grid.label(ROUND, default="Round")  # The user may have renamed it.
+        total = values.parse(self.x, self._rounds)
+        return self.summary.heading(total, [x.max()])
+
+    def _client_values(self, quantity: Value, client: str) -> pd.Series:
+        """Return one client's own value of a quantity for each record in `_rounds`."""
+        client_rounds = self.grid.sweeps.rounds_of(client, quantity.column)
+        return values.by_round(quantity, client_rounds)
+
+    def _scale_curve_axes(self, axes: Axes, quantity: Value, y: pd.Series) -> None:
+        """Choose the limits, ticks and scale of a panel of curves with the y coordinates `y`."""
+        if quantity.is_score:
+            canvas._zoom_if_crowded(axes)  # With many curves, this cuts off the low early scores.
+        if self.x == ROUND:
+            axes.xaxis.set_major_locator(MaxNLocator(5, integer=True, steps=[1, 2, 5, 10]))
+        # Other quantities, such as the loss, get a logarithmic axis if they span a wide range.
+        if not (quantity.is_score or quantity.is_cost) and scales.is_wide(y):
+            axes.set_yscale("log")
+
     def _curve(
-        self, axes: Axes, row: Position, x: pd.Series, y: pd.Series, std: pd.Series
+        self, axes: Axes, line: Position, x: pd.Series, y: pd.Series, std: pd.Series
     ) -> Artist:
-        """Draw one row's curve and its band, and return the curve for the legend."""
-        look = self._look(row) | {
+        """Draw one line's curve and its band, and return the curve for the legend."""
+        look = self._look(line) | {
             "linewidth": _LINE_WIDTH,
-            "marker": _MARKERS[self.lines.index(row) % len(_MARKERS)],
+            "marker": _MARKERS[self.lines.index(line) % len(_MARKERS)],
             "markersize": 3,
             "markevery": math.ceil(len(x) / 8),  # at most eight markers
         }
         # Beside stored baselines, the sweep's own methods are drawn thicker and on top.
         if any(map(_is_stored, self.lines)):
-            look |= canvas._emphasis(is_own=not _is_stored(row), width=_LINE_WIDTH)
+            look |= canvas._emphasis(is_own=not _is_stored(line), width=_LINE_WIDTH)
         (curve,) = axes.plot(x, y, **look)
-        alpha = canvas._FAINT if _is_stored(row) else 0.13
+        alpha = canvas._FAINT if _is_stored(line) else 0.13
         axes.fill_between(x, y - std, y + std, linewidth=0, color=look["color"], alpha=alpha)
         return curve
 
-    def _points(self, axes: Axes, value: Value, condition: Position) -> dict[Position, Artist]:
+    def _points(self, axes: Axes, quantity: Value, condition: Position) -> dict[Position, Artist]:
         """Draw the final values against the setting on the x axis; return the legend handles.
 
-        A row that lacks the setting has None as its value, and is drawn as a horizontal level.
-        With μ on the x axis, FedProx is a series of points and FedAvg is a level.
+        A line that lacks the setting is drawn as a horizontal level. With μ on the x axis, FedProx
+        is a series of points and FedAvg is a level.
         """
-        all_samples = self._panel_samples(value, condition)
+        all_samples = self._panel_samples(quantity, condition)
         samples = {cell: sample for cell, sample in all_samples.items() if sample.by_seed}
-        unit, title = self.summary.heading(value, [sample.mean for sample in samples.values()])
+        unit, title = self.summary.heading(quantity, [sample.mean for sample in samples.values()])
+        level_samples = self._level_samples(samples)
+        levels = {self._line(row): sample.mean for (row, _), sample in level_samples.items()}
+        point_samples = {cell: samples[cell] for cell in samples if cell not in level_samples}
 
-        # Place the setting's values on the x axis. If levels are drawn, None needs no place.
-        settings = list(dict.fromkeys(self._x_setting(row, column) for row, column in samples))
-        some_row_has_setting = settings != [None]
-        draws_levels = some_row_has_setting and self.x in self.grid.row_keys
-        if draws_levels:
-            settings = [setting for setting in settings if setting is not None]
-        is_numeric = all(type(setting) in (int, float) for setting in settings)
         # The x coordinate of a number is the number itself, and that of a category is its index.
+        settings = dict.fromkeys(self._x_setting(row, column) for row, column in point_samples)
+        is_numeric = all(type(setting) in (int, float) for setting in settings)
         places = {
             setting: float(setting if is_numeric else index)
             for index, setting in enumerate(settings)
@@ -322,15 +380,15 @@ class Plot:
 
         handles: dict[Position, Artist] = {}
         for line in self.lines:
-            by_setting = {
-                self._x_setting(row, column): sample
-                for (row, column), sample in samples.items()
-                if self._line(row) == line
-            }
-            if draws_levels and None in by_setting:
-                level = by_setting.pop(None).mean / unit
+            if line in levels:
+                level = levels[line] / unit
                 color = self._look(line)["color"]
                 handles[line] = axes.axhline(level, linewidth=1, color=color, linestyle="--")
+            by_setting = {
+                self._x_setting(row, column): sample
+                for (row, column), sample in point_samples.items()
+                if self._line(row) == line
+            }
             if by_setting:
                 handles[line] = self._error_bars(
                     axes,
@@ -348,6 +406,18 @@ class Plot:
         x_title = self.grid.key_title(self.x, heading=True)
         axes.set(xlabel=markup.to_plot(x_title), ylabel=_wrapped(title))
         return handles
+
+    def _level_samples(self, samples: Samples) -> Samples:
+        """Return the samples to draw as levels: those of the rows that lack the setting `x`."""
+        if self.x not in self.grid.row_keys:
+            return {}
+        lacking = {
+            (row, column): sample
+            for (row, column), sample in samples.items()
+            if self._x_setting(row, column) is None
+        }
+        # If all rows lack the setting, they are drawn as the points of a single category instead.
+        return {} if len(lacking) == len(samples) else lacking
 
     def _x_setting(self, row: Position, column: Position) -> Any:
         """Return a cell's value of the setting on the x axis, which is a row or a column key."""
@@ -396,11 +466,13 @@ class Plot:
             axes.set_xticklabels(rotated_names, rotation=35, ha="right", rotation_mode="anchor")
         axes.set_xlim(-0.5, len(places) - 0.5)
 
-    def _dots(self, axes: Axes, value: Value, condition: Position, labels: Sequence[str]) -> None:
+    def _dots(
+        self, axes: Axes, quantity: Value, condition: Position, labels: Sequence[str]
+    ) -> None:
         """Draw each row's mean, standard deviation and seeds beside its name."""
-        panel_samples = self._panel_samples(value, condition)
+        panel_samples = self._panel_samples(quantity, condition)
         samples = {row: sample for (row, _), sample in panel_samples.items()}
-        unit, title = self.summary.heading(value, [sample.mean for sample in samples.values()])
+        unit, title = self.summary.heading(quantity, [sample.mean for sample in samples.values()])
         for row, sample in samples.items():
             y = self.lines.index(row)
             color = self._dot_color(row)
@@ -435,7 +507,7 @@ class Plot:
 
     def _dot_color(self, row: Position) -> Any:
         """Return the colour of a row's dots, which is uniform unless the user has set colours."""
-        if self.grid.sweeps.legend.colors:
+        if self._user_colors:
             return self._look(row)["color"]
         return GREYS[0] if _is_stored(row) else canvas.COLORS[0]
 
@@ -455,7 +527,8 @@ def _over_seeds(
 ) -> tuple[pd.DataFrame, pd.Series]:
     """Return the mean of "x" and "y" and the standard deviation of "y" over runs, by round.
 
-    `points` has some of the rows of `rounds`, under the same index.
+    Each point has the index of the record in `rounds` from which it was computed. pandas uses that
+    index to find the point's run and round.
     """
     is_selected = rounds["run_id"].isin(run_ids)[points.index]
     by_round = points[is_selected].groupby(rounds["round"])
@@ -478,14 +551,11 @@ def _legend_columns(labels: Sequence[str], width: float) -> int:
     return math.ceil(len(labels) / rows)
 
 
-def _is_stored(line: Position) -> bool:
-    """Return whether a line shows a stored baseline, whose method name ends in `STORED`."""
-    return any(isinstance(setting, str) and setting.endswith(STORED) for setting in line)
-
-
 def _wrapped(title: str, width: int = 28) -> str:
     """Return a title for matplotlib, broken into lines unless it contains a formula."""
     text = markup.to_plot(title)
+    # In `markup`, control characters enclose a formula. `plain` replaces those characters, so it
+    # returns a title without them unchanged.
     is_plain = markup.plain(title) == title
     return textwrap.fill(text, max(width, 1), break_long_words=False) if is_plain else text
 
