@@ -81,30 +81,6 @@ class Fit:
         return Payload({name: value / self.rates[name] for name, value in moved.items()})
 
 
-def batches(
-    rows: np.ndarray,
-    *,
-    batch_size: int,
-    epochs: int,
-    seed: int,
-    round: int,
-    client: int,
-    limit: int = 0,
-) -> list[np.ndarray]:
-    """Return the sample indices of one client's mini-batches in a round.
-
-    Each epoch is a new permutation from the random stream (seed, "batches", round, client), and its
-    last batch may be smaller. `limit` caps the number of batches; 0 means no limit.
-    """
-    rng = seeds.stream(seed, "batches", round, client)
-    result = []
-    for _ in range(epochs):
-        order = rows[rng.permutation(len(rows))]
-        for start in range(0, len(order), batch_size):
-            result.append(order[start : start + batch_size])
-    return result[:limit] if limit else result
-
-
 def train(
     learner: Learner,
     payload: Mapping[str, Tensor],
@@ -135,12 +111,14 @@ def train(
         clients: the C client IDs.
         active: (C,) bool; inactive clients take no steps.
         names: the parameters to update; None updates all trainable ones.
-        correct: modifies the gradients at every step.
-        aligned: per-client keyword arguments of `correct`, reordered to match the gradients.
+        correct: modifies the gradients at every step, as `correct(grads, params, **aligned)`.
+        aligned: further arguments of `correct` with one row per client, such as SCAFFOLD's control
+            variates. They are sorted and sliced together with the gradients, so the rows match.
         loss: a custom loss that replaces the learner's.
         memory: optimizer state to continue from; None starts from scratch.
-        context: the client context passed to `optimizer.init`.
-        chunk: samples per forward pass; see `Learner.gradients`.
+        context: the group of clients as the calling method sees it, with the run's settings and the
+            plan of the round (`context.step`).
+        chunk: the largest number of samples per forward pass; None lets the learner choose.
     """
     payload = Payload(payload)
     if names is None:
@@ -148,9 +126,9 @@ def train(
     start = Payload({name: payload[name] for name in names})
     rates = learning_rates(local, names, round, context)
 
-    # A client can train several times in one round, in successive exchanges or asynchronous
-    # updates, which `step.wave` counts from 0. After the first, `step.seed_round` replaces the
-    # round in all seeds, so that the client gets new mini-batches and dropout masks.
+    # The batches and dropout masks are normally seeded with the round number. However, a client can
+    # train several times in one round, for example in asynchronous updates. `step.wave` counts
+    # these parts of the round from 0, and `step.seed_round` is a different number for each part.
     seed_round = round
     if context and context.step.wave:
         seed_round = context.step.seed_round
@@ -158,14 +136,16 @@ def train(
     # `schedule` has the sample indices of every step, and `load` returns their inputs and labels.
     schedule, load = plan_batches(data, active, local, streams, context)
 
-    # The learner may pad mini-batches to `width` samples. Padding affects rounding, so the width
-    # must not depend on which clients train together, and is limited by the largest client of the
-    # whole run. With differential privacy, `context` hides that size, but `_unrestricted` has it.
-    max_samples = context._unrestricted.max_samples if context else 0
-    width = min(local.batch_size, max(schedule.largest, max_samples))
+    # The learner may pad every mini-batch to `width` samples. That is the batch size, unless even
+    # the largest client has fewer samples. Padding affects rounding, so the largest client of the
+    # whole run counts, and not only that of this group. Differential privacy hides its size from
+    # the method's own code, which is why it is read through `_unrestricted`.
+    largest_in_run = context._unrestricted.max_samples if context else 0
+    largest_client = max(schedule.largest, largest_in_run)
+    width = min(local.batch_size, largest_client)
 
-    # `loss.beside()` returns the tensors of the loss's reference models, such as a teacher. Adding
-    # them to the payload keeps their rows aligned with the clients when those are sorted.
+    # A custom loss may use frozen reference models, such as a teacher. `beside` returns their
+    # tensors, which are stored beside the trained ones so that they are sorted with the clients.
     if loss:
         payload |= loss.beside()
     moments = Payload(memory or optimizer.init(start, context))  # This is the optimizer state.
@@ -176,9 +156,11 @@ def train(
     plain_path = getattr(learner, "_plain", None)
     training: PlainTraining | _BatchedTraining
     if plain_path:
-        # This loop normally trains one client after the other. A correction that the user wrote may
-        # expect the rows of all clients, so `in_step` then makes them take each step together.
-        has_custom_correction = correct is not None and (context is None or context._is_custom)
+        # This loop normally trains one client after the other, and calls `correct` with one row.
+        # A built-in correction allows that, but one that the user wrote may expect the rows of all
+        # clients. In that case, `in_step` makes the clients take each step together.
+        is_built_in_method = context is not None and not context._is_custom
+        has_custom_correction = correct is not None and not is_built_in_method
         training = PlainTraining(
             path=plain_path,
             schedule=schedule,
@@ -212,9 +194,13 @@ def _train_sorted(
     moments: Payload,
     aligned: Mapping[str, Payload | Tensor],
 ) -> Fit:
-    """Copy the clients' state in the order of the schedule, train it, and restore their order."""
+    """Copy the clients' state in the order of the schedule, train it, and restore their order.
+
+    The arguments and the result are in the clients' original order, whereas the variables named
+    `sorted_*` are in the order of the schedule. The dict `moments` is reused for its sorted copy.
+    """
     schedule = training.schedule
-    steps = torch.from_numpy(schedule.steps)  # Each client's step count, in the original order
+    steps = torch.from_numpy(schedule.steps)  # This is each client's step count in this round.
     # `order` lists the clients' positions by decreasing step count, and indexing with `unsort`
     # undoes it. For example, the steps [2, 5, 3] give order = [1, 2, 0] and unsort = [2, 0, 1].
     sorted_copy: Callable[[Any], Any]
@@ -228,25 +214,31 @@ def _train_sorted(
         sorted_copy = partial(_select, clients=order)  # Indexing with a tensor makes a copy.
         unsort = order.argsort()
 
-    state = sorted_copy(payload)
-    for name in moments:  # Replace them one by one, which frees the initial tensors.
-        moments[name] = sorted_copy(moments[name])
-    aligned = {name: sorted_copy(value) for name, value in aligned.items()}
+    sorted_state = sorted_copy(payload)
+    # The optimizer's tensors are replaced one by one, so that each original can be freed at once.
+    sorted_moments = moments
+    for name in moments:
+        sorted_moments[name] = sorted_copy(moments[name])
+    sorted_aligned = {name: sorted_copy(value) for name, value in aligned.items()}
     # A continued optimizer state has the entry "steps", each client's step count so far.
-    previous_steps = moments.pop("steps", torch.zeros_like(steps)).cpu()
+    sorted_previous_steps = sorted_moments.pop("steps", torch.zeros_like(steps)).cpu()
 
-    loss_sums = training.run(state, moments, aligned, previous_steps)
+    # This updates the state and the moments in place.
+    sorted_loss_sums = training.run(
+        sorted_state, sorted_moments, sorted_aligned, sorted_previous_steps
+    )
 
     trained_names = training.rates.keys()  # Only the trained parameters have a learning rate.
-    buffer_names = [name for name in state if name.startswith(BUFFERS)]
+    buffer_names = [name for name in sorted_state if name.startswith(BUFFERS)]
     # This is the optimizer's method that converts step counts to `Fit.effective_steps`.
     effective_steps = get_hook(training.optimizer, "effective_steps")
     return Fit(
-        params=Payload({name: state[name][unsort] for name in trained_names}),
-        loss=loss_sums.cpu()[unsort] / steps,
+        params=Payload({name: sorted_state[name][unsort] for name in trained_names}),
+        loss=sorted_loss_sums.cpu()[unsort] / steps,
         steps=steps,
-        moments=moments.at(unsort) | {"steps": previous_steps[unsort] + steps},
-        buffers=Payload({name: state[name][unsort] for name in buffer_names}),
+        # `at` indexes the client axis of every tensor.
+        moments=sorted_moments.at(unsort) | {"steps": sorted_previous_steps[unsort] + steps},
+        buffers=Payload({name: sorted_state[name][unsort] for name in buffer_names}),
         start=start,
         rates=training.rates,
         effective_steps=effective_steps(steps.clamp(min=1)),  # `mean_gradient` divides by it.
@@ -286,17 +278,17 @@ class _BatchedTraining:
         the optimizer's steps before this round.
         """
         device = next(iter(state.values())).device
-        batches = self._batches(device)
+        loaded = self._batches(device)
         if self._may_fuse_steps():
             # `_sgd_steps` either takes all steps, or returns None without consuming a batch.
-            loss_sums = self.learner._sgd_steps(state, batches, rates=self.rates, width=self.width)
+            loss_sums = self.learner._sgd_steps(state, loaded, rates=self.rates, width=self.width)
             if loss_sums is not None:
                 return loss_sums
 
         optimizer = self.optimizer
         has_earlier_steps = bool(previous_steps.any())
         loss_sums = torch.zeros(len(previous_steps), device=device)
-        for step, batch in enumerate(batches, 1):
+        for step, batch in enumerate(loaded, 1):
             # `counts` has the batch size of each client that is still training. These clients are
             # the first rows, so `at` returns views, whose updates in place reach the whole state.
             _, _, counts = batch
@@ -330,9 +322,10 @@ class _BatchedTraining:
         """Return whether the learner's own SGD loop, `_sgd_steps`, can replace the general one."""
         if not is_plain_sgd(self.optimizer) or self.correct or self.loss or self.chunk:
             return False
-        # `_sgd_steps` does not call `learner.gradients`, so it would ignore a subclass's override
-        # of that method. Find the instance or class that supplies `gradients`, and require that it
-        # also defines `_sgd_steps`.
+        # Suppose that a subclass overrides the learner's `gradients`, but inherits `_sgd_steps`.
+        # That loop never calls `gradients`, so it would ignore the override. It is therefore used
+        # only if both methods are defined in the same place. The search follows Python's attribute
+        # lookup, which tries the instance, then its class, and then the base classes.
         for owner in (self.learner, *type(self.learner).__mro__):
             if "gradients" in vars(owner):
                 return "_sgd_steps" in vars(owner)
@@ -413,3 +406,29 @@ def _copy(value: Any) -> Any:
     if isinstance(value, Tensor):
         return value.clone(memory_format=torch.contiguous_format)
     return np.array(value)
+
+
+def batches(
+    rows: np.ndarray,
+    *,
+    batch_size: int,
+    epochs: int,
+    seed: int,
+    round: int,
+    client: int,
+    limit: int = 0,
+) -> list[np.ndarray]:
+    """Return the sample indices of one client's mini-batches in a round.
+
+    Each epoch is a new permutation from the random stream (seed, "batches", round, client), and its
+    last batch may be smaller. `limit` caps the number of batches; 0 means no limit.
+    """
+    # `train` does not call this function. Its `BatchSchedule` gives the same batches, but plans
+    # them for all clients at once.
+    rng = seeds.stream(seed, "batches", round, client)
+    result = []
+    for _ in range(epochs):
+        order = rows[rng.permutation(len(rows))]
+        for start in range(0, len(order), batch_size):
+            result.append(order[start : start + batch_size])
+    return result[:limit] if limit else result

@@ -1,9 +1,12 @@
 """Call the hooks of an `Algorithm` reproducibly, and check what they return and keep.
 
 A hook is a method of the algorithm, such as `client_update`. Its first argument is a party, which
-is the `Client` or the `Server`. `HookCaller.call` seeds the global random generators, calls a hook,
-and records the training that the hook does. The methods after it check the hook's result and the
-party's state, and convert them to the arrays that the engine stores.
+is the `Client` or the `Server`. `HookCaller` has three jobs, whose methods come in this order:
+
+1. It observes the training that a hook does, such as its optimizer steps (`session`).
+2. It seeds the global random generators, and calls the hook (`call`).
+3. It checks the hook's result and the party's state, and converts them to the arrays that the
+   engine stores (`choice` and the methods after it).
 """
 
 from __future__ import annotations
@@ -43,6 +46,9 @@ RETURNS: dict[str, tuple[type, str]] = {
 }
 """The type that each hook must return, and the advice if it does not."""
 
+_ORDINARY_WEIGHT = ""
+"""A parameter name that selects the general learning rate, and not a special one as prompts do."""
+
 
 class HookCaller:
     """Calls a run's `Algorithm`. Every error names the hook and a line of its file."""
@@ -50,17 +56,19 @@ class HookCaller:
     def __init__(self, setting: Setting, engine: Any) -> None:
         """Prepare to call the algorithm of `setting.run`.
 
-        `engine` is the module `fedscale.engine.hooks`. Its functions seed and restore the global
-        generators, and add a hook's name to the errors that the hook raises.
+        Args:
+            setting: the objects that all clients and servers of the run share.
+            engine: the module `fedscale.engine.hooks`. Its functions seed and restore the global
+                generators, and add a hook's name to the errors that the hook raises.
         """
-        self.run: Any = setting.run
+        self.run: Any = setting.run  # This is the run's configuration.
         self.algorithm: Any = self.run.algorithm
         self.engine = engine
         # `models` copies the run's model, and checks state dicts against it.
         self.models = setting.models
-        # A condition is a training setting that all compared methods should follow, such as weight
-        # decay. `conditions` observes which of them the hooks apply, so that the run can warn about
-        # those that the algorithm ignores. `conditions.active` lists those that the run turns on.
+        # A condition is a training option that all compared methods should follow, such as
+        # "optimizer.weight_decay". `conditions` observes which of them the hooks apply, so that the
+        # run can warn about those that the algorithm ignores.
         self.conditions = setting.conditions
         self._watcher: checks.AttributeWatcher | None = None  # It exists only during a `session`.
         self._party: Party | None = None  # This is the party whose hook is running, if any.
@@ -73,7 +81,11 @@ class HookCaller:
 
     @contextmanager
     def _checking(self, hook: str) -> Iterator[None]:
-        """Turn unsupported values and a lack of main memory into errors that name the hook."""
+        """Turn unsupported values and a lack of main memory into errors that name the hook.
+
+        Entering a context manager takes time. Frequently called code therefore catches an error
+        first, and only then raises it again inside `with self._checking(hook)` to convert it.
+        """
         try:
             yield
         except values.UnsupportedValueError as error:
@@ -116,7 +128,7 @@ class HookCaller:
                 register_optimizer_step_pre_hook(self._note_state),
                 register_optimizer_step_post_hook(self._count_step),
                 backward.measuring(),  # This counts the samples and weights of backward passes.
-                self.conditions.watching(),
+                self.conditions.watching(),  # This notices when a hook reads a condition's value.
             ):
                 yield
         finally:
@@ -141,32 +153,48 @@ class HookCaller:
         activity = party._activity
         groups = optimizer.param_groups
         activity.steps += 1
+        # The `meter` measures the cost of training, and keeps the largest number of weights that
+        # were trained at once.
         stepped = (p for group in groups for p in group["params"] if p.grad is not None)
         activity.meter.count_weights(sum(parameter.numel() for parameter in stepped))
 
-        # `activity.optimizers` holds those that fedscale has built from the run's settings.
-        uses_run_settings = optimizer in activity.optimizers.values()
-        if uses_run_settings:
-            activity.record_step(self.conditions.active, optimizer)
+        # An optimizer that fedscale has built, as in `client.optimizer()`, follows the run's
+        # options. `record_step` marks them as applied, unless the hook has turned them off.
+        enabled_conditions = self.conditions.active
+        is_built_by_fedscale = optimizer in activity.optimizers.values()
+        if is_built_by_fedscale:
+            activity.record_step(enabled_conditions, optimizer)
             return
 
-        # The hook has built this optimizer itself, so it is compared with the run's settings.
+        # The hook has built this optimizer itself. `record_own_step` marks each of its options,
+        # such as the weight decay, as applied if it has the same value as in the run.
         self.conditions.record_own_step(optimizer)
+
+        # If this step has created the optimizer's state, then no momentum was carried over. The
+        # engine warns about that if the hook is called once per mini-batch.
         started_without_momentum = not self._had_state and any(optimizer.state.values())
         activity.has_new_moments |= started_without_momentum
 
-        # A hook can undo the learning rate schedule by accident. It builds an optimizer with this
-        # round's rate, and then calls `load_state_dict`, which restores an earlier round's rate in
-        # the parameter groups. `optimizer.defaults` still has the rate with which it was built.
-        built_rate = optimizer.defaults.get("lr")
+        # If the run has a learning rate schedule, check that the hook's first step follows it.
+        built_rate = optimizer.defaults.get("lr")  # The optimizer was constructed with this rate.
         used_rate = groups[0].get("lr")
-        is_first_step = activity.steps == 1
-        if is_first_step and SCHEDULE in self.conditions.active and used_rate != built_rate:
-            # `_rates` maps parameter names to this round's rates; "" stands for an ordinary weight.
-            scheduled_rate = party._rates([""])[""]
-            was_on_schedule = built_rate == scheduled_rate
-            if was_on_schedule and used_rate is not None and party._is_earlier_rate(used_rate):
-                activity.effort.violated.add(SCHEDULE)
+        should_check_rate = activity.steps == 1 and SCHEDULE in enabled_conditions
+        if should_check_rate and used_rate != built_rate:
+            self._detect_restored_rate(party, built_rate, used_rate)
+
+    def _detect_restored_rate(self, party: Party, built_rate: Any, used_rate: Any) -> None:
+        """Record it if a hook has undone the learning rate schedule by accident.
+
+        Suppose that the rate was 0.1 in round 1 and is 0.05 now. The hook builds an optimizer with
+        0.05, and then calls `load_state_dict` to recover its momentum from round 1. That also
+        restores the old rate, so the step uses 0.1.
+        """
+        # `_rates` returns this round's learning rate for each of the given parameter names.
+        scheduled_rate = party._rates([_ORDINARY_WEIGHT])[_ORDINARY_WEIGHT]
+        was_on_schedule = built_rate == scheduled_rate
+        if was_on_schedule and used_rate is not None and party._is_earlier_rate(used_rate):
+            # The run warns the user about the conditions in this set.
+            party._activity.effort.violated.add(SCHEDULE)
 
     def call(self, hook: str, party: Party, client: int, *arguments: Any) -> Any:
         """Return the result of `algorithm.<hook>(party, *arguments)`, with seeded generators.
@@ -201,7 +229,8 @@ class HookCaller:
         """
         self.engine._seed_generators(seed, party.device)
         self._party = party
-        # The conditions and backward passes that the session observes go into this call's record.
+        # The session's observers serve many calls, so they are pointed to this call's record. Its
+        # `effort` collects the applied conditions, and its `meter` counts the backward passes.
         self.conditions.effort = party._activity.effort
         backward.use_meter(party._activity.meter)
         previous_threads = torch.get_num_threads()
@@ -211,8 +240,9 @@ class HookCaller:
             with torch.enable_grad():
                 result = getattr(self.algorithm, hook)(party, *arguments)
         except Exception as error:
-            _suggest_member(error)
-            # The error is raised again inside the contexts that add the hook's name to it.
+            _suggest_member(error)  # This adds "did you mean …?" to a misspelled attribute.
+            # `attribute_errors` adds the hook's name to an error in the user's code. Like
+            # `_checking`, it converts the error that is raised inside its `with` block.
             with self._checking(hook), self.engine.attribute_errors(self.algorithm, hook):
                 raise
         finally:
@@ -256,15 +286,25 @@ class HookCaller:
             raise self.error("select", "the hook chose nobody; return at least one candidate")
         return np.array(sorted(chosen), np.int64)
 
-    def pack(self, hook: str, value: Any, name: str, is_state: bool = False) -> values.Packed:
-        """Check that a hook's value can be sent or stored, and collect its tensors.
+    # The engine transfers and stores a message, an update or a state as one row of bytes. `encode`
+    # creates that row in two stages, `pack` and `encode_packed`, and `decode` reverses both.
 
-        The result also has the value's `size` in bytes as a message, which excludes frozen weights.
-        Errors call the value `name`. With `is_state`, tensors keep their `requires_grad`.
+    def pack(self, hook: str, value: Any, name: str, is_state: bool = False) -> values.Packed:
+        """Check that a hook's value can be sent or stored, and separate its tensors from the rest.
+
+        The result has the value's tensors in a flat list, without copying them, and a description
+        of the dicts and lists around them. Its `size` is the number of bytes that sending the value
+        would cost, which excludes the frozen weights.
+
+        Args:
+            hook: the hook that has produced the value.
+            value: tensors, arrays, numbers and strings, possibly in lists, tuples and dicts.
+            name: what error messages call the value, such as "message".
+            is_state: whether the value is a party's state, whose tensors keep `requires_grad`.
         """
         try:
             return values.pack(value, name, self.models.frozen, is_state)
-        except Exception:  # `_checking` is entered only on failure, which keeps success cheap.
+        except Exception:
             with self._checking(hook):
                 raise
 
@@ -308,9 +348,10 @@ class HookCaller:
     def weights(self, hook: str, items: Any, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return the state dict `items["model"]` after checking its keys and shapes.
 
-        `items` is the message or update that `hook` has returned. The shapes must be those of the
-        run's model. A tensor that changes in size, such as a set of prompts, must instead have the
-        shape of the tensor with its key in `like`.
+        `items` is the message or update that `hook` has returned. Each tensor must have the shape
+        that it has in `like` or, if `like` lacks its key, in the run's initial model. For example,
+        if a server has grown its 10 prompts to 12, then `like` has these 12 prompts, and a client's
+        update must have 12 too.
         """
         name = 'message["model"]' if hook == "broadcast" else 'update["model"]'
         try:
@@ -327,14 +368,16 @@ class HookCaller:
         return self.pack(hook, party.state, path, is_state=True)
 
     def stored_state(self, hook: str, party: Party, name: str) -> Block:
-        """Return a party's encoded state under the key `name`, or {} if it has not changed."""
-        if "state" not in vars(party):  # The hook never read this cached property.
+        """Return {name: the party's state as a row of bytes}, or {} if the state is unchanged."""
+        # `party.state` is a cached property, so it appears in `vars` once the hook has used it.
+        if "state" not in vars(party):
             return {}
         packed = self.packed_state(hook, party)
         # `values.EMPTY` is the row of bytes that stands for no state.
         row = self.encode_packed(hook, packed) if party.state else values.EMPTY
-        # `_stored` is the encoded state from before the hook, which may be padded with zeros. The
-        # padding can be ignored, because every row begins with its own length.
+        # `party._stored` is the row from before the hook. The engine may have padded it with zeros
+        # to the width of other clients' rows, so only its beginning is compared. That suffices,
+        # because the first bytes of a row state the length of its content.
         bytes_before = party._stored.reshape(-1)
         is_unchanged = np.array_equal(row[0], bytes_before[: row.size])
         return {} if is_unchanged else {name: row}

@@ -1,10 +1,12 @@
 """Test a custom model on a few samples to detect common mistakes.
 
 The tests run on the `learner`, the `Stacked` object that will train the model for many clients. It
-either takes the plain path, which trains one client at a time on an ordinary module, or a fast
-path such as vmap. `ModelProbe.run` warns about mistakes in the model, and `ModelProbe.vmap_failure`
-finds out whether vmap fails on it. A test can only rule out a fast path. Whether one is allowed at
-all is decided by `_inspection`, from the model's code.
+takes either the plain path, which trains one client at a time on an ordinary module, or a fast
+path, which is an optimized equivalent such as vmap. A fast path is allowed only if the model's code
+has passed an earlier inspection (`_inspection`).
+
+`ModelProbe.run` warns about mistakes in the model. `ModelProbe.vmap_failure` finds out whether vmap
+fails on the model, in which case the learner falls back to the plain path.
 """
 
 from __future__ import annotations
@@ -37,14 +39,6 @@ _FIRST_CLIENT = slice(1)
 """Selects the first trial client's row of each tensor, and keeps the client axis."""
 
 
-def probe_model(learner: Any, kept: Tensor, x: Tensor) -> None:
-    """Run a custom model on a few samples, and store warnings about common bugs on `learner`.
-
-    `kept` holds the samples before preprocessing, and `x` the same samples after preprocessing.
-    """
-    ModelProbe(learner, cached=kept, x=x).run()
-
-
 class _ValueReads(TorchFunctionMode):
     """Notes whether Python code reads the values of a tensor, so that it may branch on them."""
 
@@ -75,9 +69,9 @@ class ModelProbe:
 
         Args:
             learner: the `Stacked` learner.
-            cached: a few samples as workers cache them, before resizing and normalization. The
-                learner's methods take this form.
-            x: the same samples after preprocessing. Only their number is used.
+            cached: the trial batch, which all tests pass to the model. It has a few samples in the
+                form in which workers cache them, before resizing and normalization.
+            x: the same samples after preprocessing. They only give the size of the trial batch.
             unused_layers: whether to warn about layers that the model's loss does not train.
         """
         self.learner = learner
@@ -95,29 +89,49 @@ class ModelProbe:
             self.payload[name] = torch.stack([value, value])
 
     def run(self) -> None:
-        """Take a trial step, and store warnings about common mistakes on the learner.
+        """Try the model on the trial batch, and add warnings about mistakes to `learner.notes`.
 
         Raises:
             UnsupportedModelError: the model cannot be trained.
         """
-        learner = self.learner
-        plain_path = learner._plain  # It is None if the learner takes a fast path.
-        # A `pure` backbone is declared to be stateless, and is spared the search for mistakes.
-        is_pure = learner.part.pure
-        has_hidden_state = False  # Only models without hidden state take a fast path.
+        # `learner.part` is the backbone. A `pure` one is declared to be stateless and to treat
+        # samples separately. It is only tested for errors, and gets no warnings.
+        should_warn = not self.learner.part.pure
+        plain_path = self.learner._plain  # It is None if the learner takes a fast path.
         if plain_path:
-            # `open` loads trial client 0 into an ordinary module, and `keeping_generators` restores
-            # the global random generators afterwards.
-            with plain_path.keeping_generators(), plain_path.open(self.payload, 0) as client:
-                step = self._trial_step(plain_path, client)
-                if not is_pure:
-                    has_hidden_state = self._warn_after_step(plain_path, client, step)
-        labels = self._trial_labels()[: len(self.x)]
-        _, losses = learner.evaluate(self.payload.at(_FIRST_CLIENT), self.cached, labels)
+            self._probe_plain_path(plain_path, should_warn)
+        else:
+            self._probe_fast_path(should_warn)
+
+    def _probe_fast_path(self, should_warn: bool) -> None:
+        """Run the tests that need no training step."""
+        self._require_finite_eval_loss()
+        if should_warn:
+            self._check_common_mistakes()
+
+    def _probe_plain_path(self, path: PlainPath, should_warn: bool) -> None:
+        """Take a training step, run the tests of a fast path, and compare repeated predictions."""
+        has_hidden_state = False
+        # `open` loads trial client 0 into an ordinary module, and `keeping_generators` restores the
+        # global random generators afterwards.
+        with path.keeping_generators(), path.open(self.payload, 0) as client:
+            step = self._trial_step(path, client)
+            if should_warn:
+                has_hidden_state = self._warn_after_step(path, client, step)
+        self._require_finite_eval_loss()
+        if not should_warn:
+            return
+        self._check_common_mistakes()
+        # An attribute that changes between batches (hidden state) would by itself change the
+        # predictions that `_check_evaluation` compares.
+        if not has_hidden_state:
+            self._check_evaluation()
+
+    def _require_finite_eval_loss(self) -> None:
+        labels = self._first_client_labels()
+        _, losses = self.learner.evaluate(self.payload.at(_FIRST_CLIENT), self.cached, labels)
         if not losses.isfinite().all():
             raise _not_finite()
-        if not is_pure:
-            self._check_common_mistakes(has_hidden_state)
 
     def vmap_failure(self) -> str:
         """Return the error that PyTorch raises for a step under vmap, or "" if it raises none."""
@@ -126,7 +140,8 @@ class ModelProbe:
         # The entry `DRAWS` holds each client's dropout seed; any two seeds will do.
         payload = self.payload | {DRAWS: torch.tensor([1, 2])}
         try:
-            # If the learner has `_direct`, that faster implementation replaces vmap in training.
+            # For some models, the learner has a faster way than vmap to compute gradients, which it
+            # stores in `_direct`. Only the evaluation is tested for such a model.
             trains_with_vmap = not learner._direct
             if trains_with_vmap:
                 # The two clients' batches are concatenated. The second is the first in reverse.
@@ -139,25 +154,34 @@ class ModelProbe:
         return ""
 
     def _trial_labels(self) -> Tensor:
-        """Return the targets of both trial clients' batches, concatenated."""
+        """Return the targets of the first trial client's batch, followed by the second client's."""
         learner = self.learner
-        # `learner.labels` has the samples' real targets, which masks and regression need.
+        # Targets such as masks and regression values cannot be made up. `learner.labels` has one
+        # batch of real ones from the training set.
         if learner.labels.ndim > 1 or learner.labels.is_floating_point():
             return torch.cat([learner.labels, learner.labels.flip(0)])
         # Any valid class labels will do, so they cycle through the classes.
         return torch.arange(2 * len(self.x), device=self.device) % int(learner.classes)
 
+    def _first_client_labels(self) -> Tensor:
+        """Return the targets for a test that needs only one client."""
+        return self._trial_labels()[: len(self.x)]
+
     def _trial_step(self, path: PlainPath, client: ClientModule) -> _TrialStep:
         """Run a forward and a backward pass, which leaves the gradients in `client.module`."""
-        labels = self._trial_labels()[: len(self.x)]
+        labels = self._first_client_labels()
         batch_size = len(self.cached)
         path.set_mode(client, training=True, size=batch_size)
         before = rng_state(self.device)
         with torch.enable_grad(), _ValueReads() as reads:
             # `ClientDropout` gives dropout its own generator, so that only other random draws
-            # advance the global one. The arguments describe one client with the seed 0, without
-            # vmap, whose batch is not split into parts.
-            with ClientDropout(keys=[0], place=None, parts=(batch_size, 0)):
+            # advance the global one.
+            dropout = ClientDropout(
+                keys=[0],  # There is one client, and its dropout seed is 0.
+                place=None,  # Only vmap needs this index of the clients.
+                parts=(batch_size, 0),  # The 0 means that the batch is not cut into micro-batches.
+            )
+            with dropout:
                 logits = path.forward(client.module, self.cached, training=True)
             if not logits.requires_grad:
                 raise UnsupportedModelError(
@@ -217,7 +241,7 @@ class ModelProbe:
         # `find_hidden_state` calls `logits` repeatedly, and compares the attributes in between.
         return find_hidden_state(client.module, logits, self.cached)
 
-    def _check_common_mistakes(self, has_hidden_state: bool) -> None:
+    def _check_common_mistakes(self) -> None:
         """Warn about common bugs in a custom model, such as unregistered layers."""
         # `_unregistered` names the weights that the model keeps in plain lists or attributes.
         if unregistered := self.learner._unregistered:
@@ -230,14 +254,11 @@ class ModelProbe:
             regression = self.learner.task._target_type == "continuous"
             reason = "labels are standardised" if regression else "the loss takes logits"
             self._warn(f"the model's outputs {symptom}; {reason}, so remove the final activation")
-        if self.network.dropout_in_eval:
+        if self.network.dropout_in_eval:  # `Network` has detected this when it first ran the model.
             self._warn(
                 "the model applies dropout in eval mode, so fedscale disables it during "
                 "evaluation; make it depend on the mode, as in F.dropout(x, p, self.training)"
             )
-        # Hidden state alone could change the predictions that `_check_evaluation` compares.
-        if self.learner._plain and not has_hidden_state:
-            self._check_evaluation()
 
     def _check_evaluation(self) -> None:
         """Warn if a prediction in eval mode is random or depends on the rest of the batch."""
@@ -261,6 +282,8 @@ class ModelProbe:
 
         Return a description of the outputs' bounds for a warning, or "" if they are unbounded.
         """
+        # `params` is a new dict of the first client's trainable parameters, so replacing its
+        # entries leaves `self.payload` unchanged. The output layer's names start with "head.".
         params = self.payload.trained.at(_FIRST_CLIENT)
         head = [name for name in params if name.startswith("head.")]
         if not head:  # The output layer is unknown, so scale all layers.
@@ -289,6 +312,14 @@ class ModelProbe:
     def _warn(self, text: str) -> None:
         """Add a warning, which starts with the model's setting, such as `backbone.name=mlp`."""
         self.learner.notes += (f"{self.learner.part.as_setting}: {text}",)
+
+
+def probe_model(learner: Any, kept: Tensor, x: Tensor) -> None:
+    """Run a custom model on a few samples, and store warnings about common bugs on `learner`.
+
+    `kept` holds the samples before preprocessing, and `x` the same samples after preprocessing.
+    """
+    ModelProbe(learner, cached=kept, x=x).run()
 
 
 def _not_finite() -> UnsupportedModelError:
