@@ -1,8 +1,9 @@
 """Adapters that translate the calls of older releases, and replacements for removed helpers.
 
-A current function with the decorator `@backward_compatible("calls.NAME")` passes each call to the
-adapter NAME, which also receives the undecorated function as `original`. Most public functions
-without that argument replace removed helpers, whose old names resolve to them.
+The first three sections of this file hold adapters: for configurations, for sweeps, and for results
+and graphs. A current function with the decorator `@backward_compatible("calls.NAME")` passes each
+call to the adapter NAME, which also receives the undecorated function as `original`. The last
+section holds the replacements. Each adapter and each replacement can be read on its own.
 
 The "first release" is commit a9610d0.
 """
@@ -26,9 +27,13 @@ if TYPE_CHECKING:
     from fedscale.config import RunConfig
 
 Settings = Mapping[str, Any]
+_Make = Callable[[Settings, list[str] | None], "RunConfig"]
+"""The current `preset` for a fixed method and scale. Its arguments are `overrides` and `spare`."""
 MODEL_INPUT_PREFIXES = ("backbone.", "data.", "task.")
 """Prefixes of the settings that a language model needs to form a valid configuration."""
-PARTITIONS = ("dirichlet", "extreme", "labels_per_client", "iid")
+
+
+# Adapters for configurations
 
 
 def preset(
@@ -59,12 +64,15 @@ def preset(
     if any(map(_is_legacy_key, changes)):
         changes = _translate(changes, _provisional_run(make, changes))
     try:
-        # `UNIVERSAL_SETTINGS` is keyed by slots: the prefixes of settings, such as "merge". The
-        # first release could not override a whole slot, as in merge="ot".
-        slots = settings.UNIVERSAL_SETTINGS.keys()
+        # Only older programs may pass settings that the method does not use. A call is not from
+        # such a program if fedscale itself makes it, or if it overrides a whole slot, as in
+        # merge="ot". A slot is the prefix of a component's settings.
+        slots = settings.UNIVERSAL_SETTINGS.keys()  # "data", "local", "merge" and so on
         overrides_whole_slot = not changes.keys().isdisjoint(slots)
         is_current_call = overrides_whole_slot or called_by_package()
-        return _build_leniently(make, changes, spare, strict=is_current_call)
+        if is_current_call and spare is None:
+            return make(changes, None)
+        return _build_leniently(make, changes, spare)
     except ConfigError as error:
         # The error names the translated keys, so notes relate them to what the user wrote.
         notes = _renaming_notes(overrides or {})
@@ -75,9 +83,16 @@ def preset(
         raise ConfigError(f"{error} ({'; '.join(notes)})" if notes else str(error)) from None
 
 
-def _provisional_run(
-    make: Callable[[Settings, list[str] | None], RunConfig], changes: Settings
-) -> RunConfig:
+def _is_legacy_key(key: str) -> bool:
+    """Return whether a setting key from an older release may need translation."""
+    # These keys kept their names, but used to select or configure another component as well. For
+    # example, a nonzero `local.mu` selected FedProx.
+    if key in ("prompts.init", "prompts.pool", "local.mu"):
+        return True
+    return settings.current_key(key) != key  # The setting was renamed.
+
+
+def _provisional_run(make: _Make, changes: Settings) -> RunConfig:
     """Build an approximation of the requested run before its overrides have been translated.
 
     The translation depends on the run's components, such as whether it has prompts. These follow
@@ -96,6 +111,59 @@ def _provisional_run(
         return make(model_and_data, [])
 
 
+def _build_leniently(make: _Make, changes: Settings, spare: list[str] | None) -> RunConfig:
+    """Build a run configuration, dropping overrides that older programs pass but the method lacks.
+
+    For example, an older program may pass `merge.epsilon` to a method whose aggregation rule has no
+    such setting. The dropped keys are appended to `spare` or, if that is None, named in a warning.
+    """
+    try:
+        return make(changes, spare)
+    except ConfigError as error:
+        rejection = error  # It is raised below unless dropping overrides is a valid remedy.
+
+    run, unused_keys = _build_without_unused(make, changes, rejection)
+    # Only the settings that the first release accepted for every method may be dropped.
+    if not all(settings.was_universal(key) for key in unused_keys):
+        raise rejection from None
+    if spare is not None:
+        spare += unused_keys
+        return run
+    if _would_lose_weights(run, changes, unused_keys):
+        raise rejection from None
+    warn_once(f"{run.method} has no use for {', '.join(unused_keys)}; ignoring these settings")
+    return run
+
+
+def _build_without_unused(
+    make: _Make, changes: Settings, rejection: ConfigError
+) -> tuple[RunConfig, list[str]]:
+    """Build a run without the overrides that its method does not use; return it and their keys.
+
+    `rejection` is the error that all overrides together have caused. It is raised again if the run
+    is invalid even without the unused ones.
+    """
+    unused_keys: list[str] = []
+    try:
+        return make(changes, unused_keys), unused_keys  # `make` fills the list.
+    except ConfigError:
+        if "diagnostics" not in changes:
+            raise rejection from None
+        # A method without diagnostics rejects that setting instead of listing it as unused, so it
+        # is removed here.
+        unused_keys = ["diagnostics"]
+        other_changes = {key: value for key, value in changes.items() if key != "diagnostics"}
+        return make(other_changes, unused_keys), unused_keys
+
+
+def _would_lose_weights(run: RunConfig, changes: Settings, unused_keys: list[str]) -> bool:
+    """Return whether dropping `unused_keys` would ignore a weights file that used to be loaded."""
+    names_weights_file = changes.get("backbone.weights", "random") not in ("random", "pretrained")
+    drops_weights_file = names_weights_file and "backbone.weights" in unused_keys
+    # For the CNN, the first release ignored the file too.
+    return drops_weights_file and run.backbone.key != "cnn"
+
+
 def _renaming_notes(overrides: Settings) -> list[str]:
     """Return "OLD is now NEW" for each renamed key, except those that are still valid keys."""
     # The `REUSED` keys, `server.name` and `server.lr`, have both an old and a current meaning.
@@ -103,15 +171,6 @@ def _renaming_notes(overrides: Settings) -> list[str]:
         key: settings.current_key(key) for key in overrides if key not in settings.REUSED
     }
     return [f"{key} is now {new_key}" for key, new_key in current_keys.items() if key != new_key]
-
-
-def _is_legacy_key(key: str) -> bool:
-    """Return whether a setting key from an older release may need translation.
-
-    This applies to renamed keys, and to keys such as `local.mu` that used to select a component
-    implicitly.
-    """
-    return key in ("prompts.init", "prompts.pool", "local.mu") or settings.current_key(key) != key
 
 
 def replace(
@@ -122,6 +181,25 @@ def replace(
     return original(run, changes, spare)
 
 
+def _translate(changes: Settings, run: RunConfig) -> dict[str, Any]:
+    """Return the overrides `changes` with setting keys of older releases replaced by current ones.
+
+    The translation depends on `run`, the configuration that the overrides will be applied to.
+    """
+    # `translate_keys` renames old keys, such as `local.momentum` to `optimizer.momentum`. The
+    # `REUSED` keys, `server.name` and `server.lr`, bypass it if they have their current meaning.
+    current_keys = settings.REUSED if _means_server_optimizer(changes, run) else ()
+    translated = settings.translate_keys(
+        {key: changes[key] for key in changes if key not in current_keys}
+    )
+    translated |= {key: changes[key] for key in current_keys if key in changes}
+    # The remaining keys kept their names, but used to select or configure another component.
+    _translate_prompts(translated, run)
+    _translate_mu(translated, run)
+    _translate_mixed_optimizer(translated, run, given=changes)
+    return translated
+
+
 def _means_server_optimizer(changes: Settings, run: RunConfig) -> bool:
     """Return whether the overrides `server.name` and `server.lr` refer to the server optimizer.
 
@@ -129,38 +207,24 @@ def _means_server_optimizer(changes: Settings, run: RunConfig) -> bool:
     """
     from fedscale.methods import METHODS
 
-    # `DISTILLATION` lists the old values of `server.name`, such as "dense". If the overrides name a
-    # server or the run has a server optimizer, the keys are old only with one of these values.
+    # The old keys named a distillation method: `DISTILLATION` is ("dense", "coboosting"). Any other
+    # name is that of a server optimizer, such as "adam".
     name = changes.get("server.name", changes.get("server", "none"))
-    if name != "none" or run.server is not None:
+    if name != "none":
         return name not in settings.DISTILLATION
 
-    # No server is named, so the method decides. The keys are old if it distils or is one-shot.
-    # Distillation is now an aggregation rule (`merge`), and a component's `key` is its name.
+    # The overrides name neither, so the run decides. `run.server` is its server optimizer.
+    if run.server is not None:
+        return True
+    # Distillation is now an aggregation rule (`merge`), and a built-in component's `key` is its
+    # name. In a run that distils, the keys have their old meaning.
     if changes.get("merge.name", run.merge.key) in settings.DISTILLATION:
         return False
-    # A built-in method's `parts` are the components and settings that define it.
+    # They also have it in any other one-shot method. A built-in method's `parts` is a dict of the
+    # components and settings that define it.
     method_definition = getattr(METHODS.get(run.method), "parts", {})
     is_one_shot = method_definition.get("rounds") == 1
     return not is_one_shot
-
-
-def _translate(changes: Settings, run: RunConfig) -> dict[str, Any]:
-    """Return the overrides `changes` with setting keys of older releases replaced by current ones.
-
-    The translation depends on `run`, the configuration that the overrides will be applied to.
-    """
-    # The `REUSED` keys, `server.name` and `server.lr`, are kept if they have their current meaning.
-    untranslated = settings.REUSED if _means_server_optimizer(changes, run) else ()
-    translated = settings.translate_keys(
-        {key: changes[key] for key in changes if key not in untranslated}
-    )
-    translated |= {key: changes[key] for key in untranslated if key in changes}
-    # The remaining keys kept their names, but used to select or configure another component.
-    _translate_prompts(translated, run)
-    _translate_mu(translated, run)
-    _translate_mixed_optimizer(translated, run, given=changes)
-    return translated
 
 
 def _translate_prompts(translated: dict[str, Any], run: RunConfig) -> None:
@@ -194,7 +258,8 @@ def _translate_mu(translated: dict[str, Any], run: RunConfig) -> None:
     if float(translated["local.mu"]) != 0:
         # `local.on` says to which parameters the proximal term applies.
         translated |= {"local.name": "fedprox", "local.on": "prompts" if run.prompts else "all"}
-    elif run.local.display_name == "train":  # Plain local training has no such setting.
+    elif run.local.display_name == "train":
+        # The rule is plain local training (local.name=train), which is what mu=0 used to mean.
         del translated["local.mu"]
 
 
@@ -210,60 +275,9 @@ def _translate_mixed_optimizer(translated: dict[str, Any], run: RunConfig, given
         # This switched the variants off, which left plain SGD unless another optimizer was named.
         translated.setdefault("optimizer.name", "sgd")
     elif "local.optimizer" in given and translated.get("optimizer.name") == "sgd":
-        # On its own, local.optimizer=sgd left the variants switched on, so the run stays "mixed".
+        # local.optimizer=sgd has been renamed to optimizer.name=sgd, which would switch the
+        # variants off. The old setting left them on, so the override is removed.
         del translated["optimizer.name"]
-
-
-def _build_leniently(
-    make: Callable[[Settings, list[str] | None], RunConfig],
-    changes: Settings,
-    spare: list[str] | None,
-    strict: bool,
-) -> RunConfig:
-    """Build a run configuration, dropping overrides that older programs pass but the method lacks.
-
-    Only settings that the first release accepted for every method may be dropped.
-
-    Args:
-        make: builds a configuration from overrides and a `spare` list, as `preset` does.
-        changes: the overrides.
-        spare: a list that receives the dropped keys. If it is None, a warning names them.
-        strict: whether to raise the error instead of dropping keys with a warning.
-    """
-    try:
-        return make(changes, spare)
-    except ConfigError as error:
-        if strict and spare is None:
-            raise
-        first_error = error
-
-    # A second attempt collects the unused keys in a list, to see whether they caused the error.
-    unused_keys: list[str] = []
-    try:
-        run = make(changes, unused_keys)
-    except ConfigError:
-        if "diagnostics" not in changes:
-            raise first_error from None
-        # A method without diagnostics rejects that setting instead of listing it as unused, so a
-        # third attempt leaves it out.
-        unused_keys = ["diagnostics"]
-        other_changes = {key: value for key, value in changes.items() if key != "diagnostics"}
-        run = make(other_changes, unused_keys)
-    all_may_be_dropped = all(settings.was_universal(key) for key in unused_keys)
-    if not all_may_be_dropped:
-        raise first_error from None
-    if spare is not None:
-        spare += unused_keys
-        return run
-
-    # Dropping a weights file would train a different model than the user asked for. That is allowed
-    # only for the CNN, for which the first release ignored the file too.
-    names_weights_file = changes.get("backbone.weights", "random") not in ("random", "pretrained")
-    drops_weights_file = names_weights_file and "backbone.weights" in unused_keys
-    if drops_weights_file and run.backbone.key != "cnn":
-        raise first_error from None
-    warn_once(f"{run.method} has no use for {', '.join(unused_keys)}; ignoring these settings")
-    return run
 
 
 def check_key(original: Any, key: str, value: Any = "") -> None:
@@ -278,8 +292,10 @@ def check_key(original: Any, key: str, value: Any = "") -> None:
 def run_config(original: Any, run: RunConfig, **values: Any) -> None:
     """Initialize a `RunConfig`, first converting settings given in the first release's format."""
     if settings.is_first_release(values):
-        made = upgrade_configuration(values)
-        fields = {name: getattr(made, name) for name in type(made).model_fields}
+        # The conversion gives a separate `RunConfig`. `original`, the class's `__init__`, must
+        # initialize `run` itself, so it gets the converted fields as its arguments.
+        upgraded = upgrade_configuration(values)
+        fields = {name: getattr(upgraded, name) for name in type(upgraded).model_fields}
         values = {name: value for name, value in fields.items() if value is not None}
     original(run, **values)
 
@@ -311,17 +327,6 @@ def upgrade_configuration(tree: Settings) -> RunConfig:
     return preset(method, str(flat.get("scale", "paper")), complete, [])
 
 
-def from_flat(values: Settings) -> RunConfig:
-    """Build a run configuration from settings such as `{"local.lr": 0.1}`.
-
-    Missing settings take the defaults of the D-FROST method.
-    """
-    from fedscale.config import build
-
-    # The arguments are the initial components (none), the overrides and the `spare` list.
-    return build({}, settings.translate_keys(values), [])
-
-
 def help_texts(original: Any, run: RunConfig) -> dict[str, str]:
     """Return the help text of each of a run's settings, by key.
 
@@ -338,7 +343,8 @@ def part_attribute(original: Any, part: Any, name: str) -> Any:
 
     Other names are passed on to `original`, the component's normal `__getattr__`.
     """
-    # The selector is the setting that chooses the class, such as "name" in `merge.name`.
+    # The selector is the setting that chooses the class, such as "name" in `merge.name`. Its value,
+    # such as "ot", is now called `display_name`.
     if name == type(part).selector:
         return part.display_name
     # SSD-FL's removed settings `rule` and `accept` are derived from its current ones.
@@ -351,6 +357,9 @@ def part_attribute(original: Any, part: Any, name: str) -> Any:
             f"{old_key} is now {new_key}; this setting was renamed, so use the new name"
         )
     return original(part, name)
+
+
+# Adapters for sweeps
 
 
 def axis(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
@@ -381,31 +390,41 @@ def sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
         kwargs = {**dict(zip(SWEEP_PARAMETERS, args, strict=False)), **kwargs}
         args = ()
 
-    is_certainly_old = "space" in kwargs or "paper_overrides" in kwargs
-    # A call with `name`, `overrides` and only old argument names could be old or current. It is
-    # treated as an old one, with a warning.
-    has_only_old_names = not args and kwargs.keys() <= set(SWEEP_PARAMETERS)
-    may_be_old = has_only_old_names and "name" in kwargs and "overrides" in kwargs
-    is_current_call = not (is_certainly_old or may_be_old)
-    if is_current_call:
-        original(self, *args, **kwargs)
-        return
-    if not is_certainly_old:
+    has_removed_arguments = "space" in kwargs or "paper_overrides" in kwargs
+    if not has_removed_arguments:
+        if not _may_be_old_sweep_call(args, kwargs):
+            original(self, *args, **kwargs)
+            return
         warn_once(
             "Sweep(name=…, methods=…, overrides=…) applies the overrides at offline scale only; "
             "use offline= for that, or Sweep(METHODS, overrides=…) for every scale"
         )
 
+    # The rest of this function translates an old call.
     methods = args[0] if args else kwargs.pop("methods")
-    # `references` maps the labels of baselines to their methods.
-    all_methods = (*methods, *kwargs.get("references", {}).values())
-    method_names = {method for method in all_methods if type(method) is str}
-    for method in method_names & settings.METHOD_NOTES.keys():
-        warn_once(f"{method} is {settings.METHOD_NOTES[method]}")
+    baseline_methods = kwargs.get("references", {}).values()  # The keys are the baselines' labels.
+    _warn_about_changed_methods((*methods, *baseline_methods))
     # `space` is now called `grid`, and the overrides of a scale are passed under that scale's name.
     axes = {settings.current_key(key): axis for key, axis in kwargs.pop("space", {}).items()}
     scales = {"offline": kwargs.pop("overrides", {}), "paper": kwargs.pop("paper_overrides", {})}
     original(self, methods, grid=axes, **scales, **kwargs)
+
+
+def _may_be_old_sweep_call(args: Sequence[Any], kwargs: Settings) -> bool:
+    """Return whether a call of `Sweep` that is valid now could also be from the first release.
+
+    An example is `Sweep(name="a", methods=["dfrost"], overrides={"rounds": 2})`. Such a call is
+    treated as an old one.
+    """
+    has_only_old_names = not args and kwargs.keys() <= set(SWEEP_PARAMETERS)
+    return has_only_old_names and "name" in kwargs and "overrides" in kwargs
+
+
+def _warn_about_changed_methods(methods: Sequence[Any]) -> None:
+    """Warn about each method name, such as "fedavg", that used to mean another method."""
+    method_names = {method for method in methods if type(method) is str}
+    for method in method_names & settings.METHOD_NOTES.keys():
+        warn_once(f"{method} is {settings.METHOD_NOTES[method]}")
 
 
 def run_sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> Any:
@@ -418,6 +437,7 @@ def run_sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> Any:
     from fedscale.sweep import running
     from fedscale.sweep.plan import Plan
 
+    # `args` holds the `Request` with the sweep's options, and `Plan.make` lists the sweep's runs.
     return running.run(Plan.make(self, *args))
 
 
@@ -430,6 +450,48 @@ def run_command(original: Any, command: Any, arguments: Sequence[str] | None = N
         if arguments is None:
             sys.argv[1:] = words  # the printed resume command is built from sys.argv
     return original(command, words)
+
+
+# Adapters for results and graphs
+
+
+def load(original: Any, *args: Any, **kwargs: Any) -> Any:
+    """Call `fedscale.load`, letting filters and the returned table use older column names."""
+    from fedscale.compat.frames import Records
+
+    # `where` maps column names to the accepted values. It is `load`'s third positional argument.
+    where = kwargs.get("where") or (args[2] if len(args) > 2 else None) or {}
+    # The stored table may lack the columns of SSD-FL's removed settings and of the `server.*` keys
+    # in their old meaning. `Records` derives them, so their filters are applied after loading.
+    deferred = {
+        key: where[key] for key in (*clusters.REMOVED_KEYS, *settings.REUSED) if key in where
+    }
+    keys_to_translate = {*settings.RENAMED, *settings.OLD_SELECTORS, *SPELLINGS}
+    if deferred or where.keys() & keys_to_translate:
+        immediate = {key: value for key, value in where.items() if key not in deferred}
+        args = args[:2]  # The translated filter is passed by keyword.
+        kwargs = {**kwargs, "where": _translate_filter(immediate)}
+    table = Records(original(*args, **kwargs))  # a DataFrame that also accepts old column names
+    for key, value in deferred.items():
+        column = table[key]
+        wanted = _as_list(value)
+        # The value "none" also selects the rows in which the column is empty.
+        table = table[column.isin(wanted) | (column.isna() & ("none" in wanted))]
+    return table.reset_index(drop=True) if deferred else table
+
+
+def _translate_filter(where: Settings) -> dict[str, Any]:
+    """Return a filter of `load` with the column names and values that the results store."""
+    translated = settings.translate_keys(where)
+    # `SPELLINGS` has the values that are stored under another name, by key. For example,
+    # task.name=regression is stored as "numbers".
+    for key in translated.keys() & SPELLINGS:
+        translated[key] = [SPELLINGS[key].get(name, name) for name in _as_list(translated[key])]
+    return translated
+
+
+def _as_list(value: Any) -> list[Any]:
+    return list(value) if isinstance(value, list | tuple | set) else [value]
 
 
 def conductance(original: Any, A: Any, order: Any = "auto", method: str = "auto") -> float:
@@ -466,6 +528,26 @@ def conductance(original: Any, A: Any, order: Any = "auto", method: str = "auto"
     return _conductance.sweep_conductance(A, spectrum(A).order)
 
 
+def _matrix(A: Any) -> Any:
+    """Return a sparse or dense matrix; a NetworkX graph gives its Metropolis mixing matrix."""
+    import networkx as nx
+
+    if not isinstance(A, nx.Graph):
+        return A if hasattr(A, "tocsr") else np.asarray(A, dtype=np.float64)
+    from fedscale.graphs.mixing import metropolis
+
+    return metropolis(nx.convert_node_labels_to_integers(A))
+
+
+# Replacements for removed helpers
+#
+# Only older programs use these definitions. The tables in `compat.aliases` and `compat.renames`
+# map the old names to them. For example, `fedscale.checkpoint.read` resolves to `read_state`.
+
+PARTITIONS = ("dirichlet", "extreme", "labels_per_client", "iid")
+"""The partition schemes that the removed constant `data.partition.PARTITIONS` listed."""
+
+
 def cheeger_bound(A: Any) -> float:
     """Return Cheeger's lower bound (1 − λ₂)/2 on the conductance of a graph or mixing matrix `A`.
 
@@ -476,15 +558,15 @@ def cheeger_bound(A: Any) -> float:
     return (1 - spectrum(_matrix(A)).lambda2) / 2
 
 
-def _matrix(A: Any) -> Any:
-    """Return a sparse or dense matrix; a NetworkX graph gives its Metropolis mixing matrix."""
-    import networkx as nx
+def from_flat(values: Settings) -> RunConfig:
+    """Build a run configuration from settings such as `{"local.lr": 0.1}`.
 
-    if not isinstance(A, nx.Graph):
-        return A if hasattr(A, "tocsr") else np.asarray(A, dtype=np.float64)
-    from fedscale.graphs.mixing import metropolis
+    Missing settings take the defaults of the D-FROST method.
+    """
+    from fedscale.config import build
 
-    return metropolis(nx.convert_node_labels_to_integers(A))
+    # The arguments are the initial components (none), the overrides and the `spare` list.
+    return build({}, settings.translate_keys(values), [])
 
 
 def split(labels: Any, domains: Any, *, name: str, seed: int, **how: Any) -> list[Any]:
@@ -503,6 +585,7 @@ def split(labels: Any, domains: Any, *, name: str, seed: int, **how: Any) -> lis
 
 def payload_bytes(payload: Settings, prefix: str = "") -> int:
     """Return the size in bytes of one client's tensors whose names start with `prefix`."""
+    # Each tensor has one row per client, so `value[0]` is the first client's part.
     return sum(int(value[0].nbytes) for key, value in payload.items() if key.startswith(prefix))
 
 
@@ -523,6 +606,7 @@ def started_before_0_4(versions: object, warnings: object) -> bool:
 
 def selects_cohort(run: RunConfig) -> bool:
     """Return whether the device simulation may change which clients participate in a round."""
+    # This asks whether the communication protocol can plan a round for clients chosen elsewhere.
     return run.regime._accepts_cohorts()
 
 
@@ -567,42 +651,3 @@ def __getattr__(name: str) -> Any:
 
         return RunConfig().flat()
     return resolve_old_name("compat.calls", name)
-
-
-def load(original: Any, *args: Any, **kwargs: Any) -> Any:
-    """Call `fedscale.load`, letting filters and the returned table use older column names."""
-    from fedscale.compat.frames import Records
-
-    # `where` maps column names to the accepted values. It is `load`'s third positional argument.
-    where = kwargs.get("where") or (args[2] if len(args) > 2 else None) or {}
-    # The stored table may lack the columns of SSD-FL's removed settings and of the `server.*` keys
-    # in their old meaning. `Records` derives them, so their filters are applied after loading.
-    deferred = {
-        key: where[key] for key in (*clusters.REMOVED_KEYS, *settings.REUSED) if key in where
-    }
-    keys_to_translate = {*settings.RENAMED, *settings.OLD_SELECTORS, *SPELLINGS}
-    if deferred or where.keys() & keys_to_translate:
-        immediate = {key: value for key, value in where.items() if key not in deferred}
-        args = args[:2]  # The translated filter is passed by keyword.
-        kwargs = {**kwargs, "where": _translate_filter(immediate)}
-    table = Records(original(*args, **kwargs))  # a DataFrame that also accepts old column names
-    for key, value in deferred.items():
-        column = table[key]
-        wanted = _as_list(value)
-        # The value "none" also selects the rows in which the column is empty.
-        table = table[column.isin(wanted) | (column.isna() & ("none" in wanted))]
-    return table.reset_index(drop=True) if deferred else table
-
-
-def _translate_filter(where: Settings) -> dict[str, Any]:
-    """Return a filter of `load` with the column names and values that the results store."""
-    translated = settings.translate_keys(where)
-    # `SPELLINGS` has the values that are stored under another name, by key. For example,
-    # task.name=regression is stored as "numbers".
-    for key in translated.keys() & SPELLINGS:
-        translated[key] = [SPELLINGS[key].get(name, name) for name in _as_list(translated[key])]
-    return translated
-
-
-def _as_list(value: Any) -> list[Any]:
-    return list(value) if isinstance(value, list | tuple | set) else [value]

@@ -4,8 +4,9 @@ The old form has the settings `rule`, `accept`, `split` and `order`. The current
 first two by `clustering`. For example, rule=sound accept=score is now clustering=paper split=cut
 order=cure.
 
-The first three functions convert between the two forms. The others apply them wherever the old form
-still occurs: in overrides, stored settings, run IDs, attributes and result tables.
+`to_old_settings` and `to_current_settings` convert between the two forms. The other functions apply
+them wherever the old form still occurs: in overrides, stored settings, run IDs, attributes and
+result tables.
 """
 
 from __future__ import annotations
@@ -21,8 +22,16 @@ OLD_SETTINGS = ("rule", "accept", "split", "order")
 CURRENT_SETTINGS = ("clustering", "split", "order")
 """The old and the current names of SSD-FL's clustering settings."""
 REMOVED_KEYS = ("regime.rule", "regime.accept")
-# Each entry maps an old (rule, accept) to the current (clustering, split, order). The value
-# "by_rule" is the default of a setting, and leaves the choice to the clustering rule.
+# SSD-FL forms clusters of clients by repeatedly splitting a cluster. Its current settings are:
+#
+# - `clustering`, the overall algorithm: "planted", "paper" or "cycle";
+# - `split`, how a cluster is divided: "cut" or "maxmin";
+# - `order`, which cluster is divided next: "cure" or "literal".
+#
+# This module only translates these names, and nothing in it depends on what they do. The exception
+# is "by_rule", the default of `accept`, `split` and `order`, which means that no choice is made.
+#
+# Each entry maps an old (rule, accept) to the current (clustering, split, order).
 EQUIVALENTS = {
     ("sound", "by_rule"): ("planted", "by_rule", "by_rule"),
     ("sound", "first"): ("planted", "by_rule", "by_rule"),
@@ -33,20 +42,30 @@ EQUIVALENTS = {
     ("literal", "first"): ("planted", "maxmin", "literal"),
     ("literal", "cycle"): ("cycle", "maxmin", "literal"),
 }
+DEFAULT_CLUSTERING = dict(zip(CURRENT_SETTINGS, EQUIVALENTS["sound", "by_rule"], strict=True))
+"""The defaults of the current settings, by name."""
 _REMOVED_SETTINGS = ("rule", "accept")
 _KEPT_SETTINGS = ("split", "order")
 _PREFIX = "regime."
 
 
+def _implied_settings(equivalent: tuple[str, ...]) -> dict[str, str]:
+    """Return the choices that a value of `EQUIVALENTS` makes, by the current setting's name.
+
+    For example, ("cycle", "by_rule", "by_rule") gives {"clustering": "cycle"}.
+    """
+    named = zip(CURRENT_SETTINGS, equivalent, strict=True)
+    return {name: value for name, value in named if value != "by_rule"}
+
+
 def to_old_settings(now: Mapping[str, Any]) -> dict[str, Any]:
     """Convert SSD-FL's clustering settings to the old form, which used `rule` and `accept`."""
-    # An entry of the table fits if `now` has all of its values other than "by_rule". For example,
-    # clustering=paper split=cut order=cure fits both ("paper", "cut", "cure") and ("paper",
-    # "by_rule", "by_rule"). The more specific entry, with fewer "by_rule", is tried first.
+    # The table is searched for an entry whose values fit `now`. For example, clustering=paper
+    # split=cut order=cure fits both ("paper", "cut", "cure") and ("paper", "by_rule", "by_rule").
+    # The entries with fewer "by_rule" are more specific, so they are tried first.
     candidates = sorted(EQUIVALENTS.items(), key=lambda entry: entry[1].count("by_rule"))
     for (rule, accept), equivalent in candidates:
-        named = zip(CURRENT_SETTINGS, equivalent, strict=True)
-        implied = {name: value for name, value in named if value != "by_rule"}
+        implied = _implied_settings(equivalent)
         has_all_implied_values = implied.items() <= now.items()
         if has_all_implied_values:
             old = {"rule": rule, "accept": accept}
@@ -73,8 +92,10 @@ def to_current_settings(before: Mapping[str, Any]) -> dict[str, Any] | None:
 def translate_overrides(own: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
     """Convert overrides of SSD-FL's removed settings `rule` and `accept` to current settings.
 
-    `settings` holds the overrides, and `own` the clustering settings that they are applied to.
-    Invalid values are left in place so that validation reports them.
+    `own` has the protocol's present values of `clustering`, `split` and `order`, and `settings` has
+    the overrides. For example, if `own` has the defaults, {"rule": "literal"} becomes
+    {"clustering": "paper", "split": "by_rule", "order": "by_rule"}. Invalid values are left in
+    place so that validation reports them.
     """
     if settings.keys().isdisjoint(_REMOVED_SETTINGS):
         return {**settings}
@@ -85,9 +106,6 @@ def translate_overrides(own: Mapping[str, Any], settings: Mapping[str, Any]) -> 
         return {**settings}
     others = {name: value for name, value in settings.items() if name not in OLD_SETTINGS}
     return others | translated
-
-
-DEFAULT_CLUSTERING = dict(zip(CURRENT_SETTINGS, EQUIVALENTS["sound", "by_rule"], strict=True))
 
 
 # The functions `build`, `part` and `content` are adapters. The decorator `@backward_compatible`
@@ -121,16 +139,19 @@ def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
     if any(name in protocol_class.model_fields for name in _REMOVED_SETTINGS):
         return original(values, typed, spare)
 
-    # If the overrides switch to SSD-FL from another protocol, the defaults apply.
-    current = {name: getattr(regime, name, value) for name, value in DEFAULT_CLUSTERING.items()}
+    # If the overrides switch to SSD-FL from another protocol, `regime` has no clustering settings,
+    # and the defaults apply.
+    current = {name: getattr(regime, name, default) for name, default in DEFAULT_CLUSTERING.items()}
     return original(values, _translate_regime_keys(current, typed), spare)
 
 
-def _translate_regime_keys(current: Mapping[str, Any], typed: Mapping[str, Any]) -> dict[str, Any]:
-    """Apply `translate_overrides` to the overrides in `typed` whose keys start with "regime."."""
+def _translate_regime_keys(
+    current: Mapping[str, Any], overrides: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Apply `translate_overrides` to those of a run's overrides whose keys start with "regime."."""
     regime_overrides = {}
     other_overrides = {}
-    for key, value in typed.items():
+    for key, value in overrides.items():
         if key.startswith(_PREFIX):
             regime_overrides[key.removeprefix(_PREFIX)] = value
         else:
@@ -150,8 +171,11 @@ def _translate_regime_keys(current: Mapping[str, Any], typed: Mapping[str, Any])
 def part(original: Any, slot: str, written: Any, own: Any = None) -> Any:
     """Rebuild a component from stored settings, translating SSD-FL's old clustering keys.
 
-    `slot` is the kind of component and `written` holds its stored settings. `own`, which is only
-    passed on, is the user's component if the stored one is custom.
+    Args:
+        original: the function that rebuilds a component from current settings.
+        slot: the kind of component, which is "regime" for the communication protocol.
+        written: the component's stored settings, by name.
+        own: the user's class or object if the component is custom. It is only passed on.
     """
     if slot == "regime" and isinstance(written, Mapping) and set(OLD_SETTINGS) <= set(written):
         written = translate_overrides(DEFAULT_CLUSTERING, written)
@@ -190,14 +214,15 @@ def columns(rows: pa.Table) -> pa.Table:
     if not set(REMOVED_KEYS) <= set(rows.column_names):
         return rows
     for key, values in _translated_columns(rows).items():
-        # A column is replaced by dropping it and appending its translation.
+        # Arrow tables are immutable, so the stored column is dropped and its translation appended.
         if key in rows.column_names:
             rows = rows.drop_columns(key)
-        if key not in REMOVED_KEYS:
+        is_current_key = key not in REMOVED_KEYS
+        if is_current_key:
             rows = rows.append_column(key, pa.array(values, pa.string()))
         elif any(value is not None for value in values):
-            # A removed key keeps its column only if some run was not translated, as when a custom
-            # protocol has a setting of that name.
+            # Translated runs have None for `rule` and `accept`. The column is still needed if
+            # another run has a value, as when a custom protocol has a setting of that name.
             rows = rows.append_column(key, pa.array(values))
     return rows
 
@@ -208,24 +233,31 @@ def _translated_columns(rows: pa.Table) -> dict[str, list[Any]]:
     by_key = {key: rows[key].to_pylist() for key in keys if key in rows.column_names}
     by_key.setdefault("regime.clustering", [None] * len(rows))
     for index, protocol in enumerate(map(str, rows["regime.name"].to_pylist())):
-        before = {name: by_key[f"regime.{name}"][index] for name in OLD_SETTINGS}
-        current = to_current_settings(before)
+        old = {name: by_key[f"regime.{name}"][index] for name in OLD_SETTINGS}
+        current = to_current_settings(old)
         if current is None:
             continue  # The run lacks these settings, or they are a custom protocol's own.
-        # Release a9610d0 stored these settings even for runs that formed no clusters. Such runs get
-        # None in every column, and the others get None only for `rule` and `accept`.
-        is_custom = ":" in protocol  # A custom protocol is named FILE.py:Class.
-        has_clusters = protocol in ("ssdfl", "tthf") or is_custom
-        new_values = current if has_clusters else {}
         for key in keys:
-            by_key[key][index] = new_values.get(key.removeprefix(_PREFIX))
+            by_key[key][index] = None
+        # Release a9610d0 stored the settings even for runs that formed no clusters. Such runs keep
+        # None in all five columns.
+        if _may_form_clusters(protocol):
+            for name, value in current.items():
+                by_key[f"regime.{name}"][index] = value
     return by_key
+
+
+def _may_form_clusters(protocol: str) -> bool:
+    """Return whether the protocol with this stored name may use the clustering settings."""
+    is_custom = ":" in protocol  # A custom protocol is named FILE.py:Class.
+    return protocol in ("ssdfl", "tthf") or is_custom
 
 
 def column(key: str, frame: Any) -> list[Any]:
     """Reconstruct a result column for SSD-FL's removed setting `regime.rule` or `regime.accept`.
 
-    `key` names the column. Its values are derived from the clustering settings in `frame`.
+    This is the reverse of `columns`, for older programs that read the column `key` of loaded
+    results. Its values are derived from the current clustering settings in the DataFrame `frame`.
     """
     rows = frame[[f"regime.{name}" for name in CURRENT_SETTINGS]].itertuples(index=False)
     per_run = (dict(zip(CURRENT_SETTINGS, row, strict=True)) for row in rows)

@@ -14,7 +14,7 @@ import sys
 import textwrap
 from functools import lru_cache
 from itertools import pairwise
-from typing import Any, Literal, get_args, get_origin
+from typing import Any, Literal, NamedTuple, get_args, get_origin
 
 from pydantic import BaseModel
 
@@ -42,6 +42,13 @@ MAIN_METHODS = ("fedavg", "dfrost", "ssdfl", "fedopal")
 """The methods whose defaults the settings reference always shows."""
 REFERENCE_METHODS = {"graph": "dpsgd", "prompts": "dfrost"}
 """The methods that supply the documented defaults of the components that FedAvg lacks."""
+
+_LinesByNames = dict[tuple[str, ...], list[str]]
+"""The Markdown list items of a slot's settings, grouped by the classes that have them.
+
+For example, the key ("regular", "erdos_renyi") would have one item for each setting that exactly
+these two graph classes share.
+"""
 
 
 @lru_cache(maxsize=256)
@@ -88,8 +95,8 @@ def render_reference() -> str:
     runs = {method: preset(method) for method in dict.fromkeys((*MAIN_METHODS, *METHODS))}
     lines = [START, *_run_section(runs)]
     for slot in BASES:  # `BASES` maps each slot to the base class of its components.
-        components = {method: getattr(run, slot) for method, run in runs.items()}
-        lines += _slot_section(slot, components)
+        component_by_method = {method: getattr(run, slot) for method, run in runs.items()}
+        lines += _slot_section(slot, component_by_method)
     return "\n".join(lines) + "\n"
 
 
@@ -106,56 +113,82 @@ def _run_section(runs: dict[str, RunConfig]) -> list[str]:
     return lines
 
 
-def _slot_section(slot: str, components: dict[str, Any]) -> list[str]:
+def _slot_section(slot: str, component_by_method: dict[str, Any]) -> list[str]:
     """Render the Markdown reference for one kind of component, such as "merge".
 
-    `components` gives the component of that kind that each method uses by default, or None.
+    The section says which class is the default, lists each class with the settings that only it
+    has, and ends with the settings that several classes share. `component_by_method` has the
+    component that each method puts in this slot, or None if it leaves the slot empty.
     """
     classes = _documented_classes(slot)
-    default_component = components[REFERENCE_METHODS.get(slot, "fedavg")]
-    lines_by_owners = _setting_lines(classes, components, default_component)
-    lead = _default_sentence(slot, classes, components, default_component)
-    lines = [f"\n## `{slot}`\n", lead, ""]
-
-    # Each class is listed with the settings that no other class has.
-    for name, cls in classes.items():
-        lines.append(f"- **`{name}`**: {_first_line(cls)}")
-        own_lines = lines_by_owners.get((name,), [])
-        lines += [f"    {line}" for line in own_lines]
-
-    # The shared settings follow, starting with those that the most classes have.
-    groups = [owners for owners in lines_by_owners if len(owners) > 1]
-    for group in sorted(groups, key=len, reverse=True):
-        scope = "all" if len(group) == len(classes) else ", ".join(f"`{name}`" for name in group)
-        lines += [f"\nShared by {scope}:\n", *lines_by_owners[group]]
-    return lines
-
-
-def _default_sentence(
-    slot: str,
-    classes: dict[str, type[Part]],
-    components: dict[str, Any],
-    default_component: Any,
-) -> str:
-    """Say which of a slot's `classes` is the default, and which the main methods use instead."""
+    default_component = component_by_method[REFERENCE_METHODS.get(slot, "fedavg")]
+    lines_by_names = _setting_lines(classes, component_by_method, default_component)
     name_of_class = {cls: name for name, cls in classes.items()}
-    # The selector is the setting that chooses the class, such as `merge.name`.
-    selector = f"{slot}.{BASES[slot].selector}"
     if type(default_component) in name_of_class:
         default_name = name_of_class[type(default_component)]
-        name_by_method = {
-            method: name_of_class[type(components[method])]
-            for method in MAIN_METHODS
-            if type(components[method]) in name_of_class
-        }
-        return f"The default is {_with_defaults(selector, default_name, name_by_method)}."
+        name_by_method = _main_choices(component_by_method, name_of_class)
+        lead = _default_sentence(slot, default_name, name_by_method)
+    else:
+        lead = _empty_slot_sentence(slot, name_of_class)
+    return [
+        f"\n## `{slot}`\n",
+        lead,
+        "",
+        *_class_list(classes, lines_by_names),
+        *_shared_settings(lines_by_names, num_classes=len(classes)),
+    ]
 
-    # The slot is empty by default. If the user sets one of an optional slot's settings, the slot
-    # gets the component `DEFAULTS[slot]`. Its `key` is "" if it has no name that a user can select.
+
+def _selector(slot: str) -> str:
+    """Return the key of the setting that chooses a slot's class, such as "merge.name"."""
+    return f"{slot}.{BASES[slot].selector}"
+
+
+def _main_choices(
+    component_by_method: dict[str, Any], name_of_class: dict[type[Part], str]
+) -> dict[str, str]:
+    """Return the name of the class that each main method uses, such as {"dfrost": "ot"}."""
+    return {
+        method: name_of_class[type(component_by_method[method])]
+        for method in MAIN_METHODS
+        if type(component_by_method[method]) in name_of_class
+    }
+
+
+def _default_sentence(slot: str, default_name: str, name_by_method: dict[str, str]) -> str:
+    """Say which of a slot's classes is the default, and which the given methods use instead."""
+    return f"The default is {_with_defaults(_selector(slot), default_name, name_by_method)}."
+
+
+def _empty_slot_sentence(slot: str, name_of_class: dict[type[Part], str]) -> str:
+    """Say that a slot has no component by default, and which one its settings would switch on."""
+    selector = _selector(slot)
+    # Setting a key of an optional slot, such as `server.lr`, fills the slot with the component
+    # `DEFAULTS[slot]`. The sentence mentions it only if it has a name (`key`) that users can type.
     if slot in OPTIONAL_SLOTS and DEFAULTS[slot].key:
         implied = name_of_class[type(DEFAULTS[slot])]
         return f"The default is `{selector}=none`, or `{implied}` if you set one of its keys."
     return f"`{selector}` is unset by default."
+
+
+def _class_list(classes: dict[str, type[Part]], lines_by_names: _LinesByNames) -> list[str]:
+    """Render the list of a slot's classes, each with the settings that no other class has."""
+    lines = []
+    for name, cls in classes.items():
+        lines.append(f"- **`{name}`**: {_first_line(cls)}")
+        own_lines = lines_by_names.get((name,), [])
+        lines += [f"    {line}" for line in own_lines]
+    return lines
+
+
+def _shared_settings(lines_by_names: _LinesByNames, num_classes: int) -> list[str]:
+    """Render the settings that several classes share, starting with the most widely shared."""
+    lines: list[str] = []
+    groups = [names for names in lines_by_names if len(names) > 1]
+    for names in sorted(groups, key=len, reverse=True):
+        scope = "all" if len(names) == num_classes else ", ".join(f"`{name}`" for name in names)
+        lines += [f"\nShared by {scope}:\n", *lines_by_names[names]]
+    return lines
 
 
 def _documented_classes(slot: str) -> dict[str, type[Part]]:
@@ -180,64 +213,75 @@ def _documented_classes(slot: str) -> dict[str, type[Part]]:
     return classes
 
 
+class _Setting(NamedTuple):
+    """A setting as the reference shows it. Classes share a setting if all three fields agree."""
+
+    name: str
+    default: Any
+    description: str
+
+
 def _setting_lines(
-    classes: dict[str, type[Part]], components: dict[str, Any], default_component: Part | None
-) -> dict[tuple[str, ...], list[str]]:
-    """Render one Markdown list item per setting, grouped by the classes that have the setting.
-
-    Each key of the result is a tuple of class names, such as ("regular", "erdos_renyi"). Its value
-    holds the items for the settings that exactly these classes have.
-
-    Args:
-        classes: the alternatives for one kind of component, such as all optimizers, by name.
-        components: each method's default component of that kind.
-        default_component: the component that is used unless the user chooses another class.
-    """
-    lines: dict[tuple[str, ...], list[str]] = {}
-    for (key, default, text), names in _setting_owners(classes, default_component).items():
-        owners = [classes[name] for name in names]
-        exceptions = _differing_presets(key, default, owners, components)
-        setting = _with_defaults(f"{owners[0].slot}.{key}", default, exceptions)
-        lines.setdefault(tuple(names), []).append(f"- {setting}: {text}")
-    return lines
-
-
-def _setting_owners(
-    classes: dict[str, type[Part]], default_component: Part | None
-) -> dict[tuple[str, Any, str], list[str]]:
-    """Map each setting, as (key, default, description), to the names of the classes with it."""
-    owners: dict[tuple[str, Any, str], list[str]] = {}
+    classes: dict[str, type[Part]],
+    component_by_method: dict[str, Any],
+    default_component: Part | None,
+) -> _LinesByNames:
+    """Render one Markdown list item for each setting of a slot's `classes`."""
+    # First find out which classes have each setting.
+    names_by_setting: dict[_Setting, list[str]] = {}
     for name, cls in classes.items():
-        # When the user switches from the default component to `cls`, some values are kept. For
-        # example, `local.lr` is kept after `local.name=fedprox`. They replace the class's defaults.
-        kept = inherited_settings(default_component, cls, {}) if default_component else {}
-        for key, field in cls.model_fields.items():
-            if key not in cls.derived:  # Derived settings are computed, so users do not set them.
-                default = kept.get(key, field.default)
-                owners.setdefault((key, default, _description(cls, key)), []).append(name)
-    return owners
+        for setting in _settings_of(cls, default_component):
+            names_by_setting.setdefault(setting, []).append(name)
+
+    # Then render each setting once, and file it under the names of those classes.
+    lines_by_names: _LinesByNames = {}
+    for setting, names in names_by_setting.items():
+        owners = [classes[name] for name in names]
+        key = f"{owners[0].slot}.{setting.name}"
+        exceptions = _differing_presets(setting, owners, component_by_method)
+        line = f"- {_with_defaults(key, setting.default, exceptions)}: {setting.description}"
+        lines_by_names.setdefault(tuple(names), []).append(line)
+    return lines_by_names
+
+
+def _settings_of(cls: type[Part], default_component: Part | None) -> list[_Setting]:
+    """Return the settings of a class, with the values that they have when a user selects it."""
+    # When the user switches from the slot's default component to `cls`, some values are kept. For
+    # example, `local.lr` is kept after `local.name=fedprox`. They replace the class's defaults.
+    kept = inherited_settings(default_component, cls, {}) if default_component else {}
+    return [
+        _Setting(name, kept.get(name, field.default), _description(cls, name))
+        for name, field in cls.model_fields.items()
+        if name not in cls.derived  # Derived settings are computed, so users do not set them.
+    ]
 
 
 def _differing_presets(
-    key: str, default: Any, owners: list[type[Part]], components: dict[str, Any]
+    setting: _Setting, owners: list[type[Part]], component_by_method: dict[str, Any]
 ) -> dict[str, Any]:
-    """Return the values of the setting `key` that differ from `default`, by method.
+    """Return the values of a setting that differ from its default, by method.
 
-    Only methods whose component is of a class in `owners` have the setting. If any main method
-    differs, the other methods are left out.
+    `owners` are the classes that have the setting. If any main method differs, the other methods
+    are left out.
     """
     differing = {}
-    for method, component in components.items():
-        if type(component) in owners and (value := _preset_value(component, key)) != default:
+    for method, component in component_by_method.items():
+        if type(component) not in owners:
+            continue
+        value = _preset_value(component, setting.name)
+        if value != setting.default:
             differing[method] = value
     of_main_methods = {method: differing[method] for method in MAIN_METHODS if method in differing}
     return of_main_methods or differing
 
 
-def _preset_value(component: Part, key: str) -> Any:
-    """Return the value of a component's setting before any `auto` was resolved for the dataset."""
-    is_set = key in component.model_fields_set
-    return getattr(component, key) if is_set else type(component).model_fields[key].default
+def _preset_value(component: Part, name: str) -> Any:
+    """Return the value that a method's preset gives a setting, or else the setting's default."""
+    if name in component.model_fields_set:  # pydantic lists the explicitly given settings here.
+        return getattr(component, name)
+    # The default is read from the class, because the component may have replaced it. For example,
+    # data.scale=auto becomes "standard" or "none", depending on the dataset.
+    return type(component).model_fields[name].default
 
 
 def _with_defaults(key: str, default: Any, by_method: dict[str, Any]) -> str:
