@@ -29,7 +29,8 @@ MAX_COUNTED_POINTS = 200
 """Searches with up to this many samples count their distinct points before they start."""
 
 
-# The first two decorators keep `grid` working as the old name of the argument and field `values`.
+# The field `values` used to be called `grid`. The first decorator keeps `Axis(grid=…)` working for
+# older programs, and the second one keeps `axis.grid` working.
 @backward_compatible("calls.axis")
 @renamed_attributes(grid="values")
 @dataclass(frozen=True)
@@ -116,7 +117,7 @@ class Axis:
 
     @property
     def searched(self) -> bool:
-        """Whether this setting has a `low` to `high` range for a hyperparameter search."""
+        """Whether the axis has a range from `low` to `high`, and not only a list of values."""
         return self.low < self.high
 
     @property
@@ -203,6 +204,76 @@ def label(value: Any) -> Any:
     return f"{value.display_name}({settings})" if settings else value.display_name
 
 
+def _slot(key: str) -> str:
+    """Return the slot to which a setting belongs, such as "merge" for "merge.epsilon"."""
+    return key.partition(".")[0]
+
+
+def _is_selector(key: str) -> bool:
+    """Return whether the setting `key` chooses a method or component, as `optimizer.name` does."""
+    slot, _, name = key.partition(".")
+    # A base class's `selector` is the setting that chooses the component, and is usually "name".
+    # A slot alone, such as "optimizer", also chooses the component.
+    return key == "method" or (slot in BASES and name in ("", BASES[slot].selector))
+
+
+def setting_value(run: RunConfig, key: str) -> Any:
+    """Return the value of the setting `key` in the configuration `run`.
+
+    For an argument of a custom function that the user did not set, return the argument's default.
+    """
+    slot, _, name = key.partition(".")
+    part = getattr(run, slot, None)
+    # If a component wraps a user's function, the function's arguments are its settings. `loose`
+    # names those that reach the function through `**kwargs`. `run.flat()` omits them unless the
+    # user has set them, so they are read from the component.
+    keyword_settings = getattr(part, "loose", ())
+    if name in keyword_settings:
+        return getattr(part, name)
+    return run.flat().get(key)  # `flat` returns the run's settings by dotted key.
+
+
+def has_setting(run: RunConfig, key: str) -> bool:
+    """Return whether the configuration `run` uses the setting or component named `key`."""
+    if key in BASES:  # The key is a slot alone.
+        return getattr(run, key) is not None
+    try:
+        value = setting_value(run, key)
+        if value is None:
+            return False
+        # A run also holds values of settings that have no effect on it. `replace`, which returns a
+        # changed copy of the run, raises a ConfigError for such a setting. Assigning the present
+        # value again therefore tests whether the setting is used.
+        run.replace({key: value})
+    except ConfigError:
+        return False
+    return True
+
+
+def _replace_if_used(run: RunConfig, changes: Mapping[str, Any]) -> RunConfig:
+    """Return a validated copy of `run` with `changes`, ignoring the settings that it lacks."""
+    ignored: list[str] = []  # Given a list, `replace` collects them instead of raising an error.
+    return run.replace(changes, ignored)
+
+
+def _adds_component(run: RunConfig, key: str, axis: Axis) -> bool:
+    """Return whether a value of `axis` fills an empty slot with a component that uses `key`.
+
+    For example, assigning `lora.alpha` may fill the slot `lora`. Invalid values are skipped.
+    """
+    values = (axis.low, axis.high) if axis.searched else axis.values
+    for value in values:
+        with suppress(ConfigError):
+            if has_setting(_replace_if_used(run, {key: value}), key):
+                return True
+    return False
+
+
+def _first_value(axis: Axis) -> Any:
+    """Return the lower bound of a range, or the first value of a list."""
+    return axis.low if axis.searched else next(iter(axis.choices))
+
+
 @dataclass(frozen=True)
 class Space:
     """A hyperparameter search space in which a setting is sampled only for runs that use it.
@@ -242,10 +313,11 @@ class Space:
     def _check_keys_are_used(self) -> None:
         """Raise ConfigError if no run in the search has one of the searched settings."""
         for key, axis in self.axes.items():
-            if any(self._accepts(run, key) for run in self._candidate_runs(_slot(key))):
+            runs = self._candidate_runs(_slot(key))
+            if any(self._can_assign(run, key) for run in runs):
                 continue
-            # `replace` returns a validated copy of a configuration. It is called here because it
-            # raises a more specific ConfigError if the key is misspelt or does not apply.
+            # The key is unusable. Assigning it to a run may raise a more specific ConfigError than
+            # the one below, such as one that corrects its spelling, so that is tried first.
             first_base = next(iter(self.bases.values()))
             first_base.replace({key: _first_value(axis)})
             raise ConfigError(
@@ -256,26 +328,31 @@ class Space:
     def _check_upper_bounds(self, lowest: Mapping[str, Any]) -> None:
         """Raise ConfigError if a search range extends beyond the valid values of its setting.
 
-        Settings can constrain each other, so there are two ways to pass: all upper bounds are valid
-        together, or each is valid while the other settings keep their values from `lowest`.
+        `lowest` is the valid point with all ranges at their lower bounds.
         """
+        highest = self._highest_values(lowest)
+        # Some upper bounds are valid only together. For example, a large `prompts.count` needs a
+        # large `prompts.pool`.
+        if not self.error({**lowest, **highest}):  # `error` returns "" for a valid point.
+            return
+        # Others may exclude each other, so it is also enough that each one is valid on its own.
+        for key, value in highest.items():
+            if self.error({**lowest, key: value}):
+                # `run` raises the ConfigError. It gets the bound as the user wrote it, so that the
+                # message quotes 2 instead of 1.9999999999999998.
+                self.run({**lowest, key: self.axes[key].high})
+
+    def _highest_values(self, point: Mapping[str, Any]) -> dict[str, float]:
+        """Return the largest value that can be sampled for each setting of `point` with a range."""
         highest = {}
         for key, axis in self.axes.items():
-            if not axis.searched or key not in lowest:
+            if not axis.searched or key not in point:
                 continue
             if self._is_integer(key):
                 highest[key] = axis.high
             else:  # The bound itself is never sampled, and may be invalid, as a momentum of 1 is.
                 highest[key] = math.nextafter(axis.high, axis.low)
-        are_valid_together = self.error({**lowest, **highest}) == ""
-        if are_valid_together:
-            return
-        for key in highest:
-            is_valid_alone = self.error({**lowest, key: highest[key]}) == ""
-            if not is_valid_alone:
-                # `run` raises the ConfigError. It gets the bound as the user wrote it, so that the
-                # message quotes 2 instead of 1.9999999999999998.
-                self.run({**lowest, key: self.axes[key].high})
+        return highest
 
     def examples(self) -> list[RunConfig]:
         """Return sample run configurations for validating the search and estimating its cost.
@@ -347,29 +424,20 @@ class Space:
         run = self.run(selectors)
         is_component_chosen = any(_slot(name) == _slot(key) for name in selectors if name != key)
         if is_component_chosen:
-            # The point's choice for this slot is final, even if that choice is no component.
+            # The trial's choice for this slot is final. For example, once it has sampled
+            # server.name=none, `server.lr` must not add a server optimizer.
             return has_setting(run, key)
-        # Otherwise, sampling `key` may also add the component that it belongs to.
-        return self._accepts(run, key)
+        return self._can_assign(run, key)
 
-    def _accepts(self, run: RunConfig, key: str) -> bool:
-        """Return whether `run` has the searched setting `key`, or would have it once it is set.
-
-        The slots in `OPTIONAL_SLOTS` can be empty. Assigning a setting of such a slot may fill it
-        with a component, as `lora.alpha` does for the slot `lora`.
-        """
+    def _can_assign(self, run: RunConfig, key: str) -> bool:
+        """Return whether `run` has the setting `key`, or would gain it by being given a value."""
         slot = _slot(key)
         axis = self.axes[key]
+        # The slots in `OPTIONAL_SLOTS`, such as `lora`, stay empty until a setting fills them.
         is_slot_empty = slot in OPTIONAL_SLOTS and getattr(run, slot) is None
-        if not is_slot_empty:
-            return has_setting(run, key)
-        # One value that fills the slot is enough. Invalid values are skipped.
-        values = (axis.low, axis.high) if axis.searched else axis.values
-        for value in values:
-            with suppress(ConfigError):
-                if has_setting(_replace_if_used(run, {key: value}), key):
-                    return True
-        return False
+        if is_slot_empty:
+            return _adds_component(run, key, axis)
+        return has_setting(run, key)
 
     def run(self, point: Mapping[str, Any], seed: int | None = None) -> RunConfig:
         """Return the run configuration with the sampled hyperparameter values in `point`.
@@ -407,7 +475,7 @@ class Space:
             yield base
             for name, axis in self.axes.items():
                 selects_component = _is_selector(name) and _slot(name) == slot
-                if selects_component and self._accepts(base, name):
+                if selects_component and self._can_assign(base, name):
                     for value in axis.values:
                         yield base.replace({name: value})
 
@@ -415,58 +483,3 @@ class Space:
         """Return whether the hyperparameter named `key` takes integer values."""
         runs = self._candidate_runs(_slot(key))
         return any(type(setting_value(run, key)) is int for run in runs)
-
-
-def _replace_if_used(run: RunConfig, changes: Mapping[str, Any]) -> RunConfig:
-    """Return a validated copy of `run` with `changes`, ignoring the settings that it lacks."""
-    ignored: list[str] = []  # Given a list, `replace` collects them instead of raising an error.
-    return run.replace(changes, ignored)
-
-
-def _slot(key: str) -> str:
-    """Return the slot to which a setting belongs, such as "merge" for "merge.epsilon"."""
-    return key.partition(".")[0]
-
-
-def _is_selector(key: str) -> bool:
-    """Return whether the setting `key` chooses a method or component, as `optimizer.name` does."""
-    slot, _, name = key.partition(".")
-    # A base class's `selector` is the setting that chooses the component, and is usually "name".
-    # A slot alone, such as "optimizer", also chooses the component.
-    return key == "method" or (slot in BASES and name in ("", BASES[slot].selector))
-
-
-def has_setting(run: RunConfig, key: str) -> bool:
-    """Return whether the configuration `run` uses the setting or component named `key`."""
-    if key in BASES:  # The key is a slot alone.
-        return getattr(run, key) is not None
-    try:
-        value = setting_value(run, key)
-        if value is None:
-            return False
-        # A run also holds values of settings that have no effect on it. `replace` refuses to assign
-        # those, so assigning the current value again tests whether the setting is used.
-        run.replace({key: value})
-    except ConfigError:
-        return False
-    return True
-
-
-def setting_value(run: RunConfig, key: str) -> Any:
-    """Return the value of the setting `key` in the configuration `run`.
-
-    For an argument of a custom function that the user did not set, return the argument's default.
-    """
-    slot, _, name = key.partition(".")
-    part = getattr(run, slot, None)
-    # A component that wraps a custom function lists in `loose` the settings that it accepts through
-    # `**kwargs`. `flat` omits those that the user did not set, so they are read from the component.
-    keyword_settings = getattr(part, "loose", ())
-    if name in keyword_settings:
-        return getattr(part, name)
-    return run.flat().get(key)  # `flat` returns the run's settings by dotted key.
-
-
-def _first_value(axis: Axis) -> Any:
-    """Return the lower bound of a range, or the first value of a list."""
-    return axis.low if axis.searched else next(iter(axis.choices))

@@ -1,7 +1,7 @@
 """Run a planned sweep, print its report and determine the exit status.
 
 `run` handles `--dry-run` and `--download` itself. Otherwise, `_run_stages` tunes and trains, and
-`_report_outcome` prints the results or, if the sweep was cut short, how to resume it.
+then prints the results or, if the sweep was cut short, how to resume it.
 
 A `Plan` lists the sweep's runs, and its `request` holds the user's options. With `--tune`, there is
 also a `TuningPlan`, which holds the hyperparameter searches on validation data. The best values of
@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
@@ -56,13 +56,9 @@ def run(plan: Plan) -> int:
 
     # These are the benchmark's stored baselines, or None if the report does not show any.
     baselines = _stored.comparable(plan)
+    # `plan.notes` collects the warnings and hints that are printed before the runs start.
     plan.notes += (*_stored.notes(plan, baselines), *_winner_notes(plan))
-
-    # Slurm may requeue a job, and each execution of the job is an `Attempt`. If an earlier attempt
-    # has already discarded the old results for `--fresh`, `adjust` turns that option off.
-    run_ids = plan.run_ids or [plan.base.run_id]  # A search has not chosen its runs yet.
-    plan.attempt = Attempt.of(plan.folder, plan.request, run_ids)
-    plan.request = plan.attempt.adjust(plan.request)
+    _adjust_for_requeueing(plan)
     tuning = TuningPlan.of(plan) if plan.request.tune else None
 
     # Notebooks store all output, so use plain text without HTML or terminal control codes.
@@ -76,14 +72,24 @@ def run(plan: Plan) -> int:
             console.print(note)
         return 0
     if plan.request.download:
-        # `every` has the configurations of a plan's unfinished runs, and examples from its search
-        # space if it has one.
+        # `every` lists configurations that represent all runs that a plan still has to train.
         runs = list(plan.every)
         if tuning:
             runs += tuning.every
         _fetching.download(runs, console)
         return 0
     return _run_stages(plan, tuning, baselines, console)
+
+
+def _adjust_for_requeueing(plan: Plan) -> None:
+    """Keep a requeued Slurm job from discarding its own results with `--fresh`.
+
+    Each execution of the job is an `Attempt`. If an earlier attempt has already discarded the old
+    results, `adjust` returns the options with `--fresh` turned off.
+    """
+    run_ids = plan.run_ids or [plan.base.run_id]  # A search has not chosen its runs yet.
+    plan.attempt = Attempt.of(plan.folder, plan.request, run_ids)
+    plan.request = plan.attempt.adjust(plan.request)
 
 
 def _run_stages(
@@ -99,19 +105,18 @@ def _run_stages(
 
         legends.update_legend(plan.folder, plan.request.labels, plan.request.colors)
     stop = StopHandler(console)
-    # The final message reports the progress of the plan that was running when the sweep ended.
-    current_plan = tuning or plan
+    has_reached_tests = False  # `test_winners` sets this, and the final message depends on it.
 
     def test_winners(runner: TuneRunner) -> Stages:
-        """Yield the test runs, in groups that Ray Tune trains one after another.
+        """Train the test runs; `tuning_stage.tune` calls this once the searches have winners.
 
-        `tuning_stage.tune` calls this after it has replaced the untuned runs in `plan` by those of
-        the winners. It does not call this if tuning was interrupted or found no winner.
+        By then, `plan` lists the winners' runs. This generator yields them in groups, called
+        stages, and the caller trains each stage with Ray Tune before it asks for the next.
         """
-        nonlocal current_plan
-        current_plan = plan
+        nonlocal has_reached_tests
+        has_reached_tests = True
         with _unfinished_runs(plan, console):
-            yield from runner._stages()
+            yield from runner._stages()  # These stages hold the unfinished runs of `plan`.
 
     try:
         with (
@@ -133,7 +138,16 @@ def _run_stages(
                     tune_runner.execute(plan, console, stop)
     except KeyboardInterrupt:
         stop.requested = True
-    return _report_outcome(plan, tuning, current_plan, stop, console)
+
+    # `started` has the IDs of the launched runs. With `--tune`, the validation runs start first.
+    has_started = bool(tuning.started if tuning else plan.started)
+    resume_command = _resume_command(plan, has_started)
+    # `plan.untested` has a message for each search in which every trial failed.
+    for line in plan.untested:
+        console.print(line)
+    if tuning and not has_reached_tests:
+        return _report_end_of_tuning(plan, tuning, stop, console, resume_command)
+    return _report_end_of_runs(plan, stop, console, resume_command)
 
 
 def _print_notes(plan: Plan, console: Console) -> None:
@@ -143,48 +157,54 @@ def _print_notes(plan: Plan, console: Console) -> None:
         console.print("\n".join(notes))  # At once, so that a notebook shows one output.
 
 
-def _report_outcome(
-    plan: Plan, tuning: TuningPlan | None, current_plan: Plan, stop: StopHandler, console: Console
+def _report_end_of_tuning(
+    plan: Plan, tuning: TuningPlan, stop: StopHandler, console: Console, resume_command: str
 ) -> int:
-    """Print how a sweep ended while it was running `current_plan`; return the exit status."""
-    first_plan = tuning or plan
-    has_started = bool(first_plan.started)  # `started` has the IDs of the runs that were launched.
-    resume_command = _resume_command(plan, has_started)
-    # A search fails if none of its trials succeeds. It then has no winner to test, and leaves a
-    # message in `plan.untested`.
-    for line in plan.untested:
-        console.print(line)
+    """Report a sweep that ended before its test runs; return the exit status."""
     has_failed_search = bool(plan.untested)
-    ended_in_tuning = current_plan is not plan
+    if has_failed_search and not stop.requested:
+        return FAILED  # The failures have been printed, and resuming would not help.
+    _report_stop(tuning, "validation runs", plan.reasons, console, resume_command)
+    return STOPPED if stop.requested else FAILED
 
+
+def _report_end_of_runs(
+    plan: Plan, stop: StopHandler, console: Console, resume_command: str
+) -> int:
+    """Report a sweep that was interrupted during its runs or finished; return the exit status."""
     if stop.requested:
-        _report_stop(plan, current_plan, console, resume_command)
+        _report_stop(plan, "runs", plan.reasons, console, resume_command)
         return STOPPED
-    if ended_in_tuning and has_failed_search:
-        return FAILED
-    if ended_in_tuning:  # The searches are only incomplete, so resuming may help.
-        _report_stop(plan, current_plan, console, resume_command)
-        return FAILED
+    has_failed_search = bool(plan.untested)
     status = _report_results(plan, console, resume_command)
     return FAILED if has_failed_search else status
 
 
+def _is_from_command_line(plan: Plan) -> bool:
+    """Return whether the sweep was started by a typed command, and not by a call in Python."""
+    return bool(plan.request.typed)
+
+
 def _resume_command(plan: Plan, has_started: bool) -> str:
     """Return what the user must type or call to resume the sweep."""
-    if plan.request.typed:  # The sweep was started from the command line.
+    if _is_from_command_line(plan):
         # Once runs have started, `--fresh` has discarded the old results and must not be repeated.
         return build_resume_command(fresh=plan.request.fresh and not has_started)
     return "run()" if in_notebook() else "run the script again"
 
 
-def _report_stop(plan: Plan, current_plan: Plan, console: Console, resume_command: str) -> None:
-    """Print how far a sweep got. `current_plan` is `plan`, or the plan of its validation runs."""
-    completed = reading.completed_run_ids(current_plan.request.results, current_plan.sweep.name)
-    num_completed = len(completed & current_plan.run_ids)
-    for reason in plan.reasons.values():  # `reasons` maps the IDs of failed runs to their errors.
+def _report_stop(
+    plan: Plan, kind: str, reasons: Mapping[str, str], console: Console, resume_command: str
+) -> None:
+    """Print the errors so far, how many runs of `plan` are complete, and how to resume.
+
+    `kind` is what the message calls these runs. `reasons` maps the IDs of failed runs to errors.
+    """
+    completed = reading.completed_run_ids(plan.request.results, plan.sweep.name)
+    num_completed = len(completed & plan.run_ids)
+    for reason in reasons.values():
         console.print(reason)
-    kind = "runs" if current_plan is plan else "validation runs"
-    console.print(f"stopped; {num_completed} of {current_plan.count} {kind} are complete")
+    console.print(f"stopped; {num_completed} of {plan.count} {kind} are complete")
     console.print(f"resume with: {resume_command}")
 
 
@@ -244,7 +264,8 @@ def _unfinished_runs(plan: Plan, console: Console) -> Iterator[None]:
     # The ledger manages the saved results. `pack` combines the small files, which a killed sweep
     # may have left.
     plan.ledger.pack(console)
-    plan.skip_completed(console)  # `plan.grid` now has only the unfinished runs, with their labels.
+    # This removes the completed runs from `plan.grid`, a list of (configuration, label) pairs.
+    plan.skip_completed(console)
     if plan.request.train:  # Otherwise, the sweep only reports completed runs.
         # With GPUs, the duration is estimated later, when it is known how many runs share a GPU.
         uses_gpus = gpu_share(plan.base.gpus_per_worker) and sessions.local_gpus()
@@ -264,7 +285,7 @@ def _report_results(plan: Plan, console: Console, resume_command: str) -> int:
     written: list[str] = []
     try:
         runs = reading.load(plan.folder, "runs")
-        if plan.request.typed:
+        if _is_from_command_line(plan):
             from fedscale.report.dispatch import report_of
 
             # `report` prints the sweep's table, saves its files and returns their paths.
@@ -283,7 +304,7 @@ def _report_results(plan: Plan, console: Console, resume_command: str) -> int:
         console.print(f"results: {files.display_path(plan.folder)} ({tables}: Parquet)")
     for path in written:
         console.print(f"wrote:   {files.display_path(path)}")
-    if plan.request.typed:
+    if _is_from_command_line(plan):
         console.print(f"next:    {qualify_commands(_next_command(plan))}")
     return status
 
@@ -292,7 +313,8 @@ def _transport_notes(plan: Plan) -> list[str]:
     """Return a note on runs in which optimal transport only averaged the prompts or collapsed."""
     from fedscale.report import _transport
 
-    # Unlike `plan.every`, `plan.full_grid` includes the runs that were already complete.
+    # `plan.every` represents the runs that this invocation had to train. `plan.full_grid` adds the
+    # runs whose results were reused, because the note also covers those.
     configs = [*plan.every, *(config for config, _ in plan.full_grid)]
     if not any(isinstance(config.merge, OT) for config in configs):
         return []
@@ -329,30 +351,26 @@ def _log_path(plan: Plan, run_id: str) -> str:
 
 def _report_problems(plan: Plan, runs: pd.DataFrame, console: Console, resume_command: str) -> int:
     """Print why any runs failed or did not finish, and all warnings; return the exit status."""
+    # `runs` is the table of all saved runs, and `plan.run_ids` has the IDs of this sweep's runs.
     planned = runs[runs["run_id"].isin(plan.run_ids)]
     unsuccessful = planned[~planned["status"].isin(["completed", "pruned"])]
-    _report_unsuccessful_runs(plan, unsuccessful, console)
     missing = plan.run_ids - set(runs["run_id"])
-    for run_id in sorted(missing):
-        reason = plan.reasons.pop(run_id, "") or "not started"
-        console.print(f"{run_id}: {reason}")
-    # Each reason above was removed from `plan.reasons` when it was printed. The rest may concern
-    # more than one run: the key `ABORTED` holds an error that ended the whole sweep.
+
+    # `plan.reasons` has the errors that this process has noted, mostly by run ID. So that no error
+    # is printed twice, the first two calls remove the entries of the runs that they report.
+    _report_unsuccessful_runs(plan, unsuccessful, console)
+    _report_missing_runs(plan, missing, console)
     for subject, reason in plan.reasons.items():
         console.print(f"{subject}: {reason}")
 
+    # The key `ABORTED` holds an error that ended the whole sweep.
     is_incomplete = bool(missing) or ABORTED in plan.reasons
     is_unfinished = unsuccessful["status"].eq("running")
     # Runs that were stopped by storage or node failures can be resumed.
     is_resumable = unsuccessful["reason"].fillna("").str.startswith(("StoreError", "WorkerLost"))
     if is_incomplete or (is_unfinished | is_resumable).any():
         console.print(f"resume with: {resume_command}")
-
-    # `omit_reported` removes the warnings about the dataset, which were printed before training.
-    warnings = [omit_reported(text) for text in planned["warnings"].dropna()]
-    counts = Counter(warning for warning in warnings if warning)
-    for warning, count in sorted(counts.items()):
-        console.print(f"warning: {count} of {len(plan.run_ids)} runs: {warning}")
+    _report_warnings(plan, planned, console)
 
     # Divergence is a result of the experiment, and not a failure of the sweep.
     has_failed_run = unsuccessful["status"].ne("diverged").any()
@@ -387,3 +405,19 @@ def _report_unsuccessful_runs(plan: Plan, unsuccessful: pd.DataFrame, console: C
         if len(other_logged) > 1:
             line += f" and {len(other_logged) - 1} more in that folder"
         console.print(line)
+
+
+def _report_missing_runs(plan: Plan, missing: set[str], console: Console) -> None:
+    """Print why the runs with these IDs saved nothing, and remove them from `plan.reasons`."""
+    for run_id in sorted(missing):
+        reason = plan.reasons.pop(run_id, "") or "not started"
+        console.print(f"{run_id}: {reason}")
+
+
+def _report_warnings(plan: Plan, planned: pd.DataFrame, console: Console) -> None:
+    """Print each distinct warning in the table `planned`, with the number of runs that have it."""
+    # `omit_reported` removes the warnings about the dataset, which were printed before training.
+    warnings = [omit_reported(text) for text in planned["warnings"].dropna()]
+    counts = Counter(warning for warning in warnings if warning)
+    for warning, count in sorted(counts.items()):
+        console.print(f"warning: {count} of {len(plan.run_ids)} runs: {warning}")

@@ -11,7 +11,7 @@ import copy
 import hashlib
 import json
 import math
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -43,18 +43,28 @@ FIRST_SEED = 1000
 
 @dataclass
 class Search:
-    """The hyperparameter search for one method at one combination of the sweep's grid values."""
+    """The hyperparameter search for one method at one combination of the sweep's grid values.
+
+    A search builds two kinds of runs from the same hyperparameter values. `runs` returns the
+    validation runs of a trial, and `select` returns the test run of the best trial.
+    """
 
     final: Plan
-    """The plan of the test runs."""
+    """The plan of the test runs. `final.sweep` is the sweep's definition, and `final.request` holds
+    its command-line options."""
     point: Point
     """The grid point: a method and its overrides, with a label if it is a named baseline."""
     base: RunConfig
-    """The untuned test configuration."""
+    """The configuration of the test runs before tuning."""
     space: TuningSpace
-    """The search ranges. `space.base` is the untuned configuration of the validation runs."""
+    """The search ranges. `space.run` builds a validation run from one trial's values."""
     _repetition: int = 0
     """Added to the sampler's seed, so that a repeated search tries other values."""
+
+    @property
+    def _untuned_validation_run(self) -> RunConfig:
+        """The configuration of the validation runs before a trial's values are applied."""
+        return self.space.base
 
     @property
     def condition(self) -> str:
@@ -75,7 +85,6 @@ class Search:
     @cached_property
     def seeds(self) -> tuple[int, ...]:
         """The random seeds for validation runs, which differ from those of the final test runs."""
-        # `final.request` holds the sweep's command-line options, and `final.sweep` its definition.
         unused = (seed for seed in count(FIRST_SEED) if seed not in self.final.request.seeds)
         return tuple(islice(unused, self.final.sweep.tune_seeds))
 
@@ -87,17 +96,18 @@ class Search:
     @property
     def remaining(self) -> int:
         """The number of trials of this hyperparameter search that have not finished yet."""
-        # `study.points` lists the hyperparameter values of the trials so far, and `study.told` maps
-        # the numbers of the finished trials to their scores. A study is exhausted once it has tried
-        # every combination of values in a finite space.
-        total = len(self.study.points) if self.study.is_exhausted else self.trials
-        return sum(number not in self.study.told for number in range(total))
+        study = self.study
+        # A search ends early if it has tried every combination of values in a finite space.
+        # `study.points` lists the hyperparameter values of the trials so far.
+        total = len(study.points) if study.is_exhausted else self.trials
+        finished = study.told  # This maps the numbers of the finished trials to their scores.
+        return sum(number not in finished for number in range(total))
 
     def runs(self, point: Mapping[str, Any]) -> list[RunConfig]:
-        """Return one validation run per seed for the hyperparameter values in `point`.
+        """Return one validation run per seed for one trial's hyperparameter values.
 
-        This `point` lies in the search space, and is unrelated to the grid point `self.point`. The
-        list is empty if the values are not a valid combination.
+        The argument holds these values, such as {"local.lr": 0.1}, which Optuna calls a point of
+        the search space. The list is empty if they are not a valid combination.
         """
         if self.space.error(point):  # `error` returns the reason why the values are invalid.
             return []
@@ -112,11 +122,13 @@ class Search:
     def _journal(self, metric: str, sweep: str = "") -> tuple[str, dict[str, Any]]:
         """Return the folder of this search's log, and the settings that identify the search.
 
-        `metric` is the objective. `sweep` names the results subfolder that holds the log; by
-        default, it is that of this sweep's validation runs.
+        The log records the trials and their scores, so that the search can resume. Its folder is
+        RESULTS/SWEEP/_searches/METHOD-HASH, where the hash covers the objective `metric`, the seeds
+        and the untuned settings. The hash omits the ranges, so searches that differ in their ranges
+        share a folder. By default, `sweep` is the name of this sweep's validation runs.
         """
         plan = self.final
-        validation_run = self.space.base
+        validation_run = self._untuned_validation_run
         # `content()` returns the settings that determine a run's results.
         about = {"metric": metric, "seeds": list(self.seeds), **validation_run.content()}
         identity = json.dumps([self.base.run_id, about], sort_keys=True)
@@ -131,20 +143,29 @@ class Search:
         A stored search is not resumed if it had fewer ranges or another objective. The arguments
         remove these differences. The result is "" if no search is stored, or if one matches as is.
         """
-        hints = []
+        hints: list[str] = []
         default_metric = self.base.task.main_measure.mean  # For example, "accuracy_mean".
         # Each objective has its own log. The current and the default one are tried, once each.
         for metric in dict.fromkeys([self.final.metric, default_metric]):
             with suppress(files.StoreError):  # Resuming reports a damaged log.
-                folder, _ = self._journal(metric)
-                for stored in journal.read(folder):
-                    stored_ranges = stored["about"]["space"]
-                    words = self._fixing_arguments(stored_ranges)
-                    if metric != self.final.metric:
-                        words.append(f"--objective {metric}")
-                    hints.append(" ".join(words))
+                hints += self._hints_for_objective(metric)
         # The shortest hint belongs to the most similar search. An exact match has the hint "".
         return min(hints, key=len, default="")
+
+    def _hints_for_objective(self, metric: str) -> Iterator[str]:
+        """Yield the arguments that would resume each stored search with the objective `metric`.
+
+        For example, if this search tunes `local.lr` and `optimizer.momentum`, and the stored one
+        tuned only `local.lr`, the arguments are "optimizer.momentum=0.0", the untuned value.
+        """
+        folder, _ = self._journal(metric)
+        for stored_search in journal.read(folder):
+            # `Study` saves the ranges of a search in this entry, by the keys of their settings.
+            stored_ranges = stored_search["about"]["space"]
+            words = self._fixing_arguments(stored_ranges)
+            if metric != self.final.metric:
+                words.append(f"--objective {metric}")
+            yield " ".join(words)
 
     def _fixing_arguments(self, stored_keys: Collection[str]) -> list[str]:
         """Return KEY=VALUE arguments that restrict this search to the ranges of `stored_keys`.
@@ -182,7 +203,7 @@ class Search:
             about=about,
             fresh=plan.request.fresh,
             prune=plan.request.prune,
-            rounds=self.space.base.total_steps,
+            rounds=self._untuned_validation_run.total_steps,
             startup=startup_trials(plan.request.tune),  # the number of initial random trials
             first=self.space.default_point(),  # The first trial has the untuned values.
             reproducible=True,  # A resumed search must have the same number of random trials.
@@ -260,7 +281,8 @@ def validation_name(final: Plan) -> str:
 class TuningPlan(Plan):
     """The hyperparameter searches that `--tune` runs on validation data before the final test.
 
-    Their results are saved in a different folder from those of the test runs.
+    The validation runs form a sweep of their own, with a separate results folder. This class is the
+    `Plan` of that sweep, and inherits the bookkeeping of its runs, such as which are complete.
     """
 
     searches: list[Search] = field(default_factory=list)
@@ -283,7 +305,7 @@ class TuningPlan(Plan):
         axes = {key: axis for search in searches for key, axis in search.space.axes.items()}
         _check_axes(final, axes, ranges)
 
-        # The validation runs form a sweep of their own, with a separate results folder.
+        # The validation runs get a copy of the sweep, whose new name is their results folder.
         sweep = copy.copy(final.sweep)
         sweep.name = validation_name(final)
         sweep.penalty = None  # A failed trial gets no substitute score, so that it cannot win.
@@ -310,7 +332,7 @@ class TuningPlan(Plan):
 
     @cached_property
     def samples(self) -> int:
-        """The total number of trials over all hyperparameter searches."""
+        """The total number of trials over all searches, from which `Plan` counts the runs."""
         return sum(search.trials for search in self.searches)
 
     def clear(self, console: Console) -> None:
@@ -321,32 +343,29 @@ class TuningPlan(Plan):
         if not self.request.fresh:
             return
         for search in self.searches:
-            # With `--fresh`, `replaced` lists the hyperparameter values of the saved trials.
-            discarded = search.study.replaced
+            # With `--fresh`, a study starts empty, and lists in `replaced` the hyperparameter
+            # values of the saved trials that it has not resumed.
+            saved_trials = search.study.replaced
+            _delete_test_runs(search, saved_trials)
+            self._delete_trials(search, saved_trials)
 
-            # Any of these trials may have been the winner, and so may have test runs.
-            final = search.final
-            space = search.test_space
-            valid = [values for values in discarded if not space.error(values)]
-            test_runs = [
-                space.run(values, seed) for values in valid for seed in final.request.seeds
-            ]
-            # A plan's `ledger` manages its stored results. Its `ready` method prepares runs to
-            # start, which with `--fresh` deletes their results. `done` lists the runs to reuse.
-            final.ledger.ready(test_runs, done=())
-
-            validation_runs = [run for values in discarded for run in search.runs(values)]
-            search.study.forget()  # This deletes the search's log.
-            self.ledger.ready(validation_runs, self.done)
-            # The runs in `started` are not prepared again if a new trial has the same values.
-            self.started |= {run.run_id for run in validation_runs}
+    def _delete_trials(self, search: Search, saved_trials: Sequence[Mapping[str, Any]]) -> None:
+        """With `--fresh`, delete a search's log and the validation runs of its saved trials."""
+        validation_runs = [run for values in saved_trials for run in search.runs(values)]
+        search.study.forget()  # This deletes the log.
+        # A plan's `ledger` manages its stored results. `ready` prepares runs to start, which with
+        # `--fresh` means deleting their results. `done` has the IDs of the completed runs to reuse.
+        self.ledger.ready(validation_runs, self.done)
+        # `started` has the IDs of the prepared runs. If a new trial has the same values as a saved
+        # one, its runs are thus not prepared a second time.
+        self.started |= {run.run_id for run in validation_runs}
 
     def describe(self) -> Iterator[str]:
         """Yield lines with the tuning budget, validation split, metric and search ranges."""
         seeds = ", ".join(map(str, self.request.seeds))
-        # `searched` is the number of trials times the number of seeds.
+        num_runs = self.searched  # `Plan` computes this as trials times seeds.
         yield (
-            f"tuning: {self.request.tune} trials per method and grid point, {self.searched} "
+            f"tuning: {self.request.tune} trials per method and grid point, {num_runs} "
             f"validation runs in all (data.validation={self.base.data.validation:g}, seed {seeds}),"
             f" to {self.mode}imize {self.metric}"
         )
@@ -370,6 +389,16 @@ class TuningPlan(Plan):
                 )
 
 
+def _delete_test_runs(search: Search, saved_trials: Sequence[Mapping[str, Any]]) -> None:
+    """With `--fresh`, delete the test runs of all saved trials, because any may have won."""
+    final = search.final
+    space = search.test_space
+    valid = [values for values in saved_trials if not space.error(values)]
+    test_runs = [space.run(values, seed) for values in valid for seed in final.request.seeds]
+    # With `--fresh`, preparing runs to start deletes their stored results.
+    final.ledger.ready(test_runs, done=())
+
+
 def _plan_searches(final: Plan, ranges: Mapping[str, Axis]) -> list[Search]:
     """Return one search for each distinct baseline and grid point, given the user's `ranges`.
 
@@ -382,17 +411,22 @@ def _plan_searches(final: Plan, ranges: Mapping[str, Axis]) -> list[Search]:
     unused_keys: list[str] = []
     with fingerprint.cache_fingerprints():  # The code of each custom component is hashed only once.
         for point in [*sweep.reference_points(), *sweep.points(request.scale)]:
-            # Settings that the method lacks are appended to `spare` instead of raising an error.
-            base = sweep.config(request, point, spare=[])
-            # `overrides` has all settings that the user has chosen. They get no default range.
+            # `config` builds the point's untuned test run. Settings that the method lacks are
+            # appended to `spare` instead of raising an error.
+            test_run = sweep.config(request, point, spare=[])
+            # `changes` returns all settings that the user has chosen for this point, by key.
             overrides = sweep.changes(request, point)
-            if base.run_id in by_run_id:  # Another grid point has the same configuration.
+            if test_run.run_id in by_run_id:  # Another grid point has the same configuration.
                 continue
+            # A validation run differs from the test run in two ways. It has the `tune_overrides`,
+            # such as fewer rounds, and it holds out a part of the training data.
             overrides |= sweep.tune_overrides
-            trial_base = base.replace(sweep.tune_overrides, spare=unused_keys)
-            validation_run = _hold_out(trial_base, overrides)
+            with_tune_overrides = test_run.replace(sweep.tune_overrides, spare=unused_keys)
+            validation_run = _hold_out(with_tune_overrides, overrides)
+            # `around` takes the default ranges of the run's components or benchmark, drops those of
+            # the settings in `overrides`, and adds the user's `ranges`.
             space = TuningSpace.around(validation_run, overrides, ranges, request.benchmark)
-            by_run_id[base.run_id] = Search(final, point, base, space)
+            by_run_id[test_run.run_id] = Search(final, point, base=test_run, space=space)
     for key, value in sweep.tune_overrides.items():
         # `unused_keys` contains a key once for each search whose method lacks it.
         if unused_keys.count(key) >= len(by_run_id):
@@ -439,9 +473,12 @@ def _validation_fraction(run: RunConfig, overrides: Mapping[str, Any]) -> Any:
     """Return the fraction of the training data to hold out, preferring the user's choice."""
     if "data.validation" in overrides:
         return overrides["data.validation"]
-    # The user may also give a whole `data` component. A fraction of 0 in it means that none is set.
-    if isinstance(overrides.get("data"), type(run.data)) and overrides["data"].validation:
-        return overrides["data"].validation
+    # The user may also override the whole component with an object of the run's `Data` class. Its
+    # setting `validation` is 0 unless the user has set it.
+    given_data: Any = overrides.get("data")
+    is_data_component = isinstance(given_data, type(run.data))
+    if is_data_component and given_data.validation:
+        return given_data.validation
     return run.data.validation or VALIDATION
 
 

@@ -116,9 +116,7 @@ def read(
     }
     if layout and layout.has(CLIENT):
         raise BadDataError(f"LEAF files name their own clients; remove {CLIENT} from data.layout")
-    # Each file gets its split from the layout, or from `_guess` if there is none. The argument
-    # "tables" makes the JSON files follow the same rules as tabular files.
-    assignment = assign_roles(files, "tables", layout, lambda: _guess(files))
+    assignment = _assign_splits(files, layout)
     train_entries, test_entries = assignment.splits()
     train_files = [entry.file for entry in train_entries]
     test_files = [entry.file for entry in test_entries]
@@ -130,15 +128,26 @@ def read(
     return _with_source(train, assignment, beside, has_images=bool(images)), held_out
 
 
+def _assign_splits(files: Sequence[File], layout: Layout | None) -> Assignment:
+    """Decide to which split each JSON file belongs.
+
+    The result has one `Entry` per file that will be read, which holds the file and its split.
+    """
+    # `assign_roles` follows the user's layout, or calls `_guess` if there is none. It then checks
+    # the result by the rules for "tables", which are files that hold many samples each.
+    return assign_roles(files, "tables", layout, lambda: _guess(files))
+
+
 def _with_source(
     train: RawSplit, assignment: Assignment, beside: Sequence[File], has_images: bool
 ) -> RawSplit:
     """Return the training split with a record of how the dataset's folder was read."""
-    # A split's `files` are those that need no warning about being unread.
+    # The user is later warned about the folder's files that are missing from the split's `files`.
+    # The intermediate files of LEAF's scripts are added there, because they need no warning.
     intermediate_files = paths_of(file for file in beside if _folders(file) & set(_SOURCES))
-    # A revision is the number of the latest fix to the readers that affects these files, or 0. It
-    # changes the dataset's hash, so that results from before the fix are not reused. The fix
-    # `LAYOUT_REVISION` affects every LEAF folder that has images.
+    # A revision number enters the dataset's hash. It is positive for folders that an earlier
+    # release read wrongly, so that their old results are not reused, and 0 for all other folders.
+    # Every LEAF folder with images is affected by the fix with the number `LAYOUT_REVISION`.
     revision = LAYOUT_REVISION if has_images else assignment.revision
     described = assignment.describe(train)  # This adds the path pattern that the files follow.
     return replace(described, revision=revision, files=described.files | intermediate_files)
@@ -147,15 +156,16 @@ def _with_source(
 def _guess(files: Sequence[File]) -> Assignment:
     """Assign the files to the training and test splits by their paths."""
     train, test, revision = _choose_files(files)
-    # The chosen files may have lost the folder train/ or test/ from their names, but the patterns
-    # need the full names.
-    originals = {file.path: file for file in files}
+    # `_choose_files` may shorten the name train/a.json to a.json. The pattern needs the whole name,
+    # so each chosen file is looked up again by its full path, which is unchanged.
+    file_by_path = {file.path: file for file in files}
     entries = []
     # The first items of `TRAINS` and `TESTS` are the standard names "train" and "test".
-    for split, members in ((TRAINS[0], train), (TESTS[0], test)):
-        for member in members:
-            file = originals[member.path]
+    for split, chosen_files in ((TRAINS[0], train), (TESTS[0], test)):
+        for chosen in chosen_files:
+            file = file_by_path[chosen.path]
             pattern = _path_pattern(file.name, marks_split=bool(test))
+            # The path names no client and no label, because these are inside the file.
             entries.append(Entry(file, split, client="", label="", pattern=pattern))
     return Assignment(entries, revision=revision)
 
@@ -178,22 +188,26 @@ def _path_pattern(name: str, marks_split: bool) -> str:
 
 
 def _choose_files(files: Sequence[File]) -> tuple[list[File], list[File], int]:
-    """Return the training files, the test files (possibly none) and a revision.
+    """Return the training files, the test files (possibly none) and a revision number.
 
-    The revision is the number of the fix to the readers that affects this choice, or 0.
+    The first of the three rules below that applies is used. The number is 0 unless an earlier
+    release chose other files, in which case it identifies the fix.
     """
-    # 1. Top-level names such as train/ and test.json give the splits.
+    # 1. Top-level names such as train/ and test.json give the splits. If there are no such names,
+    # `split_files` returns all files as `train`.
     train, test = split_files(files)
     if test:
         return train, test, 0
 
     # 2. A word anywhere in the paths gives the splits, as in data/all_data_test_9.json.
-    by_split: dict[str, list[File]] = {}
+    by_word: dict[str, list[File]] = {}
     for file in files:
-        by_split.setdefault(_split_of(file), []).append(file)
-    train_name, test_name, _ = choose_splits(by_split)  # A name is "" if that split is absent.
-    if train_name and test_name:
-        return by_split[train_name], by_split[test_name], REVISION
+        by_word.setdefault(_split_of(file), []).append(file)
+    # `choose_splits` picks the words for the two splits, and prefers "test" to "val", for example.
+    # It returns "" for an absent split.
+    train_word, test_word, _ = choose_splits(by_word)
+    if train_word and test_word:
+        return by_word[train_word], by_word[test_word], REVISION
 
     # 3. There is no test split. Several stages may hold the same samples, so only one is read.
     latest = _latest_stage(train)
@@ -217,8 +231,30 @@ def _read_users(
     Only next-character samples yield a test split, and only with `hold_out`. `images` has the
     folder's image files by their base names.
     """
-    # `labels` and `clients` have one element per sample. An element of `samples` is either one
-    # sample that consists of strings, or an array of one or more numeric samples.
+    samples, labels, clients, ignored_keys = _join_users(files)
+    test = None
+    are_numeric = all(isinstance(sample, np.ndarray) for sample in samples)
+    if are_numeric:
+        split = _to_split(samples, labels, clients)
+    elif _next_character.are_windows(samples, labels):
+        # As in LEAF's Shakespeare, each sample is a window of a text, and its label is the next
+        # character. `read` joins the windows into texts again. With `hold_out`, the end of each
+        # client's text becomes the test split.
+        _check_strings([*samples, *labels])
+        split, test = _next_character.read(zip(clients, samples, labels, strict=True), hold_out)
+    else:
+        split = _from_strings(samples, labels, np.array(clients), images)
+    warning = ignored_note("keys", dict.fromkeys(ignored_keys))  # It lists each ignored key once.
+    split = split.with_notes(warning)
+    return replace(split, files=split.files | paths_of(files)), test
+
+
+def _join_users(files: Sequence[File]) -> tuple[list[Any], list[Any], list[Any], list[str]]:
+    """Return the samples, labels and client IDs of all users, and the JSON keys that were ignored.
+
+    The labels and client IDs have one element per sample, and so do samples that consist of
+    strings. Numeric samples are converted user by user, so their list holds arrays of samples.
+    """
     samples: list[Any] = []
     labels: list[Any] = []
     clients: list[Any] = []
@@ -237,18 +273,7 @@ def _read_users(
                 samples += record["x"] if has_strings else _sequences(record["x"], user)
                 labels += record["y"]
                 clients += [user] * len(record["y"])
-
-    test = None
-    if all(isinstance(sample, np.ndarray) for sample in samples):
-        split = _to_split(samples, labels, clients)
-    elif _next_character.are_windows(samples, labels):  # as in LEAF's Shakespeare
-        _check_strings([*samples, *labels])
-        split, test = _next_character.read(zip(clients, samples, labels, strict=True), hold_out)
-    else:
-        split = _from_strings(samples, labels, np.array(clients), images)
-    warning = ignored_note("keys", dict.fromkeys(ignored))  # It lists each ignored key once.
-    split = split.with_notes(warning)
-    return replace(split, files=split.files | paths_of(files)), test
+    return samples, labels, clients, ignored
 
 
 def _has_fields(value: Any, **types: type) -> bool:
@@ -315,7 +340,8 @@ def _sequences(samples: Any, user: str) -> list[np.ndarray]:
     except ValueError:  # The samples differ in length.
         arrays = [np.asarray([sample]) for sample in samples if isinstance(sample, list)]
     is_numeric = all(array.dtype.kind in "iuf" for array in arrays)
-    # Any other number of arrays means that samples were skipped above for not being lists.
+    # There should be one array for all samples or one for each. Otherwise, the comprehension above
+    # has skipped samples that are not lists, as with [[1, 2], [3], 4].
     has_expected_count = len(arrays) in (1, len(samples))
     # An array with a single axis means that the samples are bare numbers.
     are_lists = len(arrays) > 0 and arrays[0].ndim >= 2
@@ -358,7 +384,7 @@ def _to_split(samples: list[np.ndarray], labels: list[Any], clients: list[Any]) 
         if are_fractions or are_bytes:
             items = np.rint(items * 255 if are_fractions else items).astype(np.uint8)
             items = items.reshape(-1, 28, 28)
-    return RawSplit(items, _targets(labels), np.array(clients), note, tokens=are_tokens)
+    return RawSplit(items, _targets(labels), np.array(clients), note=note, tokens=are_tokens)
 
 
 def _targets(labels: list[Any]) -> np.ndarray:
@@ -406,15 +432,17 @@ def _from_strings(
         texts = [
             " ".join(word for word in _words(sample) if word not in _MARKS) for sample in samples
         ]
-        # The labels are placeholders, and `lacks` is the error to raise if real ones are needed.
+        # These texts have no classes, so the labels are zeros. The split's field `lacks` marks them
+        # as placeholders, and holds the error message for a use that needs real labels.
         missing_labels_error = "next-word samples have no classes"
         return RawSplit(
             Texts.of(texts), np.zeros(len(texts), np.int64), clients, lacks=missing_labels_error
         )
-    note = ""
+    note = ""  # A split's note tells the user how its samples were read.
     if all(map(_is_tweet, samples)):
         samples = [sample[4] for sample in samples]
-        note = Info("each sample's fifth field is its text")  # An `Info` is not a warning.
+        # `Info` is a string that is only printed, whereas a plain string would become a warning.
+        note = Info("each sample's fifth field is its text")
     elif any(isinstance(sample, list) for sample in samples):
         raise BadDataError(
             f"the samples are lists of strings, such as {str(samples[0])[:60]}; make each sample "
@@ -423,7 +451,7 @@ def _from_strings(
     _check_strings(samples)
     are_image_names = all(sample.lower().endswith(IMAGE_EXTENSIONS) for sample in samples)
     if not are_image_names:
-        return RawSplit(Texts.of(samples), _targets(labels), clients, note)
+        return RawSplit(Texts.of(samples), _targets(labels), clients, note=note)
     if missing := [name for name in samples if os.path.basename(name) not in images]:
         raise BadDataError(
             f"the LEAF files name images that the folder lacks ({join_first(missing)}); set "
