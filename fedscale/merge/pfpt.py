@@ -13,9 +13,12 @@ uses the candidate. Each is the sigmoid of a small network's output. c_i is 1 if
 current assignment uses candidate i, and 0 otherwise. The Bernoulli term is therefore log b(φ_i) for
 a used candidate and log(1 − b(φ_i)) for an unused one.
 
-The function `merge` alternates between assigning the prompts and training the candidates and the
-networks. The candidates that are in use at the end are the aggregated prompts. The component `PFPT`
-calls `merge_neighbourhoods`, which calls that function for each receiving client.
+The file has three parts, each of which calls the next:
+
+1. The component `PFPT` and its helpers take the prompts out of the engine's data structures.
+2. `merge_neighbourhoods` loops over the receiving clients and collects each one's prompt sets.
+3. The function `merge` is the algorithm for one receiver. It alternates between assigning the
+   prompts and training the candidates and the networks, and returns the candidates in use.
 """
 
 from __future__ import annotations
@@ -38,8 +41,10 @@ LEARNING_RATE = 1e-3
 HIDDEN = 128
 """The hidden units of each network."""
 _FROZEN_PROMPT_LR = 1e-4
-"""At or below this learning rate, the prompts barely train. The small presets use it if they have
-no prompt pool."""
+"""At or below this learning rate, the prompts barely change in the short rounds of a small run.
+
+The small presets train their prompts at this rate if they have no prompt pool.
+"""
 
 Layers = Sequence["torch.Tensor"]
 """The parameters of a two-layer network for prompts of width d: the first layer's weight (128, d)
@@ -51,6 +56,7 @@ def _num_selected(run: RunSettings) -> int:
 
     Without a pool, every image uses all of a client's prompts.
     """
+    # `selects` is the pair (prompts per image, weight of the pool's similarity loss).
     num_selected: int = run.prompts.selects[0]
     return num_selected
 
@@ -118,9 +124,12 @@ class PFPT(Merge):
         if not run.trains or _num_selected(run):
             return []
         rate = run.local.rate("prompts", 1)  # This is the prompts' learning rate in round 1.
-        # A small rate is a problem only if the head's rate, `local.lr`, is 20 times as large or
-        # more. At the paper scale, both have the same small rate and a round has hundreds of steps.
-        if rate > _FROZEN_PROMPT_LR or 20 * rate > run.local.lr:
+        if rate > _FROZEN_PROMPT_LR:
+            return []
+        # A small rate is intended if the head's rate, `local.lr`, is less than 20 times as large.
+        # That is so at the paper scale, where a round has hundreds of steps.
+        is_head_rate_similar = 20 * rate > run.local.lr
+        if is_head_rate_similar:
             return []
         return [
             f"local.prompt_lr={rate:g} nearly freezes the prompts, so this run trains little more "
@@ -144,8 +153,10 @@ class PFPT(Merge):
             return Payload(
                 {name: neighbourhood.before[name] for name in ("prompts", PROMPT_COUNTS)}
             )
-        # The mixing weights have the shape (receivers, senders), and only their support matters.
+        # The mixing weights have the shape (receivers, senders). PFPT ignores their sizes, and only
+        # needs the mask `support`, whose row i marks the senders of receiver i.
         support = neighbourhood.weights != 0
+        # If all receivers have the same senders, a server computes one result for all of them.
         if has_server and bool((support == support[0]).all()):
             return _merge_once_for_all(self, neighbourhood, support)
         return _merge_for_each(self, neighbourhood, support)
@@ -165,7 +176,8 @@ def _merge_once_for_all(rule: PFPT, neighbourhood: Near, support: torch.Tensor) 
     prompts = neighbourhood.received["prompts"]
     counts = neighbourhood.received[PROMPT_COUNTS]
     is_sender = support[0]
-    # The first sender takes the place of the server as the only receiver.
+    # `merge_neighbourhoods` requires each receiver to be one of its senders. A server is not, so
+    # the aggregation is done in the name of the first sender, and only for that one receiver.
     own_rows = is_sender.nonzero()[0].tolist()
     if num_selected := _num_selected(neighbourhood.run):
         # All clients started this round from the same pool. The server aggregates every client's
@@ -188,7 +200,10 @@ def _merged_payload(
     counts: torch.Tensor,
     own_rows: list[int],
 ) -> Payload:
-    """Call `merge_neighbourhoods` with the run's settings, and return its result as a payload."""
+    """Call `merge_neighbourhoods` with the run's settings, and return its result as a payload.
+
+    `prompts` and `counts` have one row per sender. `own_rows` has each receiver's row in them.
+    """
     merged_prompts, merged_counts = merge_neighbourhoods(
         support,
         prompts,
@@ -222,10 +237,11 @@ def _trained_rows(
     num_changed = int(distances.count_nonzero())
     # If too few prompts have changed, as when no client has data, the whole pool counts as trained.
     num_trained = num_changed if num_changed >= selected else len(pool)
-    # Each client's version of a prompt may become a prompt of its own in the next pool. Unlike the
-    # authors' code, this drops the prompts that moved least if that pool could exceed `limit`.
-    num_within_limit = limit // len(received)
-    num_kept = max(min(num_trained, num_within_limit), selected)
+    # Each client's version of a prompt may become a prompt of its own in the next pool. With 10
+    # clients and a limit of 200, at most 20 prompts can thus be aggregated. Unlike the authors'
+    # code, this function drops the prompts that moved least to stay within that number.
+    num_within_limit = min(num_trained, limit // len(received))
+    num_kept = max(num_within_limit, selected)  # An image must still find enough prompts.
     farthest_first = distances.argsort(descending=True, stable=True)
     return farthest_first[:num_kept].sort().values
 
@@ -259,7 +275,8 @@ def merge_neighbourhoods(
         limit: the largest number of prompts that a client may hold after the merge.
         seed: the run's seed, at least 0.
         round: communication round, at least 0.
-        clients: for each aggregating client, the index of its own row in `prompts`.
+        clients: (C,) the row of `prompts` that belongs to each aggregating client. These are row
+            indices, which `senders` translates to client IDs.
         senders: the client ID of each row of `prompts`. By default, row i belongs to client i.
 
     Returns:
@@ -371,7 +388,8 @@ def _assigned_loss(
     Only these candidates have a gradient, so the backward pass can skip all others.
     """
     # For a prompt w at its candidate φ, the negative score is ‖(w − φ) / s‖² / 2 + Σ log s − log b.
-    # The authors' code also multiplies the term log b by the client's number of prompts.
+    # The authors' code multiplies the term log b by the client's number of prompts, which this
+    # implementation does not do.
     log_s = F.logsigmoid(_apply(assigned, scale))
     distance = ((prompts - assigned) * torch.exp(-log_s)).square().sum() / 2
     return distance + log_s.sum() - F.logsigmoid(_apply(assigned, use)).sum()
@@ -409,7 +427,8 @@ def scores(
     Args:
         prompts: (n, d) the client's prompts.
         candidates: (I, d) the candidate prompts.
-        columns: (n,) the candidate currently matched to each prompt, or None before any matching.
+        columns: (n,) the client's current assignment, or None before the first one. For each
+            prompt, it has the index of its candidate, which is a column of the scores.
         scale: the network that predicts a candidate's standard deviations.
         use: the network that predicts the probability that a client uses a candidate.
     """

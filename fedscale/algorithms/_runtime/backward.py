@@ -12,9 +12,9 @@ A backward pass is counted in three steps:
 2. During the backward pass, `_reach` marks the call as reached.
 3. `_run_backward` then calls `count_pass`, which adds up the batch sizes of the reached calls.
 
-A model that uses functions such as `F.linear` instead of modules needs a fallback. Its batch size
-is read from the gradients of its first layers, which are those whose inputs are data. If it has no
-such layers either, it is assumed to process the batch that was loaded last.
+A model that uses functions such as `F.linear` instead of modules makes no such calls. For it,
+`_run_backward` has a fallback, which finds the first layers in the autograd graph and reads the
+batch size from their gradients.
 """
 
 from __future__ import annotations
@@ -61,21 +61,25 @@ class BackwardMeter:
     effort: Effort
     passes: int = 0
     unclaimed: int = 0
-    """The size of the batch that was loaded last, or 0 once a module has received data.
+    """The size of the batch that was loaded last, until a module receives data; then it is 0.
 
-    `Activity.count` sets it whenever a hook reads samples from a dataset. If it is still positive
-    in a backward pass, no module has received those samples, and so the fallback is needed.
+    The hook's data loaders set it to 32, for example, when they yield 32 samples, and `watch`
+    resets it when the hook calls `model(x)`. If it is still positive in a backward pass, the hook
+    has processed the batch without a module, and so the fallback is needed.
     """
     reached: dict[_Forward, None] = field(default_factory=dict)
     """The module calls through which the current backward pass has gone, as an ordered set."""
     functional_samples: int = 0
     """The samples that the fallback has counted at the first layers in the current pass."""
     is_nested: bool = False
-    """Whether a module or a backward pass is running, so that a further call is not outermost."""
-    first_node: Any = None
-    """The autograd node of the first submodule output in the current module call, or None.
+    """Whether an outermost module call or backward pass is in progress.
 
-    Outputs that need no gradient have no node and are passed over.
+    Any module call or backward pass that starts meanwhile is a part of it, and is not counted.
+    """
+    first_node: Any = None
+    """The autograd node of the running model's earliest layer whose output has one, or None.
+
+    `_call_module` stores it while the model's layers run, and `watch` takes it afterwards.
     """
 
     def watch(self, module: nn.Module, inputs: Any, outputs: Any) -> None:
@@ -83,14 +87,14 @@ class BackwardMeter:
         tensors = [outputs] if isinstance(outputs, Tensor) else _tensors_in(outputs)
         nodes = [tensor.grad_fn for tensor in tensors if tensor.grad_fn is not None]
         # A loss may use hidden features instead of the outputs. Its backward pass then misses the
-        # output nodes, but still arrives at the node of the earliest layer.
+        # output nodes, but still arrives at the earliest layer, so that node is watched as well.
         if self.first_node is not None:
             nodes.append(self.first_node)
             self.first_node = None
         if not nodes:
             return
         forward = _Forward(_batch_size(inputs), trainable_parameters(module))
-        if forward.samples:
+        if forward.samples:  # The module has received data, so the fallback is not needed.
             self.unclaimed = 0
         for node in nodes:
             node.register_prehook(partial(_reach, forward))
@@ -108,9 +112,12 @@ class BackwardMeter:
             samples += forward.samples
             parameters |= forward.parameters
         self.reached.clear()
-        # The first nonzero count is used: that of the module calls, that of the fallback's first
-        # layers, or the size of the batch that was loaded last.
-        self.count_samples(samples or self.functional_samples or self.unclaimed)
+        if samples:  # The pass has gone through modules that received data.
+            self.count_samples(samples)
+        elif self.functional_samples:  # The fallback has found layers that received data.
+            self.count_samples(self.functional_samples)
+        else:  # The model is assumed to have processed the batch that was loaded last.
+            self.count_samples(self.unclaimed)
         self.functional_samples = 0
         # Under `functional_call`, a module's parameters may be tensors computed from other
         # weights, as in MAML. These are not leaf tensors, and do not count as additional weights.
@@ -173,11 +180,16 @@ def _call_module(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
     # Autograd hooks cannot be registered in compiled code, so the fallback counts such a model.
     if meter is None or torch.compiler.is_compiling():
         return _current.call_module(module, *args, **kwargs)
-    if meter.is_nested:  # Of a submodule's call, only the output's autograd node is noted.
+
+    if meter.is_nested:  # This is a layer of a running model.
         outputs = _current.call_module(module, *args, **kwargs)
+        # The output of a frozen first layer has no `grad_fn`, so `first_node` stays None until a
+        # layer's output needs a gradient.
         if meter.first_node is None:
             meter.first_node = getattr(outputs, "grad_fn", None)
         return outputs
+
+    # This is an outermost call, such as `model(x)`.
     meter.is_nested = True
     meter.first_node = None
     try:
@@ -229,10 +241,13 @@ def _batch_size(inputs: Any) -> int:
     # A vector of integers is taken as a batch of IDs, and a vector of floats as a single sample.
     is_batch = first.ndim > 1 or (first.ndim == 1 and not first.is_floating_point())
     size = first.shape[0] if is_batch else 1
-    # Under `vmap`, the tensor hides a further axis of samples, which `debug_unwrap` reveals. For
-    # example, the shape (1, 784) may unwrap to (32, 1, 784). The ratio of their numbers of
-    # elements is the length of the hidden axis, here 32. Outside `vmap`, the ratio is 1.
-    return size * torch.func.debug_unwrap(first).numel() // max(1, first.numel())
+    # Under `vmap`, a module sees one slice of a tensor, and `debug_unwrap` returns the whole. For
+    # example, per-sample gradients of 32 samples call the module once with the shape (1, 784),
+    # which unwraps to (32, 1, 784). The count is then 1 · (32 · 784) / 784 = 32. Outside `vmap`,
+    # both numbers of elements are equal, and the count is `size`.
+    total_elements = torch.func.debug_unwrap(first).numel()
+    visible_elements = max(1, first.numel())
+    return size * total_elements // visible_elements
 
 
 def trainable_parameters(module: nn.Module) -> dict[int, Tensor]:
@@ -265,11 +280,13 @@ def _nodes_of(outputs: Iterable[Any]) -> Iterator[Node]:
 def _first_layers(outputs: Iterable[Any]) -> list[Node]:
     """Return the nodes of the linear and convolutional layers whose inputs are data."""
     nodes = [*_nodes_of(outputs)]
-    # A linear layer flattens an input (batch, tokens, width) to (batch · tokens, width) for its
-    # matrix product, and a view of the product restores the batch axis. Only the gradient at that
-    # view has the true batch size, so the view's node stands in for the product's.
-    # `node.next_functions[i][0]` is the node that has produced operand i of `node`, so this dict
-    # maps a node to the view that is applied to its result.
+    # For an input (batch, tokens, width), a linear layer has two nodes:
+    #
+    #     matrix product (batch · tokens, out)  →  view (batch, tokens, out)
+    #
+    # Only the gradient at the view has the true batch size, so the view is returned in place of the
+    # product. `view_after` maps a node to the view that follows it. It relies on
+    # `node.next_functions[i][0]`, which is the node that has produced operand i of `node`.
     view_after = {
         node.next_functions[0][0]: node for node in nodes if "ViewBackward" in node.name()
     }

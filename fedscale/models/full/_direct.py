@@ -105,7 +105,8 @@ class DirectPasses:
         # `entries` maps the payload names of the trained parameters to their paths in the module.
         trained = (network.module.get_parameter(path) for path in network.entries.values())
         weights = sum(parameter.numel() for parameter in trained)
-        # `uncut_batches` means that samples interact, so a batch cannot be split or padded.
+        # `uncut_batches` means that a batch cannot be split or padded, because its samples may
+        # interact. It is set for every model whose buffers change in training, as BatchNorm's do.
         if findings.only_linear and not learner.uncut_batches and weights >= MIN_WEIGHTS_TOGETHER:
             return cls(learner, together=True)
         if weights >= MIN_WEIGHTS_ALONE or _convolves_faster_alone(network):
@@ -125,42 +126,62 @@ class DirectPasses:
             batches: (inputs, labels, counts) for each step, as `add_gradients` takes them. Clients
                 that have finished are missing from the end of `counts`.
             rates: the learning rate of each parameter to update.
-            chunk: the largest number of samples in one pass.
+            chunk: the largest number of samples in one pass. The caller has checked that no
+                mini-batch is split, which allows each pass to update the parameters directly.
         """
         clients = len(next(iter(payload.values())))
         scales = {name: -rate for name, rate in rates.items()}
-        if self.together:
-            client_bytes = sum(value[0].nbytes for value in payload.trained.values())
-            block_size = max(1, CACHE_BYTES // client_bytes)
-        elif passes._threads == 1:  # This is the size of the thread pool for backward passes.
-            block_size = 1
-        else:  # Several threads need several clients to work on. The results are the same.
-            block_size = clients
+        block_size = self._block_size(payload, clients)
         losses = torch.zeros(clients, device=self.learner.device)
         for window in _windows(batches):
             # The window's first step includes every client that takes part in the window.
             _, _, first_counts = window[0]
             for first in range(0, len(first_counts), block_size):
                 block = slice(first, first + block_size)
-                state = payload.at(block)
-                for inputs, labels, counts in window:
-                    block_counts = counts[block]
-                    if not block_counts:  # These clients have finished.
-                        break
-                    start = sum(counts[:first])  # The samples of the earlier clients come first.
-                    samples = slice(start, start + sum(block_counts))
-                    # Adding −lr times the gradients to the parameters themselves is an SGD step.
-                    loss = self.add_gradients(
-                        totals=state,
-                        scales=scales,
-                        payload=state,
-                        inputs=inputs[samples],
-                        labels=labels[samples],
-                        counts=block_counts,
-                        chunk=chunk,
-                    )
-                    losses[first : first + len(block_counts)] += loss
+                self._train_block(payload, block, window, scales, chunk, losses)
         return losses
+
+    def _block_size(self, payload: Payload, clients: int) -> int:
+        """Return how many of the clients take the steps of a window before the next ones start."""
+        if self.together:
+            client_bytes = sum(value[0].nbytes for value in payload.trained.values())
+            return max(1, CACHE_BYTES // client_bytes)
+        # The module `passes` has a pool of threads for backward passes. Several threads need
+        # several clients to work on. The results are the same for any block size.
+        has_thread_pool = passes._threads != 1
+        return clients if has_thread_pool else 1
+
+    def _train_block(
+        self,
+        payload: Payload,
+        block: slice,
+        window: list[Batch],
+        scales: Mapping[str, float],
+        chunk: int,
+        losses: Tensor,
+    ) -> None:
+        """Take a window's SGD steps for the clients in `block`, and add to their `losses`."""
+        first = block.start
+        state = payload.at(block)  # These are views, so the steps update `payload` itself.
+        for inputs, labels, counts in window:
+            block_counts = counts[block]
+            if not block_counts:  # All clients of the block have finished.
+                break
+            # `inputs` concatenates the batches of all clients. With the counts [8, 8, 5, 4], the
+            # block of clients 2 and 3 has the samples 16:25.
+            start = sum(counts[:first])
+            samples = slice(start, start + sum(block_counts))
+            # Adding −lr times the gradients to the parameters themselves is an SGD step.
+            loss = self.add_gradients(
+                totals=state,
+                scales=scales,
+                payload=state,
+                inputs=inputs[samples],
+                labels=labels[samples],
+                counts=block_counts,
+                chunk=chunk,
+            )
+            losses[first : first + len(block_counts)] += loss
 
     def add_gradients(
         self,
@@ -175,9 +196,8 @@ class DirectPasses:
         """Add each client's gradients, times `scales`, to `totals`, and return the mean losses.
 
         Args:
-            totals: the destinations, by parameter name and with one row per client. They may be
-                the parameters themselves if no batch needs more than one pass; otherwise, a later
-                pass would see the update of an earlier one.
+            totals: the destinations, by parameter name and with one row per client. They are
+                either gradient accumulators or, for an SGD step, the parameters themselves.
             scales: the factor of each parameter's gradient; other parameters are skipped.
             payload: the clients' parameters and buffers.
             inputs, labels: the clients' mini-batches, concatenated.
@@ -190,28 +210,32 @@ class DirectPasses:
         forward = (self._forward(payload, inputs, labels, counts, group) for group in groups)
         # `learner.random` says whether the model draws random numbers, as dropout does.
         with preserve_rng_state(device, needed=self.learner.random):
-            # `parallel_map` runs the forward passes in this thread as it needs them. It may run
-            # `_backward` in other threads, for up to two passes ahead of the one that it yields.
+            # `parallel_map` yields `_backward(done)` for each forward pass `done`, in order. With a
+            # thread pool, it works on up to two later passes while the loop's body runs.
             for done, grads in passes.parallel_map(_backward, forward, device, ahead=2):
-                # Those other passes may still use other rows of the same tensors. Writing through
-                # `.data` keeps autograd from reporting an in-place change of their weights.
+                # Those later passes may use other clients' rows of the same tensors. Writing
+                # through `.data` keeps autograd from reporting an in-place change of their weights.
                 rows = {name: totals[name].data[done.clients] for name in scales}
+                # `grads` has one gradient per parameter, followed by one per item of `factors`.
+                num_params = len(done.params)
 
-                # `grads` starts with one gradient per parameter. It is None for a weight that only
-                # `Kernels` has used, because autograd does not see those uses.
+                # First add the gradients that autograd has computed. A weight that `Kernels` has
+                # hidden from autograd has the gradient None here.
                 for name, grad in zip(done.params, grads, strict=False):
                     if grad is not None and name in rows:
                         rows[name].add_(grad, alpha=scales[name])
 
-                # The rest of `grads` has, for each item of `factors`, the gradient of the layer's
-                # output. With the layer's input `x` (clients, samples, in) and that gradient
-                # (clients, samples, out), the weight's gradient is gradᵀ · x (clients, out, in).
-                for (name, x, _), grad in zip(done.factors, grads[len(done.params) :], strict=True):
+                # Then add the gradients of those other weights. An item of `factors` holds a
+                # weight's name, its layer's input `x` (clients, samples, in) and the layer's
+                # output, whose gradient is `grad` (clients, samples, out). The weight's gradient is
+                # gradᵀ · x (clients, out, in).
+                for (name, x, _), grad in zip(done.factors, grads[num_params:], strict=True):
                     if grad is not None and name in rows:
                         matrix = rows[name].view(len(x), -1, x.shape[-1])
                         matrix.baddbmm_(grad.mT, x, alpha=scales[name])
                 losses[done.clients] += done.losses.detach()
-        if DRAWS in payload:  # This entry has each client's dropout seed for the next step.
+        # The entry `DRAWS` has each client's dropout seed. Adding 1 gives the next step new masks.
+        if DRAWS in payload:
             payload[DRAWS] += 1
         return losses
 
@@ -234,19 +258,24 @@ class DirectPasses:
             for before in range(0, count, max_size):
                 size = min(max_size, count - before)
                 joined_width = max(size, group_width)  # the width if this slice joins the group
-                # Only a client's first slice may join a group, which has one slice per client.
+
+                # The slice joins the group under three conditions. First, it must be its client's
+                # first slice, because a group has only one slice per client.
                 may_share = self.together and before == 0
+                # Second, the padded group must still fit into one pass.
                 fits = (len(group) + 1) * joined_width <= chunk
-                # Beyond `FREE_PADDING`, the smaller of the two widths must exceed half the larger.
-                pads_little = (
-                    joined_width <= FREE_PADDING or 2 * min(size, group_width) > joined_width
-                )
-                if group and not (may_share and fits and pads_little):
+                # Third, padding must be cheap: the slices are small, or their widths differ by
+                # less than a factor of 2. A slice of 40 samples may join one of 64, but not of 128.
+                are_small = joined_width <= FREE_PADDING
+                pads_little = are_small or 2 * min(size, group_width) > joined_width
+                joins_group = may_share and fits and pads_little
+
+                if joins_group or not group:
+                    group_width = joined_width
+                else:  # The group is complete, and this slice starts the next one.
                     yield group
                     group = []
                     group_width = size
-                else:
-                    group_width = joined_width
                 start = batch_start + before
                 group.append(BatchSlice(client, start, start + size, before))
             batch_start += count
@@ -273,8 +302,9 @@ class DirectPasses:
             for name, value in payload.trained.items()
         }
 
-        # A model with buffers always runs alone, so only the buffers of client `first` are needed.
-        # `stored` has views of them in the payload, by their paths in the module.
+        # A model whose buffers change in training has `uncut_batches`, so it never runs together.
+        # Only the buffers of client `first` are therefore needed. `stored` has views of them in the
+        # payload, by their paths in the module.
         stored = {
             path: payload[name].data[first]
             for name, path in network.buffers.items()

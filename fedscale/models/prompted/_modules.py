@@ -11,7 +11,7 @@ learner. `PromptModules` creates such models. There are two kinds of learner:
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from operator import attrgetter
 from typing import Any, cast
 
@@ -20,58 +20,6 @@ from torch import Tensor, nn
 
 from fedscale.models._modules import OUTPUT_LAYER, ModuleFactory, check_arguments
 from fedscale.payload import Payload
-
-
-class PromptedModel(nn.Module):
-    """Trainable `prompts` and a linear `head`, or text prompts, on a shared frozen backbone."""
-
-    def __init__(self, learner: Any, entries: Mapping[str, Tensor]) -> None:
-        """Create a parameter for each of one client's named tensors in `entries`."""
-        super().__init__()
-        # The learner is wrapped in a function, which `deepcopy` does not copy. Copies of this model
-        # therefore share the frozen backbone.
-        self.learner = lambda: learner
-        for name, value in entries.items():
-            # "head.weight" becomes the parameter `weight` of the submodule `head`. For "prompts",
-            # `path` is empty, so the parameter belongs to this module itself.
-            path, _, leaf = name.rpartition(".")
-            if path and not hasattr(self, path):
-                self.add_module(path, _new_submodule(path, value))
-            setattr(self.get_submodule(path), leaf, nn.Parameter(value.to(learner.device)))
-        if not hasattr(self, "head"):
-            setattr(self, OUTPUT_LAYER, False)  # This marks a model without an output layer.
-        self.register_load_state_dict_pre_hook(resize_prompts)
-
-    def forward(self, x: Tensor) -> Tensor:
-        """Return the logits (batch, classes) of embedded samples."""
-        learner = self.learner()
-        model = cast(Any, self)  # mypy does not know the attributes that `__init__` sets by name
-        logits: Tensor
-        # The learner expects a leading client dimension, which `[None]` adds and `[0]` removes.
-        has_text_prompts = not hasattr(self, "head")
-        if has_text_prompts:
-            # `learner.names` has the parameter name of each set of prompts; FedOTP has two sets.
-            prompt_sets = {name: attrgetter(name)(self)[None] for name in learner.names}
-            class_embeddings = learner.vectors(Payload(prompt_sets))[0]  # (sets, classes, width)
-            logits = learner.scores(class_embeddings, x)  # These are based on cosine similarities.
-            return logits
-
-        prompts = model.prompts[None]  # (1, number of prompts, width)
-        batch_sizes = [len(x)]  # one per client
-        # In some methods, each image uses only the few prompts that are most similar to it. The
-        # mask `allowed`, (1, number of prompts), limits its choice. None allows all prompts.
-        allowed = learner._selectable(x, {"prompts": prompts}, batch_sizes, self.training)
-        # `features` is the backbone's output, (batch, width). `similarity`, (batch,), says how well
-        # the chosen prompts match each image. It is None if images do not choose their prompts.
-        features, similarity = learner._features(
-            x, prompts, batch_sizes, prompt_counts=None, allowed=allowed
-        )
-        if similarity is not None and self.training:
-            # These methods subtract the mean similarity, times the coefficient `pull`, from the
-            # loss. The caller computes the loss, so the term is added in the backward pass instead.
-            features = _AuxiliaryLoss.apply(features, -learner.pull * similarity.mean())
-        logits = model.head(features)
-        return logits
 
 
 def _new_submodule(path: str, weight: Tensor) -> nn.Module:
@@ -105,14 +53,92 @@ class _AuxiliaryLoss(torch.autograd.Function):
         return grads[0], grads[0].new_ones(())
 
 
+class PromptedModel(nn.Module):
+    """Trainable `prompts` and a linear `head`, or text prompts, on a shared frozen backbone."""
+
+    def __init__(self, learner: Any, entries: Mapping[str, Tensor]) -> None:
+        """Create a parameter for each of one client's named tensors in `entries`."""
+        super().__init__()
+        # `self.learner()` returns the learner. `deepcopy` would copy a plain attribute, but not a
+        # function, so in this way all copies of the model share one frozen backbone.
+        self.learner = lambda: learner
+        for name, value in entries.items():
+            # "head.weight" becomes the parameter `weight` of the submodule `head`. For "prompts",
+            # `path` is empty, so the parameter belongs to this module itself.
+            path, _, leaf = name.rpartition(".")
+            if path and not hasattr(self, path):
+                self.add_module(path, _new_submodule(path, value))
+            setattr(self.get_submodule(path), leaf, nn.Parameter(value.to(learner.device)))
+        if not hasattr(self, "head"):
+            # Text prompts have no head. With this attribute, code that looks for the model's output
+            # layer raises an error instead of guessing one.
+            setattr(self, OUTPUT_LAYER, False)
+        self.register_load_state_dict_pre_hook(resize_prompts)
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Return the logits (batch, classes) of embedded samples."""
+        learner = self.learner()
+        model = cast(Any, self)  # mypy does not know the attributes that `__init__` sets by name
+        logits: Tensor
+
+        # Case 1: a `TextLearner` compares the images' features `x` with encoded text prompts. Both
+        # learners expect a leading client dimension, which `[None]` adds and `[0]` removes.
+        has_text_prompts = not hasattr(self, "head")
+        if has_text_prompts:
+            # `learner.names` has the parameter name of each set of prompts; FedOTP has two sets.
+            prompt_sets = {name: attrgetter(name)(self)[None] for name in learner.names}
+            # `vectors` runs the text encoder, which gives the shape (sets, classes, width).
+            class_embeddings = learner.vectors(Payload(prompt_sets))[0]
+            # `scores` computes the logits from the cosine similarities of images and classes.
+            logits = learner.scores(class_embeddings, x)
+            return logits
+
+        # Case 2: a `PromptLearner` runs the backbone on the tokens `x` and the prompts.
+        prompts = model.prompts[None]  # (1, number of prompts, width)
+        batch_sizes = [len(x)]  # one per client
+        # With a prompt pool, each image uses only the few prompts that are most similar to it. Some
+        # methods restrict that choice in training to the prompts that most images of the batch
+        # prefer. `allowed` is then a mask (1, number of prompts), and otherwise None.
+        allowed = learner._selectable(x, {"prompts": prompts}, batch_sizes, self.training)
+        # `features` is the backbone's output, (batch, width). `similarity`, (batch,), says how well
+        # the chosen prompts match each image. It is None without a pool.
+        features, similarity = learner._features(
+            x, prompts, batch_sizes, prompt_counts=None, allowed=allowed
+        )
+        has_pool = similarity is not None
+        if has_pool and self.training:
+            # A pool has a loss term that pulls the chosen prompts towards their images, with the
+            # weight `pull`. The caller computes its loss from the logits alone, so the term is
+            # attached to the features, whose backward pass then includes it.
+            features = _AuxiliaryLoss.apply(features, -learner.pull * similarity.mean())
+        logits = model.head(features)
+        return logits
+
+
+def _parameter_names(learner: Any) -> Sequence[str]:
+    """Return the names of the parameters that a learner trains for each client."""
+    is_text_learner = hasattr(learner, "names")
+    if is_text_learner:
+        names: Sequence[str] = learner.names
+        return names
+    return "prompts", "head.weight", "head.bias"
+
+
+def _patch_size(learner: Any) -> int:
+    """Return the patch size of a learner's vision transformer, or 1 if it has a language model."""
+    # `spec` describes the vision transformer, and is None for a language model.
+    is_prompt_learner = hasattr(learner, "model")
+    spec = learner.model.spec if is_prompt_learner else learner.spec
+    return spec.patch if spec else 1
+
+
 class PromptModules(ModuleFactory):
     """Builds models with as many prompts and classes as one client's tensors, `entries`, have."""
 
     def __init__(self, learner: Any, entries: Mapping[str, Tensor]) -> None:
         self.count = len(entries["prompts"])
         self.classes = len(entries.get("head.bias", ()))  # This is 0 for a model without a head.
-        # A `TextLearner` lists the `names` of its parameters. The default is for a `PromptLearner`.
-        names = getattr(learner, "names", ("prompts", "head.weight", "head.bias"))
+        names = _parameter_names(learner)
         # The base class stores `self.learner`, and maps the learner's name of each parameter to its
         # state dict key. Here the two are equal.
         super().__init__(learner, {name: name for name in names})
@@ -121,14 +147,12 @@ class PromptModules(ModuleFactory):
         """Build a model with random prompts and an all-zero head."""
         # This raises a ValueError for any argument, because these models accept none.
         check_arguments(factory_arguments, known=(), model="a model with prompts")
-        # `spec` describes the vision transformer. A `PromptLearner` keeps it in its `model`, and a
-        # `TextLearner` holds it directly. It is None if the backbone is a language model.
-        spec = getattr(self.learner, "model", self.learner).spec
+        patch_size = _patch_size(self.learner)
         # The learner returns the stacked parameters of the given clients, here of only one.
         stacked = self.learner.initial(
             [0],  # the client IDs
             count=self.count,
-            patch=spec.patch if spec else 1,  # The patch size sets the range of the random prompts.
+            patch=patch_size,  # The patch size sets the range of the random prompts.
             num_classes=self.classes,
             init="shared",
             seed=int(torch.randint(2**31, ())),

@@ -111,7 +111,8 @@ class FastPrompted:
 
         def tokens_from(start: int) -> Tensor:
             part = images[start : start + batch]
-            # Duplicate a single image: convolutions may round differently at batch size 1.
+            # A convolution may round differently for a batch of one image. Such an image is
+            # therefore embedded twice (`part[[0, 0]]`), and the next line drops the second result.
             x = preprocess_images(part if len(part) > 1 else part[[0, 0]], self.spec, self.device)
             x = self.embed(x).to(self.dtype)[: len(part)]
             return self.project(x) if projected else x
@@ -149,7 +150,8 @@ class FastPrompted:
         sizes = [1] * len(tokens) if counts is None else [int(n) for n in counts]
         if prompts is None:
             prompts = tokens.new_empty(len(sizes), 0, self.width, dtype=torch.float32)
-        # `_Backbone` connects `_forward` and `_backward` to autograd.
+        # The autograd function `_Backbone`, defined below, calls `self._forward` now and
+        # `self._backward` during the backward pass.
         outputs: Tensor = _Backbone.apply(tokens, prompts, sizes, self)
         return F.layer_norm(outputs, (self.width,), self.norm.weight, self.norm.bias, self.norm.eps)
 
@@ -163,7 +165,8 @@ class FastPrompted:
         num_images = len(tokens)
         width = self.width
         # After `project`, `tokens[..., :width]` is the embedding of each image token, and
-        # `tokens[..., width:]` is its query, key and value (qkv) in the first block.
+        # `tokens[..., width:]` is its query, key and value (qkv) in the first block. Without
+        # `blocks`, no qkv is needed, and `project` leaves the tokens as they are.
         lacks_qkv = tokens.shape[2] == width
         if lacks_qkv:
             tokens = self.project(tokens)
@@ -173,29 +176,37 @@ class FastPrompted:
             client_prompts, tape = self.norm_pre.forward(client_prompts)
             tapes.append(tape)
         x = _insert_prompts(tokens[..., :width], client_prompts, counts)  # (B·(T + n), d)
-        for block in self.blocks:
-            if block is self.blocks[0]:
-                # `block.forward` would apply `norm`, `qkv` and `mix`, which is the attention and
-                # the MLP. In the first block, `norm` and `qkv` are applied only to the prompts,
-                # once per client, because a client's prompts are still equal for all its images.
-                normed, norm_tape = block.norm.forward(client_prompts)
-                prompt_qkv = block.qkv.forward(normed.flatten(0, 1))  # (C·n, 3·d)
-                qkv_width = tokens.shape[2] - width
-                prompt_qkv = prompt_qkv.view(*client_prompts.shape[:2], qkv_width)  # (C, n, 3·d)
-                # The prompts' qkv is inserted into the images' qkv, just as for the tokens above.
-                x, mix_tape = block.mix(
-                    x, _insert_prompts(tokens[..., width:], prompt_qkv, counts), num_images
-                )
-                tape = norm_tape, mix_tape
-            else:
-                x, tape = block.forward(x, num_images)
+
+        # A block has three parts: the LayerNorm `norm`, the projection `qkv`, and `mix`, which is
+        # the attention and the MLP. The first block runs them separately to save work. The images'
+        # qkv is known already, and the prompts' qkv is computed once per client, not per image.
+        if self.blocks:
+            first_block = self.blocks[0]
+            normed, norm_tape = first_block.norm.forward(client_prompts)
+            prompt_qkv = first_block.qkv.forward(normed.flatten(0, 1))  # (C·n, 3·d)
+            qkv_width = tokens.shape[2] - width
+            prompt_qkv = prompt_qkv.view(*client_prompts.shape[:2], qkv_width)  # (C, n, 3·d)
+            # The prompts' qkv is inserted into the images' qkv, just as for the tokens above.
+            x, mix_tape = first_block.mix(
+                x, _insert_prompts(tokens[..., width:], prompt_qkv, counts), num_images
+            )
+            if keep_tapes:
+                tapes.append((norm_tape, mix_tape))
+
+        # From here on, the prompt tokens differ between images, so each block runs as a whole.
+        for block in self.blocks[1:]:
+            x, tape = block.forward(x, num_images)
             if keep_tapes:
                 tapes.append(tape)
         x, tape = self.last.forward(x, num_images)  # `x` is now (B, d).
         return x, (*tapes, tape)
 
     def _backward(self, tapes: Tape, grad: Tensor, counts: list[int], prompt_count: int) -> Tensor:
-        """Map the gradient of the CLS outputs, (B, d), to that of the prompts, (C, n, d)."""
+        """Map the gradient of the CLS outputs, (B, d), to that of the prompts, (C, n, d).
+
+        The layers of `_forward` are visited in reverse. Each one replaces `grad`, the gradient of
+        its output, with that of its input, so that the earlier tensor is freed.
+        """
         num_images = len(grad)
         clients = len(counts)
         if prompt_count == 0:
@@ -208,22 +219,26 @@ class FastPrompted:
         for block in reversed(self.blocks[1:]):
             grad = block.backward(remaining_tapes.pop(), grad)
 
-        # The prompts enter the first block in two ways: through its qkv, and through its residual
-        # connection. Both gradients are summed over each client's images. Without `blocks`, `grad`
-        # is already the whole gradient of the input tokens, so the first term stays 0.
+        # The first block computes x + attention(qkv(norm(x))) and then its MLP, so the prompts in x
+        # get two gradients: one through qkv, and one through the residual connection. Without
+        # `blocks`, `grad` is already the whole gradient of x, and the first of the two stays 0.
         via_qkv: Tensor | int = 0
         if self.blocks:
-            block = self.blocks[0]
+            first_block = self.blocks[0]
             norm_tape, mix_tape = remaining_tapes.pop()
-            # `grad` becomes the gradient of the residual input. `grad_qkv` covers only the prompts.
-            grad, grad_qkv = block.mix_backward(mix_tape, grad, prompt_positions)
+            # `mix` had two inputs. `grad` is for x, and `grad_qkv` for the qkv of the prompts only.
+            grad, grad_qkv = first_block.mix_backward(mix_tape, grad, prompt_positions)
+            # All images of a client used the same qkv, so their gradients add up to (C, n, 3·d).
             grad_qkv = _sum_by_client(grad_qkv.view(num_images, prompt_count, -1), counts)
-            grad_normed = block.qkv.backward(grad_qkv.flatten(0, 1)).view(clients, prompt_count, -1)
-            via_qkv = block.norm.backward(norm_tape, grad_normed)
+            grad_normed = first_block.qkv.backward(grad_qkv.flatten(0, 1))  # (C·n, d)
+            via_qkv = first_block.norm.backward(
+                norm_tape, grad_normed.view(clients, prompt_count, -1)
+            )
+        # The prompts' rows of `grad`, (B, n, d), likewise add up to (C, n, d).
         via_residual = _sum_by_client(
             grad.view(num_images, -1, self.width)[:, prompt_positions], counts
         )
-        grad = via_residual + via_qkv  # (C, n, d)
+        grad = via_residual + via_qkv
         if self.norm_pre is not None:
             grad = self.norm_pre.backward(remaining_tapes.pop(), grad)
         return grad.float()
