@@ -57,9 +57,7 @@ def _warn_once(message: str, *values: int | str) -> None:
     log.warning(message, *values)
 
 
-# This is the base class of the schemes with the setting `allow_empty`. Every scheme inherits from
-# `Data` the attribute `least`, its usual minimum number of samples per client (1 by default). The
-# minimum that these schemes enforce is `floor`, which is 0 with `allow_empty`, or else `least`.
+# This is the base class of the schemes that have the setting `allow_empty`.
 class _MayBeEmpty(Data):
     allow_empty: bool = False
     """Allow clients without any training samples."""
@@ -67,7 +65,9 @@ class _MayBeEmpty(Data):
     @property
     def floor(self) -> int:
         """The minimum number of samples per client, which is 0 with `allow_empty`."""
-        return 0 if self.allow_empty else self.least
+        if self.allow_empty:
+            return 0
+        return self.least  # `Data.least` is 1, and only the Dirichlet schemes override it.
 
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
         """Raise a ValueError if there are too few training samples for the number of clients.
@@ -75,10 +75,13 @@ class _MayBeEmpty(Data):
         `sizes` has the number of training samples of each source dataset in `domains`. With
         `allow_empty`, some clients may get no samples.
         """
-        # The base class requires `least` samples per client. With `allow_empty`, it is given sizes
-        # that always suffice, so that only its other checks can fail.
-        checked_sizes = [10**12] * len(sizes) if self.allow_empty else sizes
-        super().check_sizes(domains, checked_sizes)
+        # `Data.check_sizes` checks that every domain has a client, and that it has enough samples
+        # for its clients. Only the first check applies if clients may be empty.
+        if self.allow_empty:
+            unlimited_sizes = [10**12] * len(sizes)  # These sizes always pass the second check.
+            super().check_sizes(domains, unlimited_sizes)
+        else:
+            super().check_sizes(domains, sizes)
         self._check_mostly_empty(sum(sizes))
 
     def _check_mostly_empty(self, samples: int) -> None:
@@ -104,23 +107,41 @@ class Dirichlet(_MayBeEmpty):
     @property
     def least(self) -> int:  # type: ignore[override]
         """The minimum number of training samples per client: `min_size`, but at least 1."""
+        # Even with `min_size=0`, a client can be empty only if `allow_empty` is set.
         return max(1, self.min_size)
 
     def _partition_domain(
         self, labels: np.ndarray, clients: int, seed: int, domain: int
     ) -> Partition:
-        """Divide each class among the clients in proportion to Dirichlet-distributed weights.
+        """Draw each client's number of samples of each class, and assign samples to match.
 
-        If a client gets fewer than `min_size` samples, the weights are redrawn up to 100 times. If
-        no draw succeeds, the closest one is used and the largest clients give up the missing
-        samples.
+        If some clients have too few samples even in the best draw, the largest clients give up the
+        missing samples.
         """
         # `by_class` has the shuffled sample indices of each class. The call raises an error if
-        # there are too few samples to give each client `floor` of them.
+        # there are too few samples to give each client the minimum number, `floor`.
         by_class, rng = partitioning.shuffle_by_class(labels, clients, self.floor, seed, domain)
         sizes = np.array([len(rows) for rows in by_class])
+        table, deficit = self._draw_best_counts(sizes, clients, rng)
+        if deficit:
+            _warn_once(
+                "data.partition=%s: some clients of domain %d fell below data.min_size=%d; "
+                "moved %d of %d samples to them from the largest clients",
+                self.key, domain, self.floor, deficit, len(labels),
+            )  # fmt: skip
+        # `top_up` moves counts from the largest clients to those below `floor`.
+        return partitioning.assign_samples(partitioning.top_up(table, self.floor), by_class)
+
+    def _draw_best_counts(
+        self, sizes: np.ndarray, clients: int, rng: np.random.Generator
+    ) -> tuple[partitioning.Table, int]:
+        """Redraw the table of sample counts until every client has at least `floor` samples.
+
+        The number of redraws is limited, so this may fail. Return the best table and its deficit,
+        which is the total number of samples that the clients lack. For example, clients with 0, 1
+        and 9 samples have a deficit of 3 if `floor` is 2.
+        """
         best = self._draw_counts(sizes, clients, rng)
-        # The deficit is the number of samples that all clients together lack to reach `floor`.
         deficit = partitioning.count_deficit(best, self.floor)
         redraws = REDRAWS if clients <= MAX_CLIENTS_TO_REDRAW else 0
         for _ in range(redraws):
@@ -130,19 +151,16 @@ class Dirichlet(_MayBeEmpty):
             if partitioning.count_deficit(drawn, self.floor) < deficit:
                 best = drawn
                 deficit = partitioning.count_deficit(drawn, self.floor)
-        if deficit:
-            _warn_once(
-                "data.partition=%s: some clients of domain %d fell below data.min_size=%d; "
-                "moved %d of %d samples to them from the largest clients",
-                self.key, domain, self.floor, deficit, len(labels),
-            )  # fmt: skip
-        # `top_up` moves counts from the largest clients to those below `floor`.
-        return partitioning.assign_samples(partitioning.top_up(best, self.floor), by_class)
+        return best, deficit
 
     def _draw_counts(
         self, sizes: np.ndarray, clients: int, rng: np.random.Generator
     ) -> partitioning.Table:
-        """Draw the number of samples of each client and class, given the classes' `sizes`."""
+        """Draw a table (clients, classes) of sample counts, given the classes' `sizes`.
+
+        Each client draws its weights for all classes from Dirichlet(α). A class is then divided in
+        proportion to the weights that the clients have for it.
+        """
         return partitioning.dirichlet_counts(sizes, clients, self.alpha, rng)
 
 
@@ -157,6 +175,7 @@ class DirichletPerClass(Dirichlet):
     def _draw_counts(
         self, sizes: np.ndarray, clients: int, rng: np.random.Generator
     ) -> partitioning.Table:
+        """Draw the table with one Dirichlet(α) draw per class, instead of one per client."""
         return partitioning.per_class_dirichlet_counts(sizes, clients, self.alpha, rng)
 
 
@@ -270,16 +289,20 @@ def _allot_shards(sizes: np.ndarray, limits: np.ndarray, total: int) -> np.ndarr
     D'Hondt (highest averages) method.
     """
     # Every class starts with one shard. Each further shard goes to the class whose shards are then
-    # the largest, and a class with j shards has shards of size / j. For example, the sizes [60, 40]
-    # with limits of 3 give the quotients [60, 30] and [40, 20]. For 5 shards in total, the three
-    # largest quotients (60, 40 and 30) are selected, so the classes get 3 and 2 shards.
-    quotients = np.concatenate(
-        [size / np.arange(1, limit) for size, limit in zip(sizes, limits, strict=True)]
-    )
-    selected = partitioning.select_largest(quotients, total - len(sizes))  # a boolean mask
-    # Class c has `limits[c]` − 1 consecutive entries in the mask.
-    selected_by_class = np.split(selected, np.cumsum(limits - 1)[:-1])
-    return np.array([1 + mask.sum() for mask in selected_by_class])
+    # the largest. The comments below follow an example with the sizes [60, 40], the limits [3, 3]
+    # and a total of 5 shards, of which 3 are further shards.
+    further_shards = total - len(sizes)
+    # A class that has j shards competes for its next one with the priority size / j. In the
+    # example, the priorities are [60, 30] for the first class and [40, 20] for the second.
+    priorities_by_class = [
+        size / np.arange(1, limit) for size, limit in zip(sizes, limits, strict=True)
+    ]
+    # The highest priorities win. For [60, 30, 40, 20], the mask is [True, True, True, False].
+    wins = partitioning.select_largest(np.concatenate(priorities_by_class), further_shards)
+    # Splitting the mask by class gives [True, True] and [True, False], and so 3 and 2 shards.
+    class_boundaries = np.cumsum(limits - 1)[:-1]
+    wins_by_class = np.split(wins, class_boundaries)
+    return np.array([1 + class_wins.sum() for class_wins in wins_by_class])
 
 
 def _choose_classes(
@@ -361,36 +384,42 @@ class Natural(Data):
     """Natural partition: clients are given by the data, such as writers, users or hospitals."""
 
     key: ClassVar[str] = "natural"
+    # This flag tells `Data` that the clients come from the dataset. For example, subfolders that
+    # could be either classes or clients are then read as clients.
     _keeps_natural_clients: ClassVar[bool] = True
 
     clients: Annotated[int, Field(ge=0, le=10**6)] = 0
     """Number of clients, sampled with the run's seed; 0 uses all that have training samples."""
 
+    # Two settings keep some of the data's clients out of training. Suppose that the data has 100
+    # clients. If `data.test_client` names 2 of them as the test set, 98 are available for the run.
+    # If `data.unseen_clients` then reserves 10 of those for evaluation, 88 can train.
+    # The property `client_splits` of `Data` holds both settings.
+
     @property
     def _available(self) -> int:
-        """The number of client IDs in the data that may train; 0 if the data has none."""
+        """The number of the data's clients that are not test clients; 0 without client IDs."""
         metadata = self.dataset_metadata  # None for built-in images and for unavailable data
         if not metadata:
             return 0
-        # The clients that `data.test_client` names form the test set.
         return metadata.clients - len(self.client_splits._test_names)
 
     @model_validator(mode="after")
     def _count(self) -> Natural:
-        """Set `clients` to the number of clients that train, if the user has asked for all."""
+        """If the user has asked for all clients, set `clients` to the number that can train."""
         metadata = self.dataset_metadata
         # The synthetic dataset generates as many clients as `clients` asks for.
         if not metadata or self._synthetic:
             return self
-        asks_for_all = self.clients in (0, metadata.clients)
+        clients_in_data = metadata.clients
+        asks_for_all = self.clients in (0, clients_in_data)
         if not asks_for_all:
             return self
-        # `data.unseen_clients` keeps this many of the available clients out of training.
         unseen = self.client_splits.unseen_clients
         if 0 < self._available <= unseen:
             raise ValueError(
-                f"data.unseen_clients={self.unseen_clients}: {self.name} has only "
-                f"{metadata.clients} clients, so none would train; use a smaller number"
+                f"data.unseen_clients={unseen}: {self.name} has only "
+                f"{clients_in_data} clients, so none would train; use a smaller number"
             )
         # The settings are frozen, so the count is written to `__dict__`. Pydantic must not list it
         # among the fields that the user has set.
@@ -406,16 +435,19 @@ class Natural(Data):
         by default, and `new` holds the overrides. The number of clients also carries over, unless
         the dataset changes.
         """
-        found = super().inherit(old, found, new)
+        inherited = super().inherit(old, found, new)
         changes_dataset = "name" in new
         if changes_dataset or not isinstance(old, Natural) or old._synthetic:
-            return found
-        # `with_unseen_clients` returns settings whose `clients` includes the unseen clients.
-        used_all_clients = old._available == old.with_unseen_clients().clients
-        if used_all_clients and new.keys() & {"unseen_clients", "test_client"}:
-            # Other clients are now held out, so 0 makes `_count` count the remaining ones again.
-            return {**found, "clients": 0}
-        return {**found, "clients": old.clients}
+            return inherited
+
+        # Suppose that all 100 clients trained, and the user now sets `unseen_clients=10`. Keeping
+        # `clients=100` would need 110 clients. It is reset to 0, which `_count` replaces by 90.
+        training_and_unseen = old.with_unseen_clients().clients
+        used_all_clients = training_and_unseen == old._available
+        changes_held_out_clients = "unseen_clients" in new or "test_client" in new
+        if used_all_clients and changes_held_out_clients:
+            return {**inherited, "clients": 0}
+        return {**inherited, "clients": old.clients}
 
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
         """Raise a ValueError if the data has too few client IDs or `data.train_size` is set."""

@@ -22,7 +22,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from io import StringIO
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedscale.data.custom import conversations, parsing
 from fedscale.data.custom.columns import find_optional_label
@@ -53,13 +53,15 @@ _STRAY_QUOTE = re.compile(r'(?m)(^|\t)"(?:[^"]|"")*"[^"\t\n]')
 """Matches a cell that starts with a quotation mark but does not end with one."""
 _NUMBER = re.compile(r"[-+]?[\d.,'’ \u00a0\u202f]*\d[.,]?([eE][-+]?\d+)?\s*%?")
 """Matches a number in any common format, such as -1.5e3, 1'000, 1 234,5 or 12 %."""
+_PLAIN_NUMBER = re.compile(r"[-+]?\d*[.,]?\d+([eE][-+]?\d+)?")
+"""Matches a number without thousands separators or a unit, such as 12, 1,5 or -1.5e3."""
 _BYTE_ORDER_MARKS = {
     b"\xef\xbb\xbf": "utf-8-sig",
     b"\xff\xfe": "utf-16",
     b"\xfe\xff": "utf-16",
 }
 _MAX_FOOTER_ROWS = 20
-"""A footer has fewer rows than this. Longer runs of unlabelled rows are kept as data."""
+"""If this many trailing rows look like a footer, they are kept as data after all."""
 _NEIGHBOUR_ROWS = 50
 """The number of adjacent rows from which a column is judged to hold numbers."""
 
@@ -67,8 +69,23 @@ _NEIGHBOUR_ROWS = 50
 # that changes how this file is read, or 0. It enters the dataset's hash, so that results from
 # before that fix are not reused. These are the numbers of the fixes that `read_cells` detects.
 _HEADER_REVISION = 1
+"""A row of data was taken for the header, or a repeated header was taken for data."""
 _INDENTED_CELL_REVISION = 3
+"""A TSV cell with a tab-indented line could be split into several rows."""
 _LITERAL_QUOTES_REVISION = 7
+"""Quotation marks in the text of a TSV file were taken for the delimiters of cells."""
+
+
+class _Layout(NamedTuple):
+    """The structure of a delimited file."""
+
+    separator: str
+    names: list[str]
+    """The column names, which are "1", "2", … if the file has no header."""
+    body: str
+    """The text of the rows below the header."""
+    title_count: int
+    """The number of non-empty rows above the table, such as titles."""
 
 
 def file_extension(path: str) -> str:
@@ -95,6 +112,7 @@ def read(
 
     table, notes, separator = read_cells(place, label)
     # `label_name` is "" if the table has no labels, and `client_name` is None if it has no IDs.
+    # The third result is an error message for callers that need labels, which this one does not.
     label_name, client_name, _ = find_optional_label(table, label, client)
     file_format = parsing.FileFormat.of(table)  # `read_cells` has stored it in the table.
 
@@ -117,8 +135,8 @@ def read(
     # The types of the other columns depend on the file's decimal mark.
     values = {name: table[name] for name in table.column_names if name not in typed}
     file_format.decimal, note = parsing.detect_decimal_mark(values, separator == ";")
-    # If only cells with units or spaces, such as "1,5 €", show the decimal comma, then the fix with
-    # the number `REVISION` affects this file.
+    # Earlier releases missed a decimal comma that only cells such as "1,5 €" show. The imported
+    # constant `REVISION` is the number of that fix.
     if file_format.decimal == "," and parsing._decimal_comma_in_formatted(values):
         file_format.revision = REVISION
     for name, column in values.items():
@@ -153,39 +171,50 @@ def read_cells(
         features: for a file without labels, the column names that identify its header.
     """
     text, notes = _table_text(place)
-    label_keys = _label_keys(label, features)
-    # A row that contains one of the `known` column names is the header.
-    known = label_keys | {name_key(name) for name in features if name and not name.isdecimal()}
-    separator, names, body, skipped = _detect_layout(text, known)
-    revision = 0
-    label_is_position = label.isdecimal() and 0 < int(label) <= len(names)
-    if label_is_position and not _is_numbering(names):
-        # With label="3", for example, a row of data that contains a 3 may have been taken for the
-        # header. The layout is therefore detected again, without any known names.
-        earlier_names = names
-        separator, names, body, skipped = _detect_layout(text, set())
-        if names != earlier_names:
-            revision = _HEADER_REVISION
-    if skipped:
-        notes.append(f"{skipped} lines above the header are ignored")
+    layout, header_was_misread = _detect_layout_for(text, label, features)
+    separator, names, body, title_count = layout
+    if title_count:
+        notes.append(f"{title_count} lines above the header are ignored")
 
-    table, repeats, was_misread = _read_columns(body, separator, names)
-    if separator == "\t" and "\n\t" in body and _any_cell_matches(table, r"\n\t"):
-        # Earlier releases could split a cell with a tab-indented line into several rows.
-        revision = _INDENTED_CELL_REVISION
-    if was_misread:
-        revision = _LITERAL_QUOTES_REVISION
+    table, repeats, quotes_were_misread = _read_columns(body, separator, names)
+    has_indented_cell = separator == "\t" and "\n\t" in body and _any_cell_matches(table, r"\n\t")
     if repeats:
         notes.append(f"{repeats:,} repeated header rows are ignored")
-        revision = max(revision, _HEADER_REVISION)
+    table, row_notes = _drop_non_data_rows(table, _label_keys(label, features))
 
-    table, row_notes = _drop_non_data_rows(table, label_keys)
+    # The file's revision is the number of the latest fix that affects it.
+    if quotes_were_misread:
+        revision = _LITERAL_QUOTES_REVISION
+    elif has_indented_cell:
+        revision = _INDENTED_CELL_REVISION
+    elif header_was_misread or repeats:
+        revision = _HEADER_REVISION
+    else:
+        revision = 0
     # Without a header, `_detect_layout` names the columns 1, 2, …, and the format stores how many
     # there are.
     has_no_header = names[0] == "1" and _is_numbering(names)
     numbered = len(names) if has_no_header else 0
     file_format = parsing.FileFormat(separator, numbered, revision)
     return file_format.attach(table), [*notes, *row_notes], separator
+
+
+def _detect_layout_for(text: str, label: str, features: Sequence[str]) -> tuple[_Layout, bool]:
+    """Detect a file's layout, given the arguments `label` and `features` of `read_cells`.
+
+    Also return whether earlier releases found a different header.
+    """
+    # The header is recognized by a column name that is expected in it.
+    feature_keys = {name_key(name) for name in features if name and not name.isdecimal()}
+    layout = _detect_layout(text, known=_label_keys(label, features) | feature_keys)
+
+    label_is_position = label.isdecimal() and 0 < int(label) <= len(layout.names)
+    if not label_is_position or _is_numbering(layout.names):
+        return layout, False
+    # The label "3" means the third column, so a row of data that contains a 3 may have been taken
+    # for the header. The layout is therefore detected again, without any expected names.
+    corrected = _detect_layout(text, known=set())
+    return corrected, corrected.names != layout.names
 
 
 def _label_keys(label: str, features: Sequence[str]) -> set[str]:
@@ -260,50 +289,58 @@ def _table_text(place: str) -> tuple[str, list[str]]:
     return text, notes
 
 
-def _detect_layout(text: str, known: set[str]) -> tuple[str, list[str], str, int]:
+def _detect_layout(text: str, known: set[str]) -> _Layout:
     """Detect the delimiter and the header row of a CSV file.
-
-    Return the delimiter, the column names, the text below the header, and the number of title lines
-    that were skipped above the header.
 
     Args:
         text: the content of the file.
         known: column names that identify the header row.
     """
-    start = text
+    beginning = text
     if len(text) > SNIFF_LENGTH:  # Examine only the first whole lines, if there are any.
-        start = text[: text.rfind("\n", 0, SNIFF_LENGTH) + 1] or text
-    excel_hint = re.match(r'"?sep=(.)"?\n', start)  # Excel may write a first line such as sep=;
-    separator = excel_hint[1] if excel_hint else _detect_separator(start)
-    rows, last_lines = _split_rows(start, separator)
-    filled = [sum(bool(cell) for cell in row) for row in rows]
-    table_rows = _find_table_rows(rows, filled, known)  # These are indices into `rows`.
+        beginning = text[: text.rfind("\n", 0, SNIFF_LENGTH) + 1] or text
+    excel_hint = re.match(r'"?sep=(.)"?\n', beginning)  # Excel may write a first line such as sep=;
+    separator = excel_hint[1] if excel_hint else _detect_separator(beginning)
+    rows, last_lines = _split_rows(beginning, separator)
 
-    def rows_below(index: int) -> list[list[str]]:
-        return [rows[number] for number in table_rows if number > index]
-
-    # The table starts at the first of its top 20 rows that has a known column name. If there is no
-    # such row, it starts at its first row. `top` is the index of that row.
-    headers = (n for n in table_rows[:20] if _is_header(rows[n], rows_below(n), known))
-    top = next(headers, table_rows[0])
+    top, below = _find_top_row(rows, known)
     top_row = rows[top]
-    below = rows_below(top)
     widths = Counter(len(row) for row in below or [top_row])
     width = max(len(top_row), _most_common(widths))
-
     if _is_data(top_row, below, known):  # There is no header, so the columns are numbered.
         names = [str(number + 1) for number in range(width)]
-        lines_above_body = last_lines[top - 1] if top else 0
+        first_data_row = top
     else:
         names = _padded_names(top_row, below, width)
-        lines_above_body = last_lines[top]
-    # Splitting off that many lines leaves the rest of the text as the last item.
+        first_data_row = top + 1
+
+    # The body begins after the line on which the preceding row ends. Splitting off that many lines
+    # leaves the rest of the text as the last item.
+    lines_above_body = last_lines[first_data_row - 1] if first_data_row else 0
     body = (text + "\n").split("\n", lines_above_body)[lines_above_body]
 
-    title_count = sum(count > 0 for count in filled[:top])
+    title_count = sum(any(row) for row in rows[:top])
     if excel_hint:  # The hint was counted, but it is not a title.
         title_count -= 1
-    return separator, names, body, title_count
+    return _Layout(separator, names, body, title_count)
+
+
+def _find_top_row(rows: list[list[str]], known: set[str]) -> tuple[int, list[list[str]]]:
+    """Return the index in `rows` at which the table starts, and the table's rows below that one.
+
+    Rows that fill only a few cells, as titles do, are ignored. The first 20 other rows are searched
+    for a `known` column name. If none of them has one, the table starts at the first of them.
+    """
+    table_indices = _find_table_rows(rows, known)
+
+    def rows_below(top: int) -> list[list[str]]:
+        return [rows[index] for index in table_indices if index > top]
+
+    for index in table_indices[:20]:
+        below = rows_below(index)
+        if _has_known_name(rows[index], below, known):
+            return index, below
+    return table_indices[0], rows_below(table_indices[0])
 
 
 def _padded_names(header: list[str], below: list[list[str]], width: int) -> list[str]:
@@ -329,11 +366,9 @@ def _split_rows(text: str, separator: str) -> tuple[list[list[str]], list[int]]:
     return rows, last_lines
 
 
-def _find_table_rows(rows: list[list[str]], filled: list[int], known: set[str]) -> list[int]:
-    """Return the indices of the table's rows; titles and footnotes fill fewer cells than they do.
-
-    `filled` counts each row's non-empty cells.
-    """
+def _find_table_rows(rows: list[list[str]], known: set[str]) -> list[int]:
+    """Return the indices of the table's rows, which fill more cells than titles and footnotes."""
+    filled = [sum(bool(cell) for cell in row) for row in rows]  # each row's non-empty cells
     fill_counts = Counter(count for count in filled if count)
     if not fill_counts:
         raise BadDataError("the file is empty; provide a header row and one row per sample")
@@ -345,6 +380,7 @@ def _find_table_rows(rows: list[list[str]], filled: list[int], known: set[str]) 
     first = next(row for row in rows if any(row))
     if name_key(first[0]) in {*TEXT_COLUMNS, *conversations.CHAT_COLUMNS, *known}:
         return [number for number, count in enumerate(filled) if count]
+    # `join_first` lists the first three items, as in "a, b, c and 4 more".
     raise BadDataError(
         f"the file has only one column ({join_first(first)[:60]!r}); separate the columns with "
         "commas, tabs or semicolons, or name the column 'text' if it holds plain texts"
@@ -382,34 +418,49 @@ def _detect_separator(start: str) -> str:
 
 
 def _is_data(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
-    """Return whether a CSV file's first row, `cells`, holds data rather than column names.
+    """Return whether a table's top row, `cells`, holds data rather than column names.
 
-    `below` holds the following rows, and `known` the column names that identify a header.
+    `below` holds the following rows, and `known` the column names that identify a header. The rules
+    are tried in order.
     """
-    numbers = [cell for cell in cells if re.fullmatch(r"[-+]?\d*[.,]?\d+([eE][-+]?\d+)?", cell)]
+    numbers = [cell for cell in cells if _PLAIN_NUMBER.fullmatch(cell)]
     words = [cell for cell in cells if cell not in numbers]
     # The numbers 0, 1, 2, … are the default column names of pandas, and so a header.
     default_names = [str(n) for n in range(len(numbers))]
     if numbers and numbers == default_names:
         return False
 
-    # The main test is that values recur in their columns, whereas names do not. Concatenated files
-    # repeat their header, however, so copies of a row with a recognized name are disregarded.
-    has_recognized_name = any(name_key(word) in {*known, *TEXT_COLUMNS} for word in words)
-    if has_recognized_name:
-        below = [row for row in below if row != cells]
-    recurring = [cell for index, cell in enumerate(cells) if cell and _recurs(cell, index, below)]
+    # Values recur in their columns, whereas names do not. The row "red,small,yes" is thus data if
+    # at least two of its three cells occur again below it.
+    other_rows = _without_repeated_header(cells, words, below, known)
+    recurring = [
+        cell for column, cell in enumerate(cells) if cell and _recurs(cell, column, other_rows)
+    ]
     filled = [cell for cell in cells if cell]
     if 2 * len(recurring) > len(filled):
         return True
 
-    # Otherwise, a row without numbers is a header, and so is a row with a known column name.
-    if not numbers or _is_header(cells, below, known):
+    if not numbers:  # A row such as "height,weight,species" is a header.
         return False
-    # A row with numbers is data if one of its words recurs, as a class name does, or if most of its
-    # cells are numbers.
-    has_recurring_word = any(cell in words for cell in recurring)
-    return has_recurring_word or len(numbers) > len(cells) / 2
+    if _has_known_name(cells, other_rows, known):  # So is a row such as "2019,2020,label".
+        return False
+    # A row such as "5.1,setosa" is data if one of its words recurs, as a class name does.
+    if any(cell in words for cell in recurring):
+        return True
+    return len(numbers) > len(cells) / 2  # Any other row is data if it has mostly numbers.
+
+
+def _without_repeated_header(
+    cells: Sequence[str], words: Sequence[str], below: Sequence[Sequence[str]], known: set[str]
+) -> Sequence[Sequence[str]]:
+    """Remove the copies of the row `cells` from `below`, if one of its `words` is a column name.
+
+    Concatenated files repeat their header, and these copies would make its names look like values
+    that recur. Copies of any other row are kept, because they show that the row is data.
+    """
+    if any(name_key(word) in {*known, *TEXT_COLUMNS} for word in words):
+        return [row for row in below if row != cells]
+    return below
 
 
 def _recurs(cell: str, column: int, below: Sequence[Sequence[str]]) -> bool:
@@ -418,13 +469,14 @@ def _recurs(cell: str, column: int, below: Sequence[Sequence[str]]) -> bool:
     return any(row[column : column + 1] == [cell] for row in below)
 
 
-def _is_header(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
-    """Return whether a CSV row is the header, because it has a `known` column name like "label".
+def _has_known_name(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
+    """Return whether a row has a `known` column name, such as "label", that is not a value.
 
-    A cell does not count if it also occurs in its column in the rows `below`, like "y" in a yes/no
-    column.
+    A cell is a value if it recurs in its column in the rows `below`. For example, "y" may be the
+    name of the labels, but it is a value in a column that is full of "y" and "n".
     """
-    # Concatenated files repeat their header, so copies of a row without numbers are disregarded.
+    # A row without numbers may be a header that concatenated files repeat. Its exact copies then do
+    # not count as recurrences.
     if not any(map(_NUMBER.fullmatch, cells)):
         below = [row for row in below if row != cells]
     return any(
@@ -448,13 +500,14 @@ def _read_columns(body: str, separator: str, names: Sequence[str]) -> tuple[pa.T
     # The names may be empty or repeated, so the columns are first named by their positions.
     positions = [str(number) for number in range(len(names))]
     table = _parse(body, separator, positions)
-    was_misread = False
+    quotes_were_misread = False
     if separator == "\t" and _has_literal_quotes(body, table):
         literal = _parse(body, separator, positions, quotes=False)
-        # Earlier releases kept the quoting if the rows had different numbers of cells.
+        # Earlier releases recognized literal quotation marks only if every line had one cell per
+        # column. For any other file they returned `table`, which is wrong if it differs.
         lines = filter(None, body.split("\n"))
         is_ragged = any(line.count(separator) + 1 != len(names) for line in lines)
-        was_misread = is_ragged and not literal.equals(table)
+        quotes_were_misread = is_ragged and not literal.equals(table)
         table = literal
     columns = [pc.utf8_trim_whitespace(column) for column in table.columns]
 
@@ -465,7 +518,7 @@ def _read_columns(body: str, separator: str, names: Sequence[str]) -> tuple[pa.T
         repeats = pc.sum(is_header).as_py() or 0
         if repeats:
             columns = [column.filter(pc.invert(is_header)) for column in columns]
-    return _named_table(columns, names), repeats, was_misread
+    return _named_table(columns, names), repeats, quotes_were_misread
 
 
 def _has_literal_quotes(body: str, table: pa.Table) -> bool:
@@ -477,8 +530,9 @@ def _has_literal_quotes(body: str, table: pa.Table) -> bool:
         return False
     if _STRAY_QUOTE.search(body):
         return True
-    # An unmatched quotation mark joins several cells, which leaves tabs inside the joined cell. The
-    # pattern ignores the tabs at the start of a cell's later lines, which are indentation.
+    # An unmatched quotation mark joins several cells, which leaves tabs inside the joined cell. A
+    # tab after a line break or after another tab may be mere indentation, as in source code. The
+    # pattern therefore matches a tab only at the start of a cell or after any other character.
     return _any_cell_matches(table, r"(^|[^\n\t])\t")
 
 
@@ -616,7 +670,8 @@ def _starts_with_units(table: pa.Table, label_index: int | None) -> bool:
 
 def _footer_start(table: pa.Table, label_index: int | None) -> int:
     """Return the index at which the trailing totals and rows without a label begin."""
-    # Move up from the end. The first two rows are never a footer.
+    # Move up from the end, by at most `_MAX_FOOTER_ROWS` rows. The table's first two rows are
+    # never a footer.
     earliest = max(2, len(table) - _MAX_FOOTER_ROWS)
     end = len(table)
     while end > earliest:

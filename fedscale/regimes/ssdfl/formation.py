@@ -1,7 +1,10 @@
 """Form SSD-FL's clusters from a run's topology, data and initial gradients.
 
-Before round 1, `survey` measures each client on the workers. `form_groups` receives the results of
-all clients as `client_stats`, and passes them to the clustering algorithm, `form_clusters`.
+Before round 1, the workers call `survey` to measure each client's loss and gradient at the initial
+model. `form_groups` receives the measurements of all clients as `client_stats`, and passes them to
+the clustering algorithm, `form_clusters`. `build_groups` wraps the clusters in a `Groups` object,
+which is the engine's name for a clustering.
+
 `run.regime` holds the protocol's settings, which `ssdfl.cycles` defines.
 """
 
@@ -21,15 +24,15 @@ from fedscale.payload import ClientStats, Payload
 from fedscale.regimes.base import Groups
 
 CLUSTERING = {
+    # Take the fewest clusters that are all well connected. The rule is called "sound", and the
+    # setting "planted" because it recovers the clusters that were planted in a generated graph.
     "planted": {"rule": "sound"},
+    # Follow the paper's Algorithms 1 and 2 literally.
     "paper": {"rule": "literal"},
+    # Split clusters as "planted" does, but take the clustering with the lowest convergence bound.
     "cycle": {"rule": "sound", "accept": "cycle"},
 }
-"""The arguments of `form_clusters` for each value of `regime.clustering`.
-
-The rule "literal" follows the paper, and "sound" takes the fewest well-connected clusters. With
-`accept="cycle"`, the candidate clustering with the lowest convergence bound is taken instead.
-"""
+"""The arguments of `form_clusters` for each value of the setting `regime.clustering`."""
 GRADIENT_SAMPLES = 256
 """Samples per client from which gradients at the initial point are estimated."""
 
@@ -46,15 +49,9 @@ def survey(clients: Clients) -> Payload:
     Raises:
         FloatingPointError: an estimate is not finite.
     """
-    # The samples are drawn at random, because they may be sorted by label. `clients.data.rows` has
-    # each client's sample indices, and `seeds.stream` returns a generator for the arguments (seed,
-    # name of the stream, round, client).
-    sampled_rows = [
-        seeds.stream(clients.run.seed, "slopes", 0, client).permutation(rows)[:GRADIENT_SAMPLES]
-        for client, rows in zip(clients.ids, clients.data.rows, strict=True)
-    ]
+    samples_by_client = _draw_gradient_samples(clients)
     # These are the positions in `clients.ids` of the clients that have samples.
-    with_data = [place for place, rows in enumerate(sampled_rows) if len(rows)]
+    with_data = [place for place, samples in enumerate(samples_by_client) if len(samples)]
     count = len(clients.ids)
     # `clients.trained` maps each trainable parameter's name to a tensor of shape (clients, ...).
     parameter_count = sum(stacked[0].numel() for stacked in clients.trained.values())
@@ -68,11 +65,12 @@ def survey(clients: Clients) -> Payload:
 
     # All clients' samples are concatenated into one batch, and `batch_sizes` says how many of them
     # belong to each client.
-    index = torch.from_numpy(np.concatenate([sampled_rows[place] for place in with_data]))
-    # `stored` holds the samples in the form in which the learner (`clients.model`) reads them.
+    index = torch.from_numpy(np.concatenate([samples_by_client[place] for place in with_data]))
+    # `clients.model` is the learner, which runs the model for many clients at once. `data.stored`
+    # holds the samples in the form that it expects.
     inputs = clients.data.stored.inputs[index].to(clients.model.device)
     labels = clients.data.labels[index].to(clients.model.device)
-    batch_sizes = [len(sampled_rows[place]) for place in with_data]
+    batch_sizes = [len(samples_by_client[place]) for place in with_data]
 
     # The smoothness is ‖g′ − g‖ / ‖η g‖, with the gradients g before and g′ after one SGD step.
     params = clients.trained.at(with_data)  # `at` selects these clients in every tensor.
@@ -97,8 +95,22 @@ def survey(clients: Clients) -> Payload:
     return Payload(stats) | _pixels(clients)
 
 
+def _draw_gradient_samples(clients: Clients) -> list[np.ndarray]:
+    """Return up to `GRADIENT_SAMPLES` of each client's samples, as indices into `clients.data`."""
+    samples_by_client = []
+    for client, all_samples in zip(clients.ids, clients.data.rows, strict=True):
+        # The samples are shuffled, because they may be sorted by label. Each use of randomness has
+        # a named stream, which is "slopes" for these gradients. The 0 is the round.
+        rng = seeds.stream(clients.run.seed, "slopes", 0, client)
+        samples_by_client.append(rng.permutation(all_samples)[:GRADIENT_SAMPLES])
+    return samples_by_client
+
+
 def _pixels(clients: Clients) -> Payload:
-    """Sample a fixed number of images per client and flatten each to a row of pixels."""
+    """Sample a fixed number of images per client, in a tensor (clients, images, pixels).
+
+    SSD-FL measures how much two clients' inputs differ by the energy distance between these images.
+    """
     from fedscale.regimes.ssdfl._heterogeneity import IMAGES_PER_DEVICE
 
     train = clients.dataset.train
@@ -109,11 +121,13 @@ def _pixels(clients: Clients) -> Payload:
         return Payload(pixels=torch.zeros(len(clients.ids), 0, 0, dtype=torch.uint8))
     channels = 1 if train.grey else 3  # Grayscale images have one feature per pixel.
     drawn = []
-    # `clients.rows` has each client's indices into `train`.
-    for client, rows in zip(clients.ids, clients.rows, strict=True):
-        # The ID is shifted by 1, because the generator of ID 0 draws the random clusters of CSTC.
+    # The raw images are in `train`, not in `clients.data`. `clients.rows` has each client's indices
+    # into `train`.
+    for client, indices in zip(clients.ids, clients.rows, strict=True):
+        # The ID is shifted by 1, because a baseline with random clusters (CSTC) draws them from
+        # this stream with the ID 0.
         rng = seeds.stream(clients.run.seed, "clusters", 0, client + 1)
-        picked = rng.choice(rows, IMAGES_PER_DEVICE, replace=len(rows) < IMAGES_PER_DEVICE)
+        picked = rng.choice(indices, IMAGES_PER_DEVICE, replace=len(indices) < IMAGES_PER_DEVICE)
         # `train.groups` yields a (positions, images) pair for each source. The images have the
         # shape (count, height, width, channels).
         images = np.concatenate([images for _, images in train.groups(np.sort(picked))])
@@ -144,7 +158,8 @@ def bound_constants(run: RunSettings, client_stats: ClientStats) -> dict[str, An
         "tau_r": regime.tau_r,  # the global gossip steps per cycle
         "B": bound or 1.0,  # the bound on the gradient norm, or 1 if all gradients are zero
         "gamma": gamma.tolist(),  # each client's smoothness constant
-        # The baselines lack this setting, and get SSD-FL's default.
+        # This is the tolerated disagreement between models. SSD-FL's baselines, such as CSTC, also
+        # evaluate the bounds, but lack this setting and get SSD-FL's default.
         "tolerance": getattr(regime, "tolerance", 10.0),
         "loss": client_stats["loss"].tolist(),
         "gradients": client_stats["gradient"],
@@ -170,22 +185,35 @@ def form_groups(run: RunSettings, client_stats: ClientStats) -> Groups:
     from fedscale.regimes.ssdfl._clusters import form_clusters
 
     regime: Any = run.regime  # Importing its class, `SSDFL`, would create a cycle.
-    # The value "by_rule" leaves an option to the rule that `regime.clustering` selects.
-    options = {"split": regime.split, "order": regime.order}
-    overrides = {name: value for name, value in options.items() if value != "by_rule"}
     formed = form_clusters(
         run.graph.network(run),  # the topology as a NetworkX graph
         **bound_constants(run, client_stats),
-        lazy=regime.lazy,
+        lazy=regime.lazy,  # whether gossip uses the mixing matrix (I + W)/2 instead of W
+        # A cluster is well connected if its conductance reaches a threshold. These two settings
+        # select the threshold's formula, and the cluster size that enters it.
         threshold=regime.threshold,
         threshold_size=regime.threshold_size,
-        **{**CLUSTERING[regime.clustering], **overrides},
+        **_rule_arguments(regime),
     )
     # `formed.members` is the selected clustering. `formed.candidates` is a DataFrame with a row for
     # each number of clusters that was tried, and its column "chosen" marks the selected one.
     candidates = formed.candidates.to_dict("records")
     rows = [{str(column): value for column, value in row.items()} for row in candidates]
     return build_groups(run, formed.members, rows, formed.warnings)
+
+
+def _rule_arguments(regime: Any) -> dict[str, Any]:
+    """Return the arguments of `form_clusters` that say how it searches for a clustering.
+
+    The algorithm repeatedly splits a cluster in two. `regime.clustering` selects a rule for this,
+    and two further settings override parts of the rule unless they have the value "by_rule".
+    """
+    arguments = dict(CLUSTERING[regime.clustering])
+    if regime.split != "by_rule":
+        arguments["split"] = regime.split  # where a cluster is cut
+    if regime.order != "by_rule":
+        arguments["order"] = regime.order  # which cluster is split next
+    return arguments
 
 
 def build_groups(
@@ -202,7 +230,7 @@ def build_groups(
     Args:
         run: the run's configuration.
         members: the client IDs of each cluster.
-        rows: the candidate partitions; if empty, one row is created for `members`.
+        rows: one dict per candidate clustering; if empty, one row is created for `members`.
         warnings: caveats to record with the result.
     """
     from fedscale.regimes.ssdfl._clusters import COLUMNS
@@ -211,9 +239,10 @@ def build_groups(
     if (components := len(edges.components())) > 1:
         problem = f"the graph has {components} disconnected components"
         warnings = (*warnings, f"{problem}; graph.connect=bridge joins them")
-    # Fixed clusters have no candidates, so they get a single row. It is None in all `COLUMNS` of
-    # the result table except these three, of which "S" is the number of clusters.
-    only_row = {**dict.fromkeys(COLUMNS), "S": len(members), "clusters": members, "chosen": True}
+    # The baselines have fixed clusters and no candidates, so they get a single row. It fills only
+    # three of the result table's `COLUMNS`. "S" is the number of clusters.
+    empty_row = dict.fromkeys(COLUMNS)
+    only_row = {**empty_row, "S": len(members), "clusters": members, "chosen": True}
     candidates = rows or [only_row]
 
     links = edges.pairs.tolist()  # the two client IDs of each edge
