@@ -1,11 +1,12 @@
 """Call components' methods (hooks), such as `train`, with seeded RNGs and validate the results.
 
-A hook belongs to a component (`Part`). It receives a group of clients (`Clients`) and returns a
-dict of tensors with one row per client, whose items are called entries.
+A hook is a method of a component (`Part`). The hook receives a group of clients (`Clients`), and
+returns a dict of tensors with one row per client. The items of such a dict are called entries.
 
 `call_hook` is the entry point. It runs the hook once for the whole group (`_call_once`) or once per
-client (`_call_per_client`), and passes the result to `_validate`. The functions at the top of the
-module seed the random generators for such a call.
+client (`_call_per_client`), and passes the result to `_validate`. Custom code gets further checks
+under differential privacy, and if it may need more clients than the group has. The functions at the
+top of the module seed the random generators for a call.
 """
 
 from __future__ import annotations
@@ -44,9 +45,11 @@ def seed_hook(part: Part, method: str, clients: Clients) -> Iterator[None]:
     number of workers.
     """
     clients.part = part  # `clients.rng` derives its seeds from the calling component.
-    # Checkpoints do not save a custom component's own variables, so `look` records which of them
-    # have changed since the last call.
-    clients.noticed.look(part)
+    # Checkpoints do not save a custom component's own variables, so the run warns if they keep
+    # changing. For that warning, `look` compares them with their values at the previous call.
+    state_watcher = clients.noticed
+    state_watcher.look(part)
+
     # For a renamed hook, `lookup_name` returns the earlier name, so that its seed stays the same.
     name = f"{type(part).__name__}.{lookup_name(method)}"
     stream = seeds.component_stream(clients.run.seed, name, clients.step.seed_round, clients.ids[0])
@@ -83,11 +86,17 @@ def _preserve_generators(device: torch.device) -> Iterator[None]:
 NewEntries = Literal["nothing", "beside", "any"]
 """Which entries a hook may return besides those that the clients already have.
 
-With "beside", the hook returns only state that is stored beside the model's parameters: `sent.*`
-for state that is aggregated, and `kept.*` for state that stays on the client.
+- "nothing": the hook may return only existing entries.
+- "beside": the hook may add state that is stored beside the model, but returns no parameters. The
+  names must be `sent.*` for state that is aggregated, or `kept.*` for state that stays local.
+- "any": the hook may add any entry, as when it creates the initial model.
 """
 Guard = Callable[[Any], Any] | None
-"""A function that returns a restricted view of a group of clients."""
+"""A function that wraps a group of clients in a proxy, which the hook receives instead.
+
+For example, initialization uses a proxy that hides the client IDs, to find out whether a hook gives
+all clients the same initial state.
+"""
 Invoke = Callable[..., Any]
 """A function of (clients, *arguments) that runs the hook and returns its unchecked result."""
 Arguments = tuple[Payload, ...]
@@ -95,14 +104,15 @@ Arguments = tuple[Payload, ...]
 
 
 def undeclared_parts(part: Part, method: str, clients: Clients) -> list[Part]:
-    """Return the custom components that get a subset of the clients without declaring support.
+    """Return the custom components that get only some of a worker's clients, but may need all.
 
-    The candidates are `part` and, during training, the optimizer.
+    To save memory, a worker processes its clients in several groups. A component declares that it
+    works on any such group by setting `cohort_aware`, and is otherwise called undeclared.
     """
     if not clients.chunked:  # The group already has all of the worker's clients.
         return []
     involved = [part, clients.run.optimizer] if method == "train" else [part]
-    # Only a custom component has an `origin`. Its class declares support by setting `cohort_aware`.
+    # `origin` says where a custom component was loaded from, and is None for a built-in one.
     return [
         component for component in involved if component.origin and not type(component).cohort_aware
     ]
@@ -137,10 +147,10 @@ def call_hook(
     def invoke(group: Clients, *values: Payload) -> Any:
         return hook(guard(group) if guard else group, *values)
 
-    # Under differential privacy, custom code must not see the data of other clients.
+    # `needs_isolation` is true if the run uses differential privacy and this call runs custom code
+    # on client data. Such code must not see the data of other clients.
     if _isolation.needs_isolation(part, method, clients):
         return _call_isolated(part, method, clients, invoke, arguments, adds)
-    # Custom code that may need all clients is watched while it runs on a subset of them.
     if undeclared_parts(part, method, clients):
         return _call_undeclared(part, method, clients, invoke, arguments, adds)
     return _call(part, method, clients, invoke, arguments, adds)
@@ -161,9 +171,10 @@ def _call(
     return _validate(part, method, clients, entries, adds)
 
 
-# `_call_undeclared` is `_call` wrapped in `compat._undeclared.call_hook`. The wrapper raises a
-# DenseLayoutError if the hook fails or shows in another way that it may need all clients. The run
-# then repeats the work with all clients in one group.
+# `_call_undeclared` takes the same arguments as `_call`, and runs it under additional checks. If
+# the hook fails or shows in another way that it needs all of the worker's clients, the checks raise
+# a DenseLayoutError. The run then repeats the work with all clients in one group. The string below
+# names the function in `fedscale.compat` that implements the checks.
 _call_undeclared = backward_compatible("_undeclared.call_hook")(_call)
 
 
@@ -182,7 +193,7 @@ def _call_isolated(
     try:
         with attribute_errors(part, method, clients):
             entries = _call_per_client(
-                part, method, clients, invoke, arguments, view=_isolation.own_data
+                part, method, clients, invoke, arguments, restrict=_isolation.own_data
             )
     except ComponentError as error:
         note = "under privacy, this method gets one client at a time"
@@ -200,17 +211,20 @@ def attribute_errors(part: Part, method: str, clients: Clients | None = None) ->
     try:
         yield
     except Exception as error:
-        # A DenseLayoutError asks the run to retry with all clients, and BdbQuit ends a debugger.
-        is_built_in = part.origin is None
-        if is_built_in or isinstance(error, DenseLayoutError | BdbQuit):
+        if part.origin is None:  # The component is built in.
             raise
-        # `busy` is the client that `_call_per_client` is working on, or -1.
+        # A DenseLayoutError asks the run to retry with all clients, and BdbQuit ends a debugger.
+        if isinstance(error, DenseLayoutError | BdbQuit):
+            raise
+        # While a hook runs for a single client, `_call_per_client` stores that client's ID in
+        # `clients.busy`. At other times the attribute is -1.
         client = f"client {clients.busy}, " if clients and clients.busy >= 0 else ""
         text = f"{client}{_hook_name(part, method)}: {describe_exception(error)}"
         raise ComponentError(text) from error
 
 
 def _hook_name(part: Part, method: str) -> str:
+    """Return a hook's name for error messages, such as "merge.name=ot, merge"."""
     return f"{part.as_setting}, {method}"
 
 
@@ -220,12 +234,16 @@ def _call_once(
     """Run a hook once for all of `clients`, with seeded random generators."""
     with seed_hook(part, method, clients):
         entries = invoke(clients, *arguments)
-    # `clients.fits` has one result for each time that the hook has trained with `clients.fit`. From
-    # these, `personal_buffers` collects the latest buffers, such as BatchNorm statistics, of the
-    # shared model and of the personal model if there is one.
+    # A hook trains by calling `clients.fit`, which appends its result to `clients.fits`.
+    # Training also updates buffers, such as BatchNorm statistics, which the hook does not return.
     if clients.fits and isinstance(entries, Mapping):
+        # A method such as Ditto trains both a shared and a personal model. `personal_buffers` gives
+        # each model the buffers from the last call of `clients.fit` that trained it.
         clients.buffers = personal_buffers(
-            clients.payload, clients.fits, entries, clients.personalizes
+            payload=clients.payload,  # the entries before training
+            fits=clients.fits,
+            returned=entries,
+            personalizes=clients.personalizes,  # whether the clients have a personal model
         )
     return entries
 
@@ -236,15 +254,15 @@ def _call_per_client(
     clients: Clients,
     invoke: Invoke,
     arguments: Arguments,
-    view: Callable[[Clients], Clients] = lambda client: client,
+    restrict: Callable[[Clients], Clients] = lambda client: client,
 ) -> Payload:
     """Call a hook for one client at a time, and join the results as if it were one call.
 
-    `view` restricts what the hook can see of each client.
+    Under differential privacy, `restrict` returns a copy of a client that hides the others' data.
     """
     results: list[Any] = []
     # Each of the `singles` is a group with only one client.
-    singles = [view(clients.one(position)) for position in range(len(clients.ids))]
+    singles = [restrict(clients.one(position)) for position in range(len(clients.ids))]
     for position, client in enumerate(singles):
         clients.busy = clients.ids[position]  # An error message names this client.
         rows = tuple(argument.at(slice(position, position + 1)) for argument in arguments)

@@ -58,43 +58,46 @@ MAX_ALGORITHM_CLIENTS = 128
 class LocalResult:
     """The result of local training for a group of C clients.
 
-    Attributes:
-        changed: the arrays or tensors (C, …) that training changed or added, by name.
-        loss: (C,), the mean training loss; NaN for a client that took no step.
-        notes: the custom metrics that components logged, by result column.
-        sent: the names of the tensors that go to the aggregation.
-        fits: the number of local training loops, such as 2 for Ditto's two models.
-        has_loss: whether an algorithm has measured a loss. If not, NaN does not mean divergence.
-        withheld: the tensors in `sent` that are unchanged, and that a real client would not send.
-        start: the tensors from which training started; transforms prefer them to the stored ones.
-        extra_bytes: the size of what a client sends besides its tensors.
-        download: (C,), the size of each client's message if it is not the global model.
-        not_downloaded: the tensors of the global model that a client does not need.
-        steps: the number of optimizer steps of all clients together.
-        effort: what batched training has cost; an algorithm reports its effort itself.
-        links: the client's receivers, if they do not all get the same message.
-        counted: the bytes that the client has sent and received outside of messages.
-        on_transformed: a function to call with the client's update after the run's transforms.
-
-    Only an algorithm sets the last three attributes, and only in the result of a single client.
+    Training fills in the new tensors and the loss. Most other fields serve to count the cost.
     """
 
     changed: Entries
+    """The arrays or tensors (C, …) that training has changed or added, by name."""
     loss: np.ndarray
+    """Each client's mean training loss, or NaN if it took no step."""
     notes: dict[str, np.ndarray] = field(default_factory=dict)
+    """The custom metrics that components have logged, by the name of their result column."""
     sent: list[str] = field(default_factory=list)
+    """The names of the tensors that go to the aggregation."""
     fits: float | np.ndarray = 0
+    """The number of local training loops, such as 2 for Ditto's two models."""
     has_loss: bool = False
+    """Whether an algorithm has measured a loss. If it has not, a NaN does not mean divergence."""
     withheld: set[str] = field(default_factory=set)
+    """The names in `sent` that do not count as traffic.
+
+    These tensors are unchanged, so a real client would not send them.
+    """
     start: Entries = field(default_factory=dict)
+    """The tensors from which training started. A missing one is taken from the stored state."""
     extra_bytes: float | np.ndarray = 0
+    """The size of what a client's message holds besides its model tensors."""
     download: np.ndarray | None = None
+    """The bytes that each client has received, or None if it has received the global model."""
     not_downloaded: set[str] = field(default_factory=set)
+    """The tensors of the global model that a client does not need, such as FedPer's head."""
     steps: int = 0
+    """The number of optimizer steps of all clients together."""
     effort: Effort = field(default_factory=Effort)
+    """The numbers of samples and weights that `local` has trained. An algorithm leaves it empty."""
+
+    # Only an algorithm sets the remaining fields, and only in the result of a single client.
     links: Links | None = None
+    """The client's receivers and what each of them gets, if they get different messages."""
     counted: tuple[float, float] | None = None
+    """The further bytes (sent, received) that the algorithm has declared with `count_bytes`."""
     on_transformed: Callable[[Outgoing], None] | None = None
+    """A function to call with the client's update after the run's transforms."""
 
     def take_message(self, block: Block) -> Entries:
         """Return the tensors named in `sent`, and remove them from `changed`.
@@ -129,7 +132,8 @@ class LocalTrainer:
 
         Args:
             context: the run's configuration (`context.run`), model and data.
-            step: the plan of the round, which says which clients train and how they aggregate.
+            step: the plan of the round. It says which clients are sampled (active), and how they
+                aggregate.
             update: the training function of the run's algorithm; None if `local` trains instead.
             private_bytes: the size of the state that the algorithm keeps for one client.
         """
@@ -155,10 +159,11 @@ class LocalTrainer:
             store: receives the group's IDs, that state and the result.
         """
         context = self.context
-        if self.step.describe:  # Clients also compute feature statistics for a closed-form head.
+        computes_statistics = self.step.describe  # feature statistics for a closed-form head
+        if computes_statistics:
             row_bytes += statistics_bytes(context.learner)
-        if self.update:
-            self._train_algorithm(self.update, clients, row_bytes, read, store)
+        if train_with_algorithm := self.update:
+            self._train_algorithm(train_with_algorithm, clients, row_bytes, read, store)
             return
         groups = deque(context.chunks(clients, row_bytes))
         while groups:
@@ -175,7 +180,7 @@ class LocalTrainer:
 
     def _train_algorithm(
         self,
-        train_clients: Update,
+        train_with_algorithm: Update,
         clients: np.ndarray,
         row_bytes: int,
         read: Callable[[np.ndarray], Block],
@@ -193,7 +198,7 @@ class LocalTrainer:
             started = time.perf_counter()
             ids = clients[:group_size]
             group_state = read(ids)
-            results = train_clients(self.step, self.report, ids, group_state)
+            results = train_with_algorithm(self.step, self.report, ids, group_state)
             if self.step.train:
                 self.report.train_seconds += time.perf_counter() - started
 
@@ -209,6 +214,7 @@ class LocalTrainer:
                     name: rows if len(rows) == 1 else rows[positions]  # A single row is shared.
                     for name, rows in group_state.items()
                 }
+                # Given a finished result, `self.run` does not train, but only checks and sends it.
                 store(ids[positions], block, self.run(ids[positions], block, result))
             del group_state, results, block, result  # Free this group before reading the next.
 
@@ -221,14 +227,14 @@ class LocalTrainer:
         try:
             return self.run(ids, block)
         except ClientFailedError as error:
-            # `dense` means that all of the worker's clients must be processed at once.
+            # If `context.dense` is set, the worker must process all its clients in one group.
             can_split = len(ids) != 1 and not self.context.dense
             if can_split and is_out_of_memory(error):
                 return None
             raise
 
     def run(self, ids: np.ndarray, block: Block, update: LocalResult | None = None) -> LocalResult:
-        """Train the active clients among `ids`, starting from the parameters and state in `block`.
+        """Train the sampled clients among `ids`, starting from the parameters and state in `block`.
 
         If an algorithm has already trained them, `update` is its result, which is only checked and
         sent.
@@ -240,9 +246,10 @@ class LocalTrainer:
         started = time.perf_counter()
         context = self.context
         step = self.step
+        computes_statistics = step.describe
         try:
             # Obtain the result of local training.
-            if update:
+            if update:  # An algorithm has trained the clients.
                 result = update
                 skip_loss = np.full(len(ids), not update.has_loss)
                 check_finite(context.run, step, ids, result.loss, skip_loss, result.changed)
@@ -252,13 +259,14 @@ class LocalTrainer:
             else:  # The clients only communicate in this round.
                 result = LocalResult(changed={}, loss=np.full(len(ids), np.nan, np.float32))
 
-            # If the round asks for it, add the feature statistics of the trained models, from which
-            # a closed-form head is computed.
-            if step.describe:
+            # A closed-form classifier head is fitted from statistics of the clients' features.
+            if computes_statistics:
+                # `blocks.tensors` copies the arrays to the device, with one row for each client.
                 payload = blocks.tensors(block | result.changed, context.device, len(ids))
                 # `view` bundles the tensors and the data into the `Clients` object that hooks take.
                 clients = context.view(ids, payload, step, uses_data=True)
-                # With `adds="beside"`, the hook may return new state, but no new parameters.
+                # `adds="beside"` lets the hook return new state to store beside the model, but no
+                # model parameters.
                 statistics = call_hook(
                     context.run.head, "feature_statistics", clients, adds="beside"
                 )
@@ -274,57 +282,61 @@ class LocalTrainer:
         except Exception as error:
             culprit = ids if is_out_of_memory(error) else self._find_culprit(ids, block)
             raise ClientFailedError(failure_text(f"round {step.round}", culprit, error)) from error
-        if step.train or step.describe:
+        if step.train or computes_statistics:
             self.report.train_seconds += time.perf_counter() - started
         return result
 
     def _send(self, ids: np.ndarray, block: Block, result: LocalResult) -> None:
         """Pass the updates in `result` through the run's transforms, and record their cost."""
-        run = self.context.run
+        config = self.context.run
         report = self.report
         # The names of an algorithm's additional uploads start with `UPLOADS`. They are left out
         # here, because `result.extra_bytes` has their size.
         model_names = [name for name in result.sent if not name.startswith(UPLOADS)]
         transmitted = [name for name in model_names if name not in result.withheld]
-        outgoing = self._transform(ids, block, result, transmitted) if transforms(run) else None
+        outgoing = self._transform(ids, block, result, transmitted) if transforms(config) else None
 
         # Count the bytes in both directions. `broadcast` gives every tensor one row per client.
         after = broadcast(block | result.changed, len(ids))
         download = result.download
         if download is None:  # Each client receives the global model.
             downloaded = [name for name in model_names if name not in result.not_downloaded]
-            download = download_bytes(run, self.step, after, downloaded)
+            download = download_bytes(config, self.step, after, downloaded)
+        # `Traffic.of` computes the size of each client's message, and the totals of the group.
         traffic = Traffic.of(
-            run,
+            config,
             self.step,
             ids=ids,
             block=after,
             sent=transmitted,
-            outgoing=outgoing,
+            outgoing=outgoing,  # It has the encoded size if the updates were compressed.
             extra=result.extra_bytes,
-            model=download,
+            model=download,  # the bytes that a server sends to each client
             links=result.links,
         )
         report.add_traffic(traffic)
         if result.counted:
-            counted_sent, counted_received = result.counted
-            report.bytes_sent += counted_sent
-            report.bytes_downloaded += counted_received
+            declared_sent, declared_received = result.counted
+            report.bytes_sent += declared_sent
+            report.bytes_downloaded += declared_received
 
         report.gradient_steps += result.steps
-        is_honest = ~is_faulty(run, ids)  # The losses of Byzantine clients are not reported.
+        is_honest = ~is_faulty(config, ids)  # The losses of Byzantine clients are not reported.
         report.losses.append(result.loss[is_honest])
         report.notes.append(result.notes)
         if result.links is not None:
-            # `report.links` lists (sender, receiver, bytes). An empty link from the client to
-            # itself records that the client, and not the mixing matrix, has chosen its receivers.
-            report.links.append((ids[0], ids[0], 0))
-        if run.devices is not None:  # The run simulates the clients' hardware.
+            # `report.links` lists messages as (sender, receiver, bytes). For a sender in this list,
+            # they replace the messages that the mixing matrix implies. An empty message to itself
+            # puts the client in the list even if it has chosen to send to nobody.
+            sender = ids[0]
+            report.links.append((sender, sender, 0))
+        if config.devices is not None:  # The run simulates the clients' hardware.
             self._record_workload(ids, result, traffic)
 
     def _record_workload(self, ids: np.ndarray, result: LocalResult, traffic: Traffic) -> None:
-        """Add the clients' computation and messages to the inputs of the simulated clock."""
+        """Record the clients' computation and messages, from which their times are simulated."""
         report = self.report
+        # A result with `links` or `counted` belongs to a single client, which is `ids[0]`.
         if result.links is not None and traffic.by_link is not None:
             for receiver, size in zip(result.links.receivers, traffic.by_link, strict=True):
                 report.links.append((ids[0], receiver, size))
@@ -332,17 +344,19 @@ class LocalTrainer:
         upload = traffic.message  # The bytes that each client sends to one receiver
         download = traffic.model  # The bytes that a server sends to each client
         if result.counted:
-            counted_sent, counted_received = result.counted
+            declared_sent, declared_received = result.counted
             if self.context.run.regime.server:
-                upload = upload + counted_sent
-                download = download + counted_received
+                upload = upload + declared_sent
+                download = download + declared_received
             else:
-                # Without a server, `upload` goes to every neighbour, but these bytes are sent only
-                # once. They become a delay: (client ID, bytes sent, bytes received, operations).
-                report.delays.append((ids[0], counted_sent, counted_received, 0))
+                # Without a server, `upload` is counted once per neighbour, but the declared bytes
+                # are sent only once. They are therefore recorded in `delays`, the list of further
+                # work that takes time after the exchange of messages.
+                flops = 0
+                report.delays.append((ids[0], declared_sent, declared_received, flops))
         training_loops = np.full(len(ids), result.fits)
         work = np.stack([ids, training_loops, upload, download])  # The shape is (4, clients).
-        is_sampled = self.step.cohort.at(ids)  # `cohort` is a sparse mask over all clients.
+        is_sampled = self.step.cohort.at(ids)  # `cohort` is the sparse mask of the sampled clients.
         report.work.append(work[:, is_sampled])
 
     def _transform(
@@ -355,6 +369,8 @@ class LocalTrainer:
         """
         context = self.context
         # A client's update is the difference between its tensors `after` and `before` training.
+        # `blocks.views` returns arrays as tensors on the given device, with one row per client. It
+        # avoids copies, so the tensors must not be modified.
         before = blocks.views(block | result.start, context.update_device, len(ids))
         after = blocks.views({**before, **result.changed}, context.update_device, len(ids))
         outgoing = Outgoing(
@@ -362,9 +378,10 @@ class LocalTrainer:
             before=before,
             after=after,
             sent=sent,
-            sent_in=partial(context.sent_entries, entries=after),  # It gives `sent` for any round.
-            hooks=hooks,
-            cache=context.cache,
+            # Given the plan of another round, this function returns the names that are sent in it.
+            sent_in=partial(context.sent_entries, entries=after),
+            hooks=hooks,  # Transforms use this module to seed custom code and to locate its errors.
+            cache=context.cache,  # values that the transforms keep for the whole run
             warnings=context.warnings,
             altered=np.zeros(len(ids), bool),  # Transforms mark the clients that they alter.
         )
@@ -389,11 +406,13 @@ class LocalTrainer:
         Return an array with the first failing client's ID, or all of `ids` if none is identified.
         """
         # Only training by `local` can be repeated, and only if the error has left the GPU usable.
-        if self.update or not self.step.train or not devices.is_usable(self.context.device):
+        has_local_training = not self.update and self.step.train
+        if not has_local_training or not devices.is_usable(self.context.device):
             return ids
         sampled = ids[self.step.cohort.at(ids)]
         for client in sampled[:, None]:  # Each `client` is an array with one ID.
-            # This mask over all clients is true only for `client`, so the others do not train.
+            # The field `active` sets the round's cohort. This mask over all clients is true only
+            # for `client`, so the others do not train.
             alone = SparseVector(self.step.cohort.size, client, np.ones(1, bool))
             try:
                 self._train(self.step.replace(active=alone), ids, block)
@@ -406,9 +425,10 @@ class LocalTrainer:
     def _train(self, step: Step, ids: np.ndarray, block: Block) -> LocalResult:
         """Train a group of clients at once with the `train` hook of the run's `local` component."""
         context = self.context
-        run = context.run
-        is_custom = bool(run.local.origin or run.optimizer.origin)  # `origin` is None if built in.
-        # Custom code may write in place, so it gets copies instead of views.
+        config = context.run
+        # `origin` says where a custom component was loaded from, and is None for a built-in one.
+        is_custom = bool(config.local.origin or config.optimizer.origin)
+        # Custom code may write in place, so it gets copies (`tensors`) instead of views.
         convert = blocks.tensors if is_custom else blocks.views
         payload = convert(block, context.device, len(ids))
         # The transforms need the tensors from before training. If these stay unmodified and are on
@@ -419,10 +439,11 @@ class LocalTrainer:
 
         clients = context.view(ids, payload, step, uses_data=True)
         clients.trains = True  # This allows the hook to call `clients.fit`, the training loop.
-        returned = call_hook(run.local, "train", clients)
+        returned = call_hook(config.local, "train", clients)
         # `clients.buffers` has the buffers that training has updated, such as BatchNorm statistics.
         changed = clients.buffers | returned
-        if not clients.active.all():  # Clients that are not sampled keep their tensors.
+        # `clients.active` marks the group's sampled clients. The others keep their tensors.
+        if not clients.active.all():
             active = torch.from_numpy(clients.active).to(context.device, non_blocking=True)
             for name in changed.keys() & payload.keys():
                 # The shape (clients, 1, …, 1) broadcasts over the rest of the tensor.
@@ -439,9 +460,11 @@ class LocalTrainer:
         else:
             loss = np.full(len(ids), np.nan, np.float32)
             took_no_step = np.ones(len(ids), bool)
-        check_finite(run, step, ids, loss, took_no_step, entries)
-        # The optimizer's state (`moments`) is stored if the round or the optimizer asks to keep it.
-        if step.remember or run.optimizer.carry:
+        check_finite(config, step, ids, loss, took_no_step, entries)
+        # The optimizer's state, such as momentum, is normally discarded. The protocol can keep it
+        # for the next round (`step.remember`), and the user for all rounds (`optimizer.carry`).
+        keeps_optimizer_state = step.remember or config.optimizer.carry
+        if keeps_optimizer_state:
             entries |= _detached(clients.moments)
         return LocalResult(
             changed=entries,
@@ -456,13 +479,13 @@ class LocalTrainer:
 
 def _effort_of(clients: Clients) -> Effort:
     """Count the samples and the trainable weights in the calls of `Clients.fit`."""
-    run = clients.run
+    config = clients.run
     if not clients.fits:
         # A custom `local` component may have computed gradients without `fit`, which go uncounted.
-        is_unknown = run.local.origin is not None and clients.active.any()
+        is_unknown = config.local.origin is not None and clients.active.any()
         return Effort(samples=np.nan if is_unknown else 0)
     # An optimizer that perturbs the weights, as SAM does, takes two backward passes per step.
-    passes = 2 if overrides_hook(run.optimizer, "perturb") else 1
+    passes = 2 if overrides_hook(config.optimizer, "perturb") else 1
     samples = passes * sum(fit._samples for fit in clients.fits)
     # `fit.params` has the trained tensors with one row per client, so row 0 gives a model's size.
     num_weights = max(sum(rows[0].numel() for rows in fit.params.values()) for fit in clients.fits)
@@ -489,18 +512,21 @@ def _modified_in_place(clients: Clients, block: Block, returned: Payload) -> Blo
         for name, value in clients.payload.items()
         if (name.startswith(KEPT) or name not in returned) and not name.startswith(MOMENTS)
     }
-    edits = blocks.modified(candidates, block)
+    edits = blocks.modified(candidates, block)  # those that are new or have other values
     private_edits = [name for name in edits if name.startswith(KEPT)]
 
-    # A hook may change the private state of all clients at once, as in `state *= 0.9`. That change
-    # would miss the clients that a server has not sampled, if the hook has received only some of
-    # the worker's clients (`chunked`). The error makes the run repeat the work with all of them,
-    # unless the component declares that it is correct for any subset (`cohort_aware`).
+    # A hook may mean to change the private state of all clients, as in `state *= 0.9`. If a server
+    # samples clients, those that it has not sampled may be in no group, and would miss the change.
+    # The error below makes the run repeat the work with all of the worker's clients in one group.
     local = clients.run.local
     step = clients.step
-    has_server = step.mixing.row is not None  # With a server, all clients share one row of weights.
-    skips_clients = has_server and len(step.cohort.ids) < step.cohort.size
-    if private_edits and skips_clients and clients.chunked and not type(local).cohort_aware:
+    # `mixing.row` exists if all clients aggregate with the same weights, as they do with a server.
+    has_server = step.mixing.row is not None
+    is_partial_participation = has_server and len(step.cohort.ids) < step.cohort.size
+    has_only_some_clients = clients.chunked
+    may_miss_clients = private_edits and is_partial_participation and has_only_some_clients
+    # By setting `cohort_aware`, a component declares that it is correct for any group of clients.
+    if may_miss_clients and not type(local).cohort_aware:
         raise DenseLayoutError(
             f"{local.as_setting} needs all clients in one call because its train() method modifies "
             f"{private_edits[0]} in place, which may also be meant for clients that were not "
@@ -515,7 +541,8 @@ def _scale_update(block: Block, result: LocalResult, scales: np.ndarray) -> None
     `block` holds the old parameters and `scales` one factor per client, as push-sum requires. Only
     the parameters that clients send are scaled, and `result` is modified in place.
     """
-    result.changed = blocks.arrays(result.changed)
+    result.changed = blocks.arrays(result.changed)  # This converts tensors to NumPy arrays.
+    # `blocks.trained` selects the trainable parameters, without buffers and algorithm state.
     for name in blocks.trained(result.changed).keys() & result.sent:
         update = result.changed[name] - block[name]
         update *= scales.reshape(-1, *[1] * (update.ndim - 1))
@@ -532,8 +559,8 @@ def check_finite(
 ) -> None:
     """Raise a DivergedError for the first client whose loss or tensors are not finite.
 
-    The mask `idle` marks the clients whose loss is not checked. `changed` may hold both PyTorch
-    tensors and NumPy arrays, with one row per client.
+    The mask `idle` marks the clients whose loss is skipped, for example because they took no step.
+    `changed` may hold both PyTorch tensors and NumPy arrays, with one row per client.
     """
     finite = idle | np.isfinite(loss)
     # One NaN or infinity would spread to the sum of all PyTorch tensors, and reading that sum waits
@@ -545,8 +572,10 @@ def check_finite(
         # Only floating-point ("f") and complex ("c") arrays can hold such values.
         if array.dtype.kind in "fc" and not np.isfinite(array).all():
             finite &= np.isfinite(array).reshape(len(array), -1).all(axis=1)
+    # `run.merge` is the aggregation rule, and `offers` is the set of capabilities that it declares.
+    # A robust rule discards the non-finite messages of Byzantine clients, so these are no error.
     if "robust aggregation" in run.merge.offers:
-        finite |= is_faulty(run, ids)  # A robust rule discards such messages of Byzantine clients.
+        finite |= is_faulty(run, ids)
     if not finite.all():
         first = int(np.argmin(finite))
         raise DivergedError(

@@ -1,11 +1,8 @@
 """Backbone components for pretrained models named `timm:NAME` or `hf:OWNER/NAME`.
 
-A backbone is the component that defines a run's model. `PretrainedBackbone` has two base classes:
-`Frozen` tunes prompts on fixed weights, and `ModuleBackbone` trains the module itself, its head or
-LoRA adapters. The setting `train` decides which of the two it delegates to.
-
-The other classes add what vision models and Hugging Face models need. Each model name gets its own
-subclass of one of them, which is created when the name is used.
+A backbone is the component that defines a run's model. `PretrainedBackbone` is the base of the
+classes here, and the others add what vision models and Hugging Face models need. Each model name
+gets its own subclass of one of them, which is created when the name is used.
 """
 
 from __future__ import annotations
@@ -33,17 +30,26 @@ if TYPE_CHECKING:
 class PretrainedBackbone(Frozen, ModuleBackbone):
     """A pretrained model that supports full fine-tuning, linear probing, LoRA and prompt tuning."""
 
-    coloured: ClassVar[bool] = True  # Grayscale images are expanded to three channels.
-    pure: ClassVar[bool] = True  # The model is stateless and treats samples separately.
+    # The two base classes implement two ways of training:
+    # - `Frozen` keeps the model fixed, and trains prompts and a linear head.
+    # - `ModuleBackbone` trains an `nn.Module`: all its weights, only its head, or LoRA adapters.
+    # In either case, `Frozen` also describes the pretrained model and loads its weights.
+
+    # `ModuleBackbone` declares these two flags. The first expands grayscale images to RGB.
+    coloured: ClassVar[bool] = True
+    # The second declares that the model is stateless and processes each sample independently. Its
+    # batches may then be split, and the features of its frozen layers cached.
+    pure: ClassVar[bool] = True
 
     train: Literal["all", "head", "lora", "prompts"] = "all"  # type: ignore[assignment]
     """What clients train: all weights, only the head, LoRA adapters, or prompts and a head."""
 
     @property
     def _kind(self) -> type[Backbone]:
-        """The base class whose methods implement the chosen value of `train`.
+        """The base class that implements the chosen way of training.
 
-        `self._kind.method(self)` acts like `super().method()`, but with this base class.
+        Where the two ways differ, this class calls `self._kind.method(self)` instead of
+        `super().method()`, which would always try `Frozen` first.
         """
         return Frozen if self.train == "prompts" else ModuleBackbone
 
@@ -54,7 +60,11 @@ class PretrainedBackbone(Frozen, ModuleBackbone):
 
     @property
     def _has_plain_path(self) -> bool:
-        """Whether the model can be trained as an ordinary module, for `fast_paths=false`."""
+        """Whether the setting `fast_paths=false` is supported.
+
+        That setting selects the plain path, which trains one client at a time on an ordinary
+        `nn.Module`. Prompt tuning has no such implementation.
+        """
         return self.train != "prompts"
 
     @classmethod
@@ -75,7 +85,8 @@ class PretrainedBackbone(Frozen, ModuleBackbone):
 
     def check_data(self, run: RunSettings, problem: Problem) -> Any:
         """Build the model once before training starts, to detect unsupported models or data."""
-        # `problem` holds the loaded dataset and pretrained weights.
+        # `problem` holds the loaded dataset and pretrained weights. This check also suits prompt
+        # tuning, because it builds the model by calling `self.learner`.
         return ModuleBackbone.check_data(self, run, problem)
 
     def initial(self, clients: Clients) -> Payload:
@@ -86,8 +97,8 @@ class PretrainedBackbone(Frozen, ModuleBackbone):
 class PretrainedVisionBackbone(PretrainedBackbone):
     """A pretrained vision model."""
 
-    # The inherited property `network` is the model's description, a `VisionModelSpec`: its
-    # constructor, its pretraining image size, its normalization and the location of its weights.
+    # `self.network`, which comes from `Frozen`, is not an `nn.Module` but a `VisionModelSpec`. It
+    # says how to build the model, how to preprocess its images, and where its weights are.
 
     # This is the default of `prompts.start`: prompts are initialized from image patches.
     prompts_begin: ClassVar[Literal["noise", "patches"]] = "patches"
@@ -98,7 +109,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
     @property
     def side(self) -> int:
         """The input height and width in pixels (`image_size`); 0 means the default size."""
-        return self.image_size
+        return self.image_size  # `Frozen` reads the image size under the name `side`.
 
     def check(self, run: RunSettings) -> None:
         """Reject an image size that is not a multiple of the transformer's patch size."""
@@ -108,9 +119,11 @@ class PretrainedVisionBackbone(PretrainedBackbone):
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
         """Return the key under which workers cache the model and its preprocessed images."""
-        # `correction` is "" except in `HuggingFaceVisionBackbone` below, where it tells apart two
-        # normalizations of the same model's images.
-        return *self._kind.learner_key(self, run), self.image_size, self.correction
+        base_key = self._kind.learner_key(self, run)
+        # Every component has a `correction`, a label for a bug fix that has changed its results. It
+        # is "" by default. `HuggingFaceVisionBackbone` below sets it for a fix of the image
+        # normalization, and images from before and after that fix must not share a cache entry.
+        return *base_key, self.image_size, self.correction
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Learner:
         """Create the `Learner`, which trains and evaluates this model for many clients at once.
@@ -122,21 +135,18 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         learner = backbone._kind.learner(backbone, sized_run, problem, precision, device)
         is_automatic = backbone is not self  # `sized` returns a copy only if it chooses a size.
         if warning := backbone._resizing_warning(problem, is_automatic):
-            # The run shows the learner's `notes` as warnings. A learner that tunes prompts reads
-            # them from its frozen `model`, so they are added there.
-            owner: Any = getattr(learner, "model", learner)
-            owner.notes = (*getattr(owner, "notes", ()), warning)
+            _add_warning(learner, warning)
         return learner
 
     def _resizing_warning(self, problem: Problem, is_automatic: bool) -> str:
         """Return a warning if `image_size` was chosen automatically or is very small, else ""."""
-        side = self.image_size
+        size = self.image_size
         original_size = _longest_side(problem)
         text = (
-            f"{self.display_name}: images are resized to {side} × {side} pixels "
-            f"(backbone.image_size={side})"
+            f"{self.display_name}: images are resized to {size} × {size} pixels "
+            f"(backbone.image_size={size})"
         )
-        if 0 < side <= original_size / 2:
+        if 0 < size <= original_size / 2:
             return f"{text} from {original_size}; a larger size may be much more accurate"
         return text if is_automatic else ""
 
@@ -144,16 +154,18 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         """Return this backbone with `image_size` chosen automatically if it is not set."""
         # `default_image_size` is 0, which keeps the model's default, except for a vision
         # transformer whose pretraining size would be too slow.
-        side = self.image_size or sizes.default_image_size(self.network, _longest_side(problem))
-        return self.model_copy(update={"image_size": side}) if side != self.image_size else self
+        size = self.image_size or sizes.default_image_size(self.network, _longest_side(problem))
+        if size == self.image_size:
+            return self
+        return self.model_copy(update={"image_size": size})
 
     def arrays(self) -> Weights:
         """Load the weights, first checking that the model supports prompts if they are used."""
         if self.train == "prompts":
-            # Reading the property `spec` is the check. It returns a vision transformer's
-            # dimensions, and raises an error for any other model.
+            # Only vision transformers support prompts. The property `spec` returns the dimensions
+            # of such a model, and raises an error for any other, so reading it is the check.
             assert self.spec
-        return super().arrays()
+        return super().arrays()  # `Frozen` returns the weights as NumPy arrays, by parameter name.
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
         """Build the model for RGB images, with the given weights and a new classifier."""
@@ -163,17 +175,20 @@ class PretrainedVisionBackbone(PretrainedBackbone):
 
     def prepare(self) -> dict[str, Any]:
         """Return the image size and normalization that the model expects."""
-        network = self.network
-        pretraining_size = network.learned
-        side = self.image_size
-        # `fixed` means that any other size would require resizing the position embeddings.
-        if not side and network.fixed:
-            side = pretraining_size
+        # When the model is trained as a module, this dictionary configures its image preprocessing.
+        description = self.network
+        pretraining_size = description.learned
+        # Some models, such as ViTs, must interpolate their position embeddings at any other size.
+        prefers_pretraining_size = description.fixed
+        size = self.image_size
+        if not size and prefers_pretraining_size:
+            size = pretraining_size
         return {
-            "size": (side, side) if side else None,  # None keeps the size of the dataset's images.
-            "mean": network.mean,
-            "std": network.std,
-            # The run warns if its images are at most half this wide. 0 disables that warning.
+            "size": (size, size) if size else None,  # None keeps the size of the dataset's images.
+            "mean": description.mean,
+            "std": description.std,
+            # The run warns if its images are at most half the pretraining size, given as "learned".
+            # Random weights have no pretraining size, and 0 disables the warning.
             "learned": 0 if self.weights == "random" else pretraining_size,
         }
 
@@ -181,7 +196,9 @@ class PretrainedVisionBackbone(PretrainedBackbone):
 class HuggingFaceBackbone(PretrainedBackbone):
     """A Hugging Face model. The checksum of its pretrained weights is part of the run ID."""
 
-    sealed: ClassVar[bool] = True  # This flag adds the checksum to the run ID.
+    # The setting `sha256` is normally allowed only for a local weights file. This flag also allows
+    # it for downloaded weights. Like the other settings, it is then hashed into the run ID.
+    sealed: ClassVar[bool] = True
 
     @model_validator(mode="before")
     @classmethod
@@ -191,14 +208,14 @@ class HuggingFaceBackbone(PretrainedBackbone):
             return values
         if values.get("weights", "pretrained") != "pretrained":  # "random", or a local file
             return values
-        # The subclass for a model name has that model's description in the one-element tuple
-        # `source`. It names the Hub repository and the weights file.
-        (spec,) = cls.source
+        # Each model name has its own subclass, whose attribute `source` is a tuple with one item:
+        # the model's description. That description names the Hub repository and the weights file.
+        (description,) = cls.source
         try:
-            return {**values, "sha256": hub.weights_sha256(spec.repo, spec.file)}
+            return {**values, "sha256": hub.weights_sha256(description.repo, description.file)}
         except hub.HubError as error:
             raise ValueError(
-                f"{spec.name}: cannot locate the pretrained weights: {error}"
+                f"{description.name}: cannot locate the pretrained weights: {error}"
             ) from None
 
 
@@ -219,17 +236,28 @@ class HuggingFaceVisionBackbone(HuggingFaceBackbone, PretrainedVisionBackbone):
 
         Models saved by those releases need the normalization that they were trained with.
         """
-        spec = self.network
-        if spec.legacy_normalization is None:
+        description = self.network
+        if description.legacy_normalization is None:
             return self
-        mean, std = spec.legacy_normalization
-        legacy = replace(spec, mean=mean, std=std, legacy_normalization=None)
-        # A model's description belongs to its class, so the changed description needs a new
-        # subclass. Its instance then gets the settings that were given to this backbone.
+        mean, std = description.legacy_normalization
+        legacy_description = replace(description, mean=mean, std=std, legacy_normalization=None)
+        # A description is stored in the class attribute `source`, so changing it takes a new
+        # subclass. The instance of that subclass gets the settings that this backbone was given.
         legacy_class = make_component_class(
-            HuggingFaceVisionBackbone, legacy, spec.name, __name__, origin=self.origin
+            HuggingFaceVisionBackbone,
+            source=legacy_description,
+            name=description.name,
+            module=__name__,
+            origin=self.origin,  # where the model was loaded from
         )
         return legacy_class(**self.model_dump(exclude_unset=True))
+
+
+def _add_warning(learner: Learner, warning: str) -> None:
+    """Append a warning to the learner's `notes`, which the run shows to the user."""
+    # A learner that tunes prompts takes its notes from its frozen transformer, `learner.model`.
+    owner: Any = getattr(learner, "model", learner)
+    owner.notes = (*getattr(owner, "notes", ()), warning)
 
 
 def _longest_side(problem: Problem) -> int:

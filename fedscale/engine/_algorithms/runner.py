@@ -91,63 +91,76 @@ class AlgorithmRunner:
         self.algorithm = run.algorithm
         # `models` converts between blocks and state dicts, and creates copies of the model.
         self.models = Models(context.learner, initial)
-        # `setting` holds what all clients and servers of the run share.
+        # `setting` is the environment that all parties of the run share.
         self.setting = Setting(
             run=run,
             models=self.models,
             public=samples_of(public_samples(run, context.problem), context, self.models),
             reserved=_reserved_columns(run),
             num_classes=run.task.output_shape(context.problem.dataset)[0],
-            train=context.unshifted_samples,
+            train=context.unshifted_samples,  # the training set before shifts such as label noise
             warnings=context.warnings,
             context=context,
         )
         # `outcomes` collects the evidence for warnings about discarded training.
         self.outcomes = OutcomeChecker(run, self.models)
         # `self.hooks` calls the algorithm's hooks, and checks, encodes and decodes their values. It
-        # uses the engine's module `hooks` to seed each call and to locate errors.
+        # relies on the module `engine.hooks` to seed each call and to locate errors.
         self.hooks = HookCaller(self.setting, engine=hooks)
         # The cost of any training in `initialize` is kept here, and counts towards the first round.
         self.initial_effort = Effort()
+        self._prepare_updates()
+        self._inspect_algorithm()
 
+    def _prepare_updates(self) -> None:
+        """Set the attributes with which the other modules check and aggregate clients' updates."""
+        run = self.run
         # Transforms are the privacy, compression and attack components, which alter updates.
-        # Privacy must act on everything that a client sends, and not only on its model.
         self.has_transforms = bool(transforms(run))
+        # Privacy must act on everything that a client sends, and not only on its model. It is the
+        # only transform that sets `_covers_message`.
         self.protects_whole_message = any(
             transform._covers_message for transform in transforms(run)
         )
-        # This lists the components that a custom `aggregate` applies only if it calls
-        # `super().aggregate()`, such as a robust aggregation rule.
+        # This lists the run's aggregation rule, unless it is the weighted mean, and any server
+        # optimizer. A custom `aggregate` must call `super().aggregate()` if the list is not empty.
         self.default_aggregation = checks.default_aggregation(run)
-        # An update's model travels in entries of its own, and the rest is encoded. This is that
-        # rest for an update with only a model. `encode` returns (row of bytes, message size).
-        self.model_only_update = self.hooks.encode("client_update", {"model": {}}, name="")[0]
+        # An update is a dict such as {"model": …, "control": …}. Its model tensors become entries
+        # of their own, and the remaining dict is encoded. Many updates have only a model, so their
+        # encoding is computed once. `encode` returns a row of bytes and the size as a message. Its
+        # other two arguments, the hook and the value's `name`, are used only in error messages.
+        self.model_only_update, _ = self.hooks.encode("client_update", {"model": {}}, name="")
         # A round has one or more exchanges, each a pass of `broadcast`, `client_update` and
         # `aggregate`. This dict records whether the latest update of each exchange had a model.
         self.exchanges_with_model: dict[int, bool] = {}
-        # `unreached` refuses a run whose transforms never affect what the clients learn.
+        # An algorithm that trains in `aggregate` may leave the transforms nothing to alter in its
+        # updates. `unreached` raises an error if that happens for several steps.
         self.unreached = UnreachedTransforms(run)
 
-        algorithm_class: type = type(run.algorithm)
-        self.has_custom_broadcast = overrides_hook(run.algorithm, "broadcast")
-        self.has_custom_aggregate = overrides_hook(run.algorithm, "aggregate")
+    def _inspect_algorithm(self) -> None:
+        """Record which hooks the algorithm overrides, and what its class declares."""
+        algorithm = self.algorithm
+        algorithm_class: type = type(algorithm)
+        self.has_custom_broadcast = overrides_hook(algorithm, "broadcast")
+        self.has_custom_aggregate = overrides_hook(algorithm, "aggregate")
         # In `_not_downloaded`, an algorithm names layers that the server need not send, such as
         # FedPer's head. They do not count as traffic, unless a custom `broadcast` decides what is
         # sent or privacy is on.
-        names_private_layers = overrides_hook(run.algorithm, "_not_downloaded")
+        names_private_layers = overrides_hook(algorithm, "_not_downloaded")
         self.has_private_layers = names_private_layers and not (
             self.has_custom_broadcast or self.protects_whole_message
         )
-        # An algorithm may declare its protocol, as in `protocol = "gossip"`.
+        # An algorithm may declare its protocol, as in `protocol = "gossip"`. The engine checks only
+        # such algorithms for replacing the graph's mixing weights with their own.
         self.has_protocol = bool(declarations.protocol(algorithm_class))
         # A hook that certainly never changes the tensors of its message needs no copy of them.
         self.ignores_message = {
             hook: declarations.ignores_message(algorithm_class, hook)
             for hook in ("client_update", "eval_model")
         }
-        # A gossip node can train in a server hook, such as `aggregate`, only through
-        # `server.client`. `attributes_read` lists such expressions in the algorithm's code.
-        self._node_servers_compute = not run.regime.server and (
+        # A gossip node can train in a server hook, such as `aggregate`, only through the expression
+        # `server.client` (`OWN_CLIENT`). `attributes_read` lists such expressions in the code.
+        self._nodes_may_train_in_server_hooks = not self.run.regime.server and (
             features.OWN_CLIENT in declarations.attributes_read(algorithm_class)
         )
 
@@ -162,7 +175,8 @@ class AlgorithmRunner:
         """Call `initialize`, and return the entries that all clients and the server start with."""
         # `uploads` declares the keys of the algorithm's updates, and is None if it declares none.
         sends_model = self.algorithm.uploads is None or "model" in self.algorithm.uploads
-        # MASK has one number per model tensor, which is 1 if the client sends that tensor.
+        # An update may hold only a part of the model, so the entry MASK has one number per model
+        # tensor. It is 1 if the client sends that tensor, and 0 otherwise.
         entries: Block = {MASK: np.full((1, len(self.models.names)), sends_model, np.float32)}
         # These entries hold `client.state`, `server.state` and a client's latest logged values.
         entries |= dict.fromkeys((CLIENT, SERVER, LOGS), EMPTY)
@@ -183,7 +197,9 @@ class AlgorithmRunner:
 
     def _initialize(self, server: Server, block: Block) -> Block:
         """Call `initialize`, and return the entries that it has changed."""
-        self.setting.fixed.clear()  # Unfreeze what an earlier call has frozen; see `restore`.
+        # `setting.fixed` names the parameters that `initialize` has frozen. It may still hold those
+        # of an earlier call.
+        self.setting.fixed.clear()
         trainable = [key for key, value in server.model.named_parameters() if value.requires_grad]
         # The engine stores only tensors, so it warns if the hook changes the model's structure,
         # such as the classes and options of its layers.
@@ -191,7 +207,8 @@ class AlgorithmRunner:
 
         self.hooks.call("initialize", server, _SERVER_ID)
 
-        # A party's `_activity` records what the hook has done besides returning a value.
+        # A party's `_activity` records what the hook has done besides returning a value. Its
+        # `effort` counts the samples and the trainable weights in the hook's backward passes.
         measured = server._activity.effort
         self.initial_effort = Effort(measured.samples, measured.weights)
         changed = self.hooks.changed_model("initialize", server, block)
@@ -205,14 +222,18 @@ class AlgorithmRunner:
             for key, value in server.model.named_parameters()
             if key in trainable and not value.requires_grad
         ]
-        # If the hook froze every parameter, it can only have meant the server's own model.
-        # Otherwise, the entry FIXED keeps the frozen names, so that all models freeze them.
+        # Parameters that the hook has frozen, such as a head, are to be frozen on the clients too.
+        # The entry FIXED carries their names to `restore`. If the hook has frozen all parameters,
+        # however, the clients would have nothing to train, so the freezing is not passed on.
         if frozen and frozen != trainable:
-            changed[FIXED] = self.hooks.encode("initialize", frozen, name="")[0]
+            changed[FIXED], _ = self.hooks.encode("initialize", frozen, name="")
         return changed
 
     def restore(self, shared: Block) -> None:
-        """Freeze, in every model from now on, the parameters that `initialize` has frozen."""
+        """Restore, from the stored entries, the set of parameters that `initialize` has frozen.
+
+        Every model that this worker builds afterwards has these parameters frozen.
+        """
         if FIXED in shared:
             self.setting.fixed.update(self.hooks.decode(shared[FIXED]))
 
@@ -222,16 +243,18 @@ class AlgorithmRunner:
         """Return a server with the model and state in `block`.
 
         In gossip, `node` is the ID of the client that owns the server, and `hook` is the name of
-        the hook that will run. Both are needed only to create `server.client`.
+        the hook that will run. Both are needed only to create `server.client`, so they do not
+        matter for a central server.
         """
         # A party builds its model only if the hook reads it, so it gets a function for the weights.
         weights = partial(self.models.state_dict, block)
         server = Server(self.setting, step, np.asarray(block[SERVER]), weights)
         if node is not None:
             state = np.asarray(block.get(CLIENT, EMPTY))
-            # `server.client` calls this function when a hook first reads it. The assignment goes
-            # through `vars`, because a party refuses to have attributes set.
-            vars(server)["_node"] = partial(Client, self.setting, step, node, hook, state, weights)
+            create_client = partial(Client, self.setting, step, node, hook, state, weights)
+            # The property `server.client` calls `server._node()` when a hook first reads it. The
+            # assignment goes through `vars`, because a party refuses to have attributes set.
+            vars(server)["_node"] = create_client
         return server
 
     def check_transforms(self, step: Step, update: Mapping[Any, Any], model: list[str]) -> None:
@@ -250,12 +273,14 @@ class AlgorithmRunner:
     def defers_step(self, client: Client, keeps_values: bool) -> bool:
         """Return whether a client that sent unchanged weights may take its gradient step later.
 
-        Unchanged weights usually indicate a mistake, but not in these two cases:
-
-        - The client has stored or sent other tensors (`keeps_values`), which may be a gradient.
-        - It has run no backward pass, and has a custom `aggregate` that may do the training.
+        The code that calls `client_update` treats unchanged weights as a likely mistake, unless
+        this method returns True. `keeps_values` says whether the client has stored or sent tensors
+        other than its model.
         """
-        return keeps_values or (self.has_custom_aggregate and not client._activity.meter.passes)
+        if keeps_values:  # These tensors may be a gradient that a later hook applies.
+            return True
+        # A client without a backward pass may leave all its training to a custom `aggregate`.
+        return self.has_custom_aggregate and not client._activity.meter.passes
 
     def counting_operations(self, party: Party) -> AbstractContextManager[None]:
         """Return a context that counts a client's or node's FLOPs, if the clock needs them."""
@@ -263,7 +288,7 @@ class AlgorithmRunner:
         devices = self.run.devices
         if devices is None or devices.sample_flops:
             return nullcontext()
-        if isinstance(party, Client) or self._node_servers_compute:
+        if isinstance(party, Client) or self._nodes_may_train_in_server_hooks:
             return _counting_operations(party._activity)
         return nullcontext()
 
@@ -300,9 +325,10 @@ class AlgorithmRunner:
             report.bytes_downloaded += activity.received
 
         report.effort.add(activity.effort)
-        if used_client and activity.meter.passes:  # The node has run backward passes.
-            # `train_steps` counts the steps of `client.train`. If there are none, the hook has its
-            # own training loop, whose steps `gradient_steps` estimates.
+        backward_passes = activity.meter.passes
+        if used_client and backward_passes:  # A gossip node has trained in this hook.
+            # `train_steps` counts the optimizer steps of `client.train`. If there are none, the
+            # hook has its own training loop, whose number of steps `gradient_steps` estimates.
             report.gradient_steps += activity.train_steps or activity.gradient_steps
         if activity.losses:  # The node has called `server.client.train`.
             # Both arrays have one element. The mask drops the loss if the node is an attacker.
@@ -310,9 +336,12 @@ class AlgorithmRunner:
             is_honest = ~is_faulty(self.run, np.array([id]))
             report.losses.append(last_loss[is_honest])
             self._warn_about_training(server, has_state)
-        # If nodes mix after every mini-batch, `batch` numbers those from 1. An optimizer that
-        # starts with an empty state (`has_new_moments`) in a later one has lost its momentum.
-        if activity.has_new_moments and server._step._position.batch > 1:
+
+        # If nodes mix after every mini-batch, the hook is called once per mini-batch, and `batch`
+        # counts these calls from 1. A hook that creates a new optimizer in every call loses its
+        # momentum. This shows as an optimizer that starts from an empty state in a later call.
+        optimizer_started_empty = activity.has_new_moments
+        if optimizer_started_empty and server._step._position.batch > 1:
             self.context.warnings.add(advice.LOST_MOMENTUM)
         if self.run.devices is not None:
             self._record_delay(server, id, report)
@@ -388,10 +417,10 @@ class AlgorithmRunner:
         The hook sees the IDs of the sampled clients, and could leak them through such a change.
         """
         for transform in transforms(self.run):
-            # Only privacy covers the whole message. It needs the average of the updates if the
-            # server adds the noise, and not if each client does.
-            is_central_privacy = transform._covers_message and transform._needs_average(self.run)
-            if is_central_privacy:
+            is_privacy = transform._covers_message
+            # In central privacy, the server adds the noise to the average of the updates. In local
+            # privacy, each client adds its own, so the transform does not need that average.
+            if is_privacy and transform._needs_average(self.run):
                 raise self.hooks.error(
                     "broadcast",
                     "the server changed, which could reveal the sampled clients that "
@@ -425,7 +454,8 @@ class AlgorithmRunner:
             message = {"model": self.models.with_frozen(delivered)}
         else:
             message = self.hooks.decode(encoded)
-            # `hooks.weights` returns the checked `message["model"]`, or {} if there is none.
+            # `self.hooks.weights` returns `message["model"]`, or {} if there is none. It checks the
+            # shapes against the run's model, since `like` supplies no other shapes to expect.
             received = self.hooks.weights("broadcast", message, like={})
             start_weights = {key: value.clone() for key, value in received.items()}
             if step._position.exchange > 1:
@@ -437,26 +467,27 @@ class AlgorithmRunner:
         client = Client(
             self.setting, step, id, hook, state=block[CLIENT], weights=start_weights.copy
         )
-        # A subclass may replace tensors in the message before it passes the message to the default
-        # hook. That hook finds them by comparing the message with `_delivered`.
+        # An algorithm may replace tensors in the message and then call `super().client_update`. The
+        # client finds these replacements by comparing the message with `client._delivered`.
         vars(client)["_delivered"] = dict(message.get("model", {}))
-        # The entry OPTIMIZERS has the states of the client's optimizers from its previous call, and
-        # `client.optimizer()` loads them from the dict `_moments`.
+        # If optimizer states are kept between calls, they are in the entry OPTIMIZERS.
+        # `client.optimizer()` looks up a new optimizer's state in the dict `client._moments`.
         if hook == "client_update" and OPTIMIZERS in block:
-            moments = self.hooks.decode(block[OPTIMIZERS])
-            # With one exchange per round, they are stored as a list, in the order of creation.
-            if type(moments) is not dict:
-                moments = dict(enumerate(moments))
-            vars(client)["_moments"] = moments
+            states = self.hooks.decode(block[OPTIMIZERS])
+            # With one exchange per round, the states are stored as a list, in the order in which
+            # the optimizers were created. Their keys are then their positions in that list.
+            vars(client)["_moments"] = states if type(states) is dict else dict(enumerate(states))
         return client, message, start_weights
 
     def evaluation_step(self, round: int) -> Step:
         """Return the step that hooks see during the evaluation after `round`."""
         cycle = 0
-        # Protocols such as SSD-FL group their rounds into cycles. `run.rounds` is then the number
-        # of cycles, and `run.total_steps` the number of rounds.
+        # Protocols such as SSD-FL group their rounds into equally long cycles. In these protocols,
+        # the setting `rounds` counts the cycles, and `total_steps` the communication rounds.
         if self.run.regime.cycles:
-            cycle = math.ceil(round * self.run.rounds / self.run.total_steps)
+            num_cycles = self.run.rounds
+            num_rounds = self.run.total_steps
+            cycle = math.ceil(round * num_cycles / num_rounds)
         return NO_STEP.replace(round=round, cycle=cycle, train=False)
 
     def evaluation(
@@ -487,7 +518,9 @@ class AlgorithmRunner:
                 client, message, _ = self.client(
                     step, client_id, "eval_model", block=block, weights=weights, encoded=encoded
                 )
-                client._activity.is_watched = True  # This enables the more expensive checks.
+                # This flag enables the expensive checks for mistakes in the hook's code, which most
+                # calls during training skip.
+                client._activity.is_watched = True
                 module = self.hooks.call("eval_model", client, client_id, message)
                 return module, client._activity
 
@@ -503,6 +536,7 @@ def _reserved_columns(run: RunConfig) -> frozenset[str]:
     # The names of settings are reserved too, except for two under which programs for earlier
     # releases may log values.
     settings = RunConfig.model_fields.keys() - {"early_stopping", "warm_start"}
+    # For the same reason, the built-in result columns in `UNRESERVED_COLUMNS` may be overwritten.
     return frozenset(columns | settings) - UNRESERVED_COLUMNS
 
 

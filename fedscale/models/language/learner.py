@@ -8,7 +8,8 @@ The clients' parameters come in a `Payload`, which maps names to tensors with on
 
 1. `_plan` divides the sequences into forward passes.
 2. `_select` takes the rows of a pass's clients from the payload. The result is called `params`.
-3. `_score` runs the shared model with these parameters, and returns each sequence's loss.
+3. `_score` runs the shared model with these parameters, and returns each sequence's loss. In
+   training, it also runs the backward pass.
 """
 
 from __future__ import annotations
@@ -75,10 +76,14 @@ class LanguageLearner(Learner):
     train: "lora", "prompts" or "all". The type is `Any` because its module imports this one."""
     device: torch.device
     width: int
-    sharing = 1  # The base class evaluates this many clients in one forward pass.
+    sharing = 1
+    """The number of clients per forward pass when the base class, `Learner`, evaluates them."""
     min_clients = 4
-    """How many clients the engine trains together even if their adapters are large. Their sequences
-    fill several forward passes, so more clients would only add optimizer state."""
+    """The engine trains at least this many clients together, if they fit in memory.
+
+    Their sequences already fill several forward passes, so a larger group would only need more
+    memory for optimizer state.
+    """
 
     def __init__(self, run: RunSettings, problem: Problem, precision: str, device: str) -> None:
         self.part = run.backbone
@@ -108,14 +113,16 @@ class LanguageLearner(Learner):
                 skeleton, run.lora or LoRA(), self.part.rank, self.classes, run.seed, self.device
             )
 
-        # `width` is the number of features per sample. A causal model has features for each token.
+        # `width` is the number of features that `outputs` returns per sequence. An encoder has one
+        # hidden state per sequence, whereas a causal model concatenates those of all input tokens.
         config = skeleton.config.get_text_config()
         self.width = config.hidden_size
         if self.source.causal:
-            # `images` holds the samples of any dataset; here `images[0]` is (sequences, tokens).
-            # The last token of a sequence is only a target.
-            tokens = problem.dataset.train.images[0].shape[1] - 1
-            self.width = tokens * skeleton.get_output_embeddings().weight.shape[1]
+            # Every dataset calls its sample arrays `images`, even if they hold token IDs.
+            sequence_length = problem.dataset.train.images[0].shape[1]
+            input_tokens = sequence_length - 1  # The last token is only a target.
+            features_per_token = skeleton.get_output_embeddings().weight.shape[1]
+            self.width = input_tokens * features_per_token
 
         # To bound memory, a forward pass has at most `pass_tokens` tokens, and the logits are
         # computed for at most `chunk_tokens` tokens at a time.
@@ -146,8 +153,8 @@ class LanguageLearner(Learner):
 
     @property
     def random(self) -> bool:  # type: ignore[override]
-        """Whether training uses dropout. Prompt tuning runs the model in eval mode."""
-        if self.part.train == "prompts":
+        """Whether training draws random numbers, which it does only for dropout."""
+        if self.part.train == "prompts":  # Prompt tuning runs the model in eval mode.
             return False
         return self.shared_model.has_dropout or bool(self.lora and self.lora.options.dropout)
 
@@ -194,10 +201,12 @@ class LanguageLearner(Learner):
     ) -> tuple[Payload, Tensor]:
         """Return each client's gradients and loss; a causal model's loss is a mean over tokens."""
         # `inputs` and `labels` concatenate the clients' mini-batches, whose sizes are `counts`.
-        # `chunk` limits the sequences per pass; with None, the limit on tokens decides.
+        # Despite its name, `chunk` is unrelated to the chunks of logits: it limits the sequences
+        # per forward pass, if it is given. Only other learners need `pad`.
         self.shared_model.train(self.random)
         owners = np.repeat(np.arange(len(counts)), counts)  # the client of each sequence
-        # A sequence's share of its client's loss is its share of the client's target tokens.
+        # A client's loss is a weighted sum of its sequences' mean losses, with the weights
+        # `shares`. For example, sequences with 30 and 10 target tokens have the shares ¾ and ¼.
         targets_by_client = self._sample_weights(labels).split([*counts])
         shares = torch.cat([targets / targets.sum().clamp(min=1) for targets in targets_by_client])
         grads = Payload(  # `payload.trained` selects the trainable tensors.
@@ -216,9 +225,12 @@ class LanguageLearner(Learner):
             position_in_batch = planned.rows[0] - sum(counts[:client])
             self._seed(payload, client, offset=position_in_batch)
             tokens = inputs[rows, : planned.length]
-            score = partial(self._score, params | leaves, tokens, labels[rows], shares[rows])
-            # `_call` calls `score`, whose backward pass fills each leaf's `grad`.
-            pass_losses, _ = self._call(leaves, score)
+            # Because it gets `shares`, `_score` runs both the forward and the backward pass, which
+            # fills each leaf's `grad`. In full fine-tuning, `_call` first swaps in the weights.
+            backpropagate = partial(
+                self._score, params | leaves, tokens, labels[rows], shares[rows]
+            )
+            pass_losses, _ = self._call(leaves, backpropagate)
             return planned, leaves, pass_losses
 
         # Dropout draws from PyTorch's global generator. For reproducible masks, each pass then has
@@ -233,7 +245,8 @@ class LanguageLearner(Learner):
                 for name in grads:
                     if (grad := leaves.pop(name).grad) is not None:
                         grads[name].index_add_(0, index, grad)
-        if DRAWS in payload:  # Advance each client's dropout seed, so the next step gets new masks.
+        # The entry `DRAWS` holds each client's dropout seed. The next step must get new masks.
+        if DRAWS in payload:
             payload[DRAWS] += 1
         weighted_losses = (losses * shares).split([*counts])
         return grads, torch.stack([client_losses.sum() for client_losses in weighted_losses])
@@ -309,6 +322,7 @@ class LanguageLearner(Learner):
         """Run every client's model on one shared batch of token IDs and return the logits.
 
         `payload` holds the clients' stacked parameters. The result is (clients, batch, outputs).
+        A causal model's outputs are the logits of all input tokens, flattened to one axis.
         """
         clients = len(next(iter(payload.values())))
         return self.outputs(payload, inputs.expand(clients, *inputs.shape)).logits
@@ -338,10 +352,11 @@ class LanguageLearner(Learner):
             return [*self._call(params, generate)]
 
     def fix(self, fixed: Mapping[str, Tensor], payload: Payload) -> None:
-        """Prepare a saved model for inference, given one client's saved parameters (`payload`).
+        """Restore the fixed (frozen) weights when a saved model is loaded for inference.
 
-        LoRA matrices are checked against the architecture. `fixed` holds the frozen base weights,
-        which only files saved by older releases contain.
+        `fixed` holds these weights, but only files saved by older releases contain any. `payload`
+        holds one client's trained parameters. LoRA matrices among them are checked against the
+        architecture, and fully fine-tuned weights replace the pretrained ones.
         """
         if self.lora:
             self.lora.upgrade(payload)  # This converts matrices from older releases in place.
@@ -360,7 +375,10 @@ class LanguageLearner(Learner):
 
     @torch.no_grad()
     def one(self, payload: Payload) -> torch.nn.Module | None:
-        """Return a new model with a single client's weights merged in; None for prompt tuning."""
+        """Return one client's model as a standalone `nn.Module`, or None for prompt tuning.
+
+        `payload` holds only that client. Its LoRA adapters are merged into the weights.
+        """
         if self.part.train == "prompts":
             return None
         # Merging in bfloat16 would round small updates away.
@@ -434,13 +452,15 @@ class LanguageLearner(Learner):
             total_padding = np.cumsum(length - lengths[rows])
             rows = rows[total_padding <= MAX_PADDING * token_limit]
 
-            # A `ForwardPass` divides its rows equally among the listed clients, so a client with
-            # more rows is listed several times. With 4 rows of client 2 and 2 rows of client 5, the
-            # group size is gcd(4, 2) = 2, and the list is [2, 2, 5].
+            # Batched LoRA cuts a pass into equally large groups of rows, and applies one client's
+            # adapters to each group. A client with more rows gets several groups. For example, if
+            # the sorted rows have the owners [2, 2, 2, 2, 5, 5], the largest possible group size is
+            # gcd(4, 2) = 2, and the three groups belong to the clients [2, 2, 5].
             rows = rows[np.argsort(owners[rows], kind="stable")]
             _, rows_per_client = np.unique(owners[rows], return_counts=True)
             group_size = np.gcd.reduce(rows_per_client)
-            yield ForwardPass(rows, owners[rows[::group_size]], length)
+            first_row_of_each_group = rows[::group_size]
+            yield ForwardPass(rows, owners[first_row_of_each_group], length)
             pending = pending[len(rows) :]
 
     def _select(self, payload: Payload, clients: np.ndarray) -> Payload:
@@ -449,10 +469,10 @@ class LanguageLearner(Learner):
         For consecutive clients, the tensors are views instead of copies.
         """
         payload = Payload(payload)
-        if (np.diff(clients) == 1).all():
+        if (np.diff(clients) == 1).all():  # This is also true for a single client.
             return payload.at(slice(int(clients[0]), int(clients[-1]) + 1))
-        # This pass has several clients. `_plan` allows that only if the model needs nothing but
-        # their trainable tensors, so the other entries are not copied.
+        # Only the trainable tensors are copied. If the model needed other entries too, such as
+        # buffers, `_plan` would have given each pass a single client, which is handled above.
         index = to_device(clients, self.device)
         return Payload(
             {name: value.index_select(0, index) for name, value in payload.trained.items()}
@@ -467,8 +487,8 @@ class LanguageLearner(Learner):
             return work()
         weights = {path: params[name].squeeze(0) for name, path in self.entries.items()}
         with torch.autocast(self.device.type, torch.bfloat16, self.precision == "bfloat16"):
-            # `functional_call` substitutes the weights and runs the shared model's `forward`, which
-            # does nothing but call its argument, `work`.
+            # `functional_call` substitutes weights only while a module's `forward` runs. The shared
+            # model is therefore a wrapper whose `forward(work)` simply returns `work()`.
             return functional_call(self.shared_model, weights, (work,))
 
     def _adapters(self, params: Payload) -> dict[str, Any]:
