@@ -50,16 +50,25 @@ def client_scores(folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str]
     The result has one row per run and client, with the columns `run_id`, `client`, `score` and
     `gain`. The gain is NaN if the sweep has no `local_only` run on the same samples.
     """
-    # `final_rounds` has one row per completed run, from its last or best evaluated round.
+    # `finals` has one row per completed run: its last evaluated round, or its best one if the run
+    # used early stopping.
     finals = final_rounds(rounds).set_index("run_id")
     table = _final_client_scores(folder, finals["round"])
     partners = _local_only_partners(finals, keys)
-    # Look up the score of the same client in the partner run. A run without a partner gets the ID
-    # "", which matches no row, so `reindex` gives NaN.
+    return table.assign(gain=table["score"] - _scores_when_alone(table, partners))
+
+
+def _scores_when_alone(table: pd.DataFrame, partners: dict[Hashable, Hashable]) -> np.ndarray:
+    """Return, for each row of `table`, the score of the same client when it trains alone.
+
+    `partners` maps a run's ID to that of its `local_only` run. With the partners {"a": "b"}, the
+    row of client 3 in run "a" gets the score of client 3 in run "b".
+    """
+    score_by_run_and_client = table.set_index(["run_id", "client"])["score"]
+    # A run without a partner gets the ID "", which matches no row, so `reindex` gives NaN.
     partner_ids = table["run_id"].map(lambda run_id: partners.get(run_id, ""))
-    partner_rows = pd.MultiIndex.from_arrays([partner_ids, table["client"]])
-    score_alone = table.set_index(["run_id", "client"])["score"].reindex(partner_rows)
-    return table.assign(gain=table["score"] - score_alone.to_numpy())
+    wanted = pd.MultiIndex.from_arrays([partner_ids, table["client"]])
+    return score_by_run_and_client.reindex(wanted).to_numpy()
 
 
 def _final_client_scores(folder: files.Place, final_round: pd.Series) -> pd.DataFrame:
@@ -87,7 +96,8 @@ def _local_only_partners(finals: pd.DataFrame, keys: Sequence[str]) -> dict[Hash
     data_keys = [key for key in finals if str(key).startswith("data.") and key != "data.eval_size"]
     required = ["seed", *data_keys]
     swept = [key for key in keys if key != "method"]
-    settings = finals[[*{*required, *swept}]].astype(object)
+    distinct_keys = list({*required, *swept})  # A data setting may be in both lists.
+    settings = finals[distinct_keys].astype(object)
     is_local_only = finals["method"] == BASELINE
     # `round_scores` returns each row's primary metric. The best run comes first, because `idxmax`
     # below returns the first of equal agreements.
@@ -121,25 +131,34 @@ def add_columns(
     # `by_run` has one row per run, and `varying_keys` are the settings that differ between runs.
     by_run, varying_keys = compared_runs(rounds, keys, runs)
     statistics = _client_statistics(folder, local_test_rounds, varying_keys)
-    columns = list(statistics.columns)
-    # These columns identify a configuration in both tables. "reference" is true for a labelled
-    # baseline, and "name" is that label or else the method.
-    index = ["reference", "name", *varying_keys]
-    means = by_run.join(statistics, on="run_id").groupby(index, dropna=False)[columns].mean()
-    # Grouping can change a key's type, and `merge` refuses keys of different types.
-    means = means.reset_index().astype(dict.fromkeys(index, object))
-    table[columns] = table[index].astype(object).merge(means, how="left", on=index)[columns]
+    new_columns = list(statistics.columns)
+
+    # Average over the runs of each configuration, which these columns identify. "reference" is True
+    # for a baseline that the sweep declares. "name" is that baseline's label, or else the method.
+    identifiers = ["reference", "name", *varying_keys]
+    configurations = by_run.join(statistics, on="run_id").groupby(identifiers, dropna=False)
+    means = configurations[new_columns].mean().reset_index()
+
+    # Copy each configuration's means to its row of `table`. Grouping can change a column's dtype,
+    # and `merge` refuses to match different dtypes, so both sides are converted to `object`.
+    means = means.astype(dict.fromkeys(identifiers, object))
+    table_identifiers = table[identifiers].astype(object)
+    table[new_columns] = table_identifiers.merge(means, how="left", on=identifiers)[new_columns]
 
 
 def _client_statistics(
     folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str]
 ) -> pd.DataFrame:
     """Return the `clients.*` columns with one row per run, indexed by run ID."""
-    finals = summarize_runs(rounds).set_index("run_id")  # Each row has one run's final metrics.
-    # `round_scores` reads columns such as `accuracy_worst_tenth`. These suffixes select the worst
-    # tenth of the clients, the clients that never trained, and the shared or averaged model.
-    statistics = "worst_tenth", "unseen", "averaged"
-    values = {name: scores.round_scores(finals, name) for name in statistics}
+    # `summarize_runs` gives the final metrics of each run, as the summary table reports them.
+    final_metrics = summarize_runs(rounds).set_index("run_id")
+    # With a suffix, `round_scores` reads a column such as `accuracy_worst_tenth`.
+    suffixes = (
+        "worst_tenth",  # the score of the worst tenth of the clients
+        "unseen",  # the score of the clients that never trained
+        "averaged",  # the score of the global model, or of the average of the clients' models
+    )
+    values = {suffix: scores.round_scores(final_metrics, suffix) for suffix in suffixes}
     gains = client_scores(folder, rounds, keys).dropna()
     # The fraction of each run's clients that score higher than when they train alone
     values["beat_local_only"] = (gains["gain"] > 0).groupby(gains["run_id"]).mean()
@@ -151,38 +170,39 @@ def client_figure(folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str]
 
     Without `local_only` runs, the second panel shows the worst tenth of the clients by round.
     """
-    evaluated = completed_rounds(with_local_test(rounds))  # the evaluated rounds of completed runs
-    # `score` describes the first primary metric, such as accuracy. If the sweep mixes tasks, only
-    # the runs with a value in that metric's column, `score.mean`, are plotted.
-    score = scores.primary_metrics(evaluated)[0]
+    evaluated = completed_rounds(with_local_test(rounds))  # This drops rounds without evaluation.
+    # `metric` describes the runs' primary metric, such as accuracy. If the sweep mixes tasks, only
+    # the runs that have the first task's metric are plotted.
+    metric = scores.primary_metrics(evaluated)[0]
+    mean_column = metric.mean  # This is a column name, such as "accuracy_mean".
     clients = client_scores(folder, evaluated, keys)
-    plotted = evaluated[evaluated[score.mean].notna()]
+    plotted = evaluated[evaluated[mean_column].notna()]
     has_gains = clients["gain"].notna().any()
     title = describe(plotted)
     figure, (left, right) = canvas(title, shared=False)  # The panels have separate x axes.
 
-    for name, look, line_rounds in _styled_lines(plotted, keys):
+    for name, style, line_rounds in _styled_lines(plotted, keys):
         line_clients = clients[clients["run_id"].isin(line_rounds["run_id"])]
-        # `score.factor` converts a value for display, and is 100 for a percentage.
-        left.ecdf(score.factor * line_clients["score"], label=name, **look)
+        # `metric.factor` converts a value for display, and is 100 for a percentage.
+        left.ecdf(metric.factor * line_clients["score"], label=name, **style)
         if has_gains:
             gains = line_clients["gain"].dropna()
             if len(gains):  # The runs of `local_only` itself have no gains.
-                right.ecdf(score.factor * gains, complementary=True, **look)
+                right.ecdf(metric.factor * gains, complementary=True, **style)
         else:
-            worst = line_rounds.groupby("round")[f"{score.name}_worst_tenth"]
+            worst = line_rounds.groupby("round")[f"{metric.name}_worst_tenth"]
             # `mean_band` plots each round's mean over the runs, and their standard deviation.
-            mean_band(right, worst, score.factor, marker=".", **look)
+            mean_band(right, worst, metric.factor, marker=".", **style)
 
-    left.set(xlabel=split_label(score, plotted))  # For example, "accuracy on the test set (%)"
+    left.set(xlabel=split_label(metric, plotted))  # For example, "accuracy on the test set (%)"
     left.set(ylabel="fraction of clients at or below")
     if has_gains:
         right.axvline(0, color="#555555", linewidth=0.8)
-        unit = " (points)" if score.percent else ""
-        right.set(xlabel=f"gain in {score.title} over {BASELINE}{unit}")
+        unit = " (points)" if metric.percent else ""
+        right.set(xlabel=f"gain in {metric.title} over {BASELINE}{unit}")
         right.set(ylabel="fraction of clients above")
     else:
-        right.set(xlabel="round", ylabel=f"{score.label} of the worst tenth of clients")
+        right.set(xlabel="round", ylabel=f"{metric.label} of the worst tenth of clients")
     # With early stopping, a run's result is its best round, which later rounds may follow.
     reported = "best" if _finals.is_after_best(plotted).any() else "final"
     # `finish` adds a legend with this title for the lines of the left panel.
@@ -196,6 +216,9 @@ def _styled_lines(
     named = rounds.assign(method=run_names(rounds))  # A labelled baseline is named by its label.
     # If the sweep has named cases, the legend shows those names instead of the methods.
     line_key = "case" if "case" in keys else "method"
+    # `lines` groups the rows by configuration, and gives each group a colour and a legend name.
     for index, (color, name, line_rounds) in enumerate(lines(named, line_key)):
-        style = STYLES[index // len(COLORS) % len(STYLES)]  # It changes when the colours repeat.
-        yield name, {"color": color, "linestyle": style}, line_rounds
+        # Each time that the colours are used up, the next dash pattern in `STYLES` is taken.
+        repetition = index // len(COLORS)
+        dashes = STYLES[repetition % len(STYLES)]
+        yield name, {"color": color, "linestyle": dashes}, line_rounds

@@ -1,10 +1,13 @@
-"""Print a sweep's comparison: the best row first, with the papers' names and the relevant columns.
+"""Print a sweep's summary table in the terminal.
 
-The saved files and the HTML report keep the order, names and columns of the summary table.
+Before printing, this module puts the best rows first, drops irrelevant columns, and spells the
+methods as their papers do, such as "FedAvg" for "fedavg". The saved files and the HTML report do
+not get these changes.
 
-A summary table has one row per configuration. Its column `reference` is True for the baselines that
-the sweep declares, and False for the swept configurations. The table's `attrs` say which columns
-are metrics, and hold the facts for the caption.
+A summary table is a DataFrame with one row per configuration. Its column `name` holds the method.
+Its column `reference` is True for the baselines that the sweep declares, and False for the swept
+configurations. The dict `table.attrs` says which columns are metrics, and holds the facts for
+the caption.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ def print_comparison(
     if not table.empty:
         table = _best_first(table, _group_keys(table, keys, ordered_key))
         table = _without_irrelevant_metrics(table)
+        _hide_uninformative_columns(table)
         table = _with_paper_names(table)
     shown = layout.render(table, title, console.width)
     # The stubs are the columns that identify a row: the name and the swept settings. The optional
@@ -44,18 +48,29 @@ def print_comparison(
 
 
 def _group_keys(table: pd.DataFrame, keys: Sequence[str], ordered_key: str) -> list[str]:
-    """Return the settings in which rows must agree to be ranked together, such as the dataset."""
+    """Return the settings among `keys` in which rows must agree to be ranked against each other.
+
+    For example, a sweep of two methods on two datasets is ranked separately for each dataset.
+    """
     swept = table[~table["reference"]]
-    # `_matching_keys` returns the settings in which a row must agree with the baseline that it is
-    # compared with. An empty `ordered_key` has no effect, because only `keys` are returned.
-    grouping = {ordered_key, *differences._matching_keys(swept, keys)}
-    # Conditions are the settings of the experiment, such as the dataset or the topology, as opposed
-    # to those of a method. They form groups only if some rows agree in all of them. Otherwise every
-    # group would have one row, and the conditions are what the table compares.
+    # The table compares each row with a baseline that agrees with it in some settings, such as a
+    # learning rate that several methods share. Rows that differ in these are ranked apart.
+    grouping = set(differences._matching_keys(swept, keys))
+    grouping.update(_shared_conditions(swept, keys))
+    grouping.add(ordered_key)  # If this is "", it matches none of the `keys` below.
+    return [key for key in keys if key in grouping]
+
+
+def _shared_conditions(swept: pd.DataFrame, keys: Sequence[str]) -> list[str]:
+    """Return the experimental conditions among `keys` if some rows agree in all of them, else [].
+
+    Conditions are settings such as the dataset or the topology, which belong to no method. A sweep
+    of one method over three topologies gives [], so its three rows are ranked against each other.
+    """
     conditions = differences._condition_keys(swept, keys)
     if conditions and swept.duplicated(conditions).any():
-        grouping.update(conditions)
-    return [key for key in keys if key in grouping]
+        return conditions
+    return []
 
 
 def _best_first(table: pd.DataFrame, group_keys: Sequence[str]) -> pd.DataFrame:
@@ -68,8 +83,10 @@ def _best_first(table: pd.DataFrame, group_keys: Sequence[str]) -> pd.DataFrame:
     # task, so the maximum selects this value.
     task_scores = table[table.attrs["scores"]].astype(float)
     score = task_scores.max(axis=1)
-    if table.attrs.get("ranked_by"):  # The sweep ranks by another objective, such as the loss.
-        score = _objective.ranking(table)  # Its sign is chosen so that higher is better.
+    # The user may have chosen another objective, such as the loss, to rank by.
+    has_own_objective = bool(table.attrs.get("ranked_by"))
+    if has_own_objective:
+        score = _objective.ranking(table)  # This negates an objective that is to be minimized.
     # The groups are numbered in the order in which they first appear.
     group = table.groupby(["reference", *group_keys], dropna=False, sort=False).ngroup()
     # The rows are sorted by these columns, in this order.
@@ -87,9 +104,10 @@ def _best_first(table: pd.DataFrame, group_keys: Sequence[str]) -> pd.DataFrame:
 
 
 def _without_irrelevant_metrics(table: pd.DataFrame) -> pd.DataFrame:
-    """Drop the metrics that only some of the swept methods record, or that say nothing."""
-    # The swept rows that have a completed seed (`runs` counts these) decide what is relevant.
-    swept = table[~table["reference"] & (table["runs"] > 0)]
+    """Drop the additional metrics that are empty, or that only some swept methods record."""
+    # The swept rows that have a result decide what is relevant.
+    has_completed_run = table["runs"] > 0
+    swept = table[~table["reference"] & has_completed_run]
     # The column `STORED` marks the results that come with a benchmark. They have few metrics, and
     # must not hide those of the user's own runs.
     if STORED in table:
@@ -101,35 +119,46 @@ def _without_irrelevant_metrics(table: pd.DataFrame) -> pd.DataFrame:
         is_recorded_by_method = swept[metric].notna().groupby(swept["name"]).any()
         return metric in _ALWAYS_RELEVANT or bool(is_recorded_by_method.all())
 
-    metrics = table.attrs["noted"]  # These are the additional metrics besides the scores.
+    # "noted" lists the columns of the metrics that the runs have recorded besides their scores.
+    metrics = table.attrs["noted"]
     dropped = [metric for metric in metrics if not is_relevant(metric)]
     table = table.drop(columns=[*dropped, *(f"{metric}_std" for metric in dropped)])
     table.attrs["noted"] = [metric for metric in metrics if metric not in dropped]
-    # The consensus error is always 0 if the clients share the server's model. `layout.render` omits
-    # this column if it has only NaN.
-    if table["consensus_error"].fillna(0).eq(0).all():
-        table["consensus_error"] = float("nan")
-    # A score's `_own` column is measured on the clients' local data. `layout.render` omits these
-    # columns if "shows_local" is False.
-    local_scores = table[[f"{score}_own" for score in table.attrs["scores"]]]
-    table.attrs["shows_local"] = bool(local_scores.notna().to_numpy().any())
     return table
 
 
-def _paper_titles(table: pd.DataFrame) -> dict[str, str]:
-    """Map the displayed names of methods to their titles, such as "fedavg" to "FedAvg".
+def _hide_uninformative_columns(table: pd.DataFrame) -> None:
+    """Modify `table` so that `layout.render` omits the standard columns that carry no information.
 
-    A method has no entry if the user has labelled it, or if its title is the same as its name.
+    These columns cannot be dropped, because `layout.render` expects them in every table.
+    """
+    # The consensus error is always 0 if the clients share the server's model. A column that has
+    # only NaN is not printed.
+    if table["consensus_error"].fillna(0).eq(0).all():
+        table["consensus_error"] = float("nan")
+    # A column such as `accuracy_own` has the score on the clients' local data. These columns are
+    # printed only if "shows_local" is True.
+    local_scores = table[[f"{score}_own" for score in table.attrs["scores"]]]
+    table.attrs["shows_local"] = bool(local_scores.notna().to_numpy().any())
+
+
+def _paper_titles(table: pd.DataFrame) -> dict[str, str]:
+    """Map the text that would be shown for each method to its replacement.
+
+    An example is {"fedavg": "FedAvg", "fedprox (stored)": "FedProx (stored)"}. The suffix marks a
+    result that comes with a benchmark.
     """
     titles = {}
     for name in table["name"].unique():
-        # `format_value` returns the user's label for the method if there is one. Otherwise it
-        # returns the name, followed by " (stored)" for a result that comes with a benchmark.
+        # `format_value` returns the name, possibly with that suffix, or the user's label for it.
         shown = format_value(name)
-        is_labelled = shown not in (name, f"{name} (stored)")
-        if not is_labelled and method_title(name) != name:
-            stored_mark = shown.removeprefix(name)  # " (stored)" or ""
-            titles[shown] = method_title(name) + stored_mark
+        has_user_label = shown not in (name, f"{name} (stored)")
+        if has_user_label:
+            continue
+        title = method_title(name)  # This is the name itself for a method without a paper.
+        if title != name:
+            suffix = shown.removeprefix(name)
+            titles[shown] = title + suffix
     return titles
 
 
@@ -150,11 +179,13 @@ def _with_paper_names(table: pd.DataFrame) -> pd.DataFrame:
     table = table.assign(name=table["name"].map(retitle))
     if _footnotes.BASELINE in table:  # This column describes a baseline for the footnotes.
         table[_footnotes.BASELINE] = table[_footnotes.BASELINE].map(retitle_start)
-    # The caption names the baseline ("compared"), the methods that have no seed in common with it
-    # ("unpaired"), those that tuning did not improve ("unimproved"), and the configurations whose
-    # score was still rising at the end ("rising").
+
+    # The caption reads the names of methods from four attributes. The first is the baseline.
     table.attrs["compared"] = retitle(table.attrs["compared"])
+    # These methods have no seed in common with the baseline.
     table.attrs["unpaired"] = [retitle(name) for name in table.attrs["unpaired"]]
+    # Tuning did not improve these methods.
     table.attrs["unimproved"] = [retitle(name) for name in table.attrs.get("unimproved", ())]
+    # The scores of these configurations were still rising at the last round.
     table.attrs["rising"] = [retitle_start(text) for text in table.attrs.get("rising", ())]
     return table

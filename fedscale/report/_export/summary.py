@@ -1,9 +1,11 @@
 """Compute the values of a table's cells, and write the table and its caption.
 
 This is the table of `fedscale.compare`. An `Arrangement` (the grid) has already sorted the runs
-into rows and columns by their settings, and gives the printed names of those settings. `Summary`
-computes each requested quantity (a `Value`, such as the accuracy) for every cell of the grid. The
-printed table repeats the grid's columns once per quantity.
+into rows and columns by their settings, and gives the printed names of those settings.
+
+The user asks for one or more quantities, such as the accuracy. The class `Value` describes a
+quantity. `Summary` computes each quantity for every cell of the grid, which gives a `Sample` with
+one number per seed. The printed table repeats the grid's columns once per quantity.
 """
 
 from __future__ import annotations
@@ -50,27 +52,29 @@ _SETUP = {
 
 
 class _Column(NamedTuple):
-    """A column of the printed table: one quantity, for the grid's column at `position`."""
+    """A column of the printed table: the quantity `value` in the grid's column at `position`."""
 
     value: Value
     position: Position
     by_row: dict[Position, Sample]
 
 
-def _why_missing(value: Value, runs: Sequence[Run], num_values: int) -> str:
-    """Return why only `num_values` of a cell's runs have a value, as `Sample.missing` holds it.
+def _why_missing(quantity: Value, runs: Sequence[Run], num_values: int) -> str:
+    """Return why only `num_values` of a cell's runs have a value, or "" if nothing is amiss.
 
-    The result is "" if no value is missing, and "–" if some are missing for no known reason.
+    A cell with a reason is never ranked as the best, because its mean would be too favourable.
     """
     for run in runs:
-        if run.row["status"] in ("diverged", "failed"):
-            return run.row["status"]
+        status = run.row["status"]  # `run.row` is the run's stored record, not a row of the grid.
+        if status in ("diverged", "failed"):
+            return status
     if num_values == sum(run.is_completed for run in runs):
         return ""
-    if num_values > 0:
+    if num_values > 0:  # Some runs lack a value, for no known reason.
         return "–"
-    # No run has a value: all have missed the target, or the method does not record this quantity.
-    return "not reached" if value.column in values.TO_TARGET else ""
+    if quantity.column in values.TO_TARGET:  # No run has reached the target score.
+        return "not reached"
+    return ""  # The method does not record this quantity, which is normal.
 
 
 def _is_named(row: Position, name: str, mark: str) -> bool:
@@ -86,22 +90,22 @@ def _is_named(row: Position, name: str, mark: str) -> bool:
     return is_equal or settings == [name]  # A label may contain commas.
 
 
-def _style(value: Value, unit: float) -> Style:
+def _style(quantity: Value, unit: float) -> Style:
     """Return how a quantity's cells are written."""
     decimals = None
-    if value.percent:
+    if quantity.percent:
         decimals = 1
-    elif value.is_score:
+    elif quantity.is_score:
         decimals = 3
     return Style(
-        best=value.best,
+        best=quantity.best,
         decimals=decimals,
         unit=unit,
         # Costs are often equal across seeds and methods. They therefore omit "± 0", and the best
         # value is not bold if most rows have it.
-        zero_spread=not value.is_cost,
-        bold_ties=not value.is_cost,
-        factor=value.factor,
+        zero_spread=not quantity.is_cost,
+        bold_ties=not quantity.is_cost,
+        factor=quantity.factor,
     )
 
 
@@ -124,9 +128,10 @@ def _is_set_alike(runs: Sequence[Run], key: str) -> bool:
 
 def _common_benchmark(runs: Sequence[Run]) -> str:
     """Return the name of the benchmark to which all runs belong, or "" if there is none."""
-    # Only runs on a benchmark have the setting "overridden". In other runs, "benchmark" names the
-    # scale (a preset size of experiment) instead.
-    if not all("overridden" in run.settings for run in runs):
+    # Every run has a name under "benchmark", but it may be merely that of a preset size of
+    # experiment. The runs of a real benchmark are those that also have the key "overridden".
+    are_all_on_benchmarks = all("overridden" in run.settings for run in runs)
+    if not are_all_on_benchmarks:
         return ""
     names = {run.settings["benchmark"] for run in runs}
     return names.pop() if len(names) == 1 else ""
@@ -153,20 +158,23 @@ class Summary:
             samples |= self._client_samples(value, client)
         return {position: samples[position] for position in self.grid.cells}
 
-    def _client_samples(self, value: Value, client: str | None) -> Samples:
+    def _client_samples(self, quantity: Value, client: str | None) -> Samples:
         """Return the values of one client's cells, or with None, those of whole runs."""
-        rounds = self.grid.sweeps.rounds_of(client, value.column)
-        # `finals`, `curves` and `worst` are all indexed by run ID.
-        finals = values.final_values(value, rounds, self._runs, self.last, self.target).to_dict()
+        # `rounds` has one record per run and round, and `quantity.column` names the field to show.
+        # If a client is given, that field holds the client's own results.
+        rounds = self.grid.sweeps.rounds_of(client, quantity.column)
+        # The next three dicts are indexed by run ID. `finals` has the number that each run
+        # contributes to its cell, such as its final accuracy in percent.
+        finals = values.final_values(quantity, rounds, self._runs, self.last, self.target).to_dict()
+        # The learning curves show whether a score was still rising at the end.
         curves: dict[str, _rising.Curve] = {}
-        if value.is_score:
-            curves = _rising.curves(rounds, rounds[value.column].astype(float))
-        worst = self._worst_clients(value)
+        if quantity.is_score:
+            curves = _rising.curves(rounds, rounds[quantity.column].astype(float))
+        worst = self._worst_clients(quantity)
         samples = {}
         for position, runs in self.grid.cells.items():
             if runs[0].client != client:  # All runs of a cell belong to the same client.
                 continue
-            # `run.row` is the run's record in the `runs` table.
             run_ids = {run.row["seed"]: run.row["run_id"] for run in runs if run.is_completed}
             by_seed = {
                 seed: finals[run_id]
@@ -176,26 +184,29 @@ class Summary:
             seed_curves = [curves[run_id] for run_id in run_ids.values() if run_id in curves]
             samples[position] = Sample(
                 by_seed,
-                missing=_why_missing(value, runs, num_values=len(by_seed)),
+                missing=_why_missing(quantity, runs, num_values=len(by_seed)),
                 rising=_rising.is_rising(seed_curves),
                 worst=[worst[run_id] for run_id in run_ids.values() if run_id in worst],
             )
         return samples
 
-    def _worst_clients(self, value: Value) -> dict[Hashable, float]:
+    def _worst_clients(self, quantity: Value) -> dict[Hashable, float]:
         """Return each run's lowest client score by run ID, or {} if these are not needed.
 
         They are needed only for the mean score of a sweep that used `--until`. Its confidence
-        intervals use them to infer the score's resolution, the smallest step in which it changes.
+        intervals assume a standard deviation of at least 1/N for N test samples. N is not stored,
+        but one client's accuracy is a multiple of 1/N, so N can be inferred from such scores.
         """
         if not self._is_adaptive:
             return {}
         rounds = self.grid.sweeps.rounds
-        for score in scores.primary_metrics(rounds):
-            # `score.mean` names the column of means over clients.
-            min_column = f"{score.name}_min"
-            if value.column == score.mean and min_column in rounds:
-                return _finals.final_values(rounds, [min_column], self.last)[min_column].to_dict()
+        for metric in scores.primary_metrics(rounds):
+            # For the accuracy, these two names are "accuracy_mean" and "accuracy_min".
+            mean_name = metric.mean
+            min_name = f"{metric.name}_min"
+            if quantity.column == mean_name and min_name in rounds:
+                final_by_run = _finals.final_values(rounds, [min_name], self.last)
+                return final_by_run[min_name].to_dict()
         return {}
 
     @property
@@ -205,23 +216,25 @@ class Summary:
 
     @cached_property
     def _runs(self) -> pd.DataFrame:
-        """The `runs` table, limited to the runs in the grid."""
+        """The stored records of the runs in the grid, one per run."""
         return pd.DataFrame([run.row for run in self.grid.runs])
 
     @cached_property
     def _columns(self) -> list[_Column]:
         """The table's columns. One in which no run recorded the quantity is left out."""
         columns = []
-        for value in self.values:
-            samples = self.samples(value)
+        for quantity in self.values:
+            samples = self.samples(quantity)
             for position in self.grid.columns:
                 by_row = {
-                    row: sample for (row, column), sample in samples.items() if column == position
+                    row: sample
+                    for (row, grid_column), sample in samples.items()
+                    if grid_column == position
                 }
                 if any(sample.by_seed or sample.missing for sample in by_row.values()):
-                    columns.append(_Column(value, position, by_row))
+                    columns.append(_Column(quantity, position, by_row))
         if not columns:
-            names = ", ".join(value.name for value in self.values)
+            names = ", ".join(quantity.name for quantity in self.values)
             raise ConfigError(f"value {names}: these runs did not record it; choose another value")
         return columns
 
@@ -272,29 +285,46 @@ class Summary:
 
     @cached_property
     def _notes(self) -> list[_footnotes.Note]:
-        """How each row's effort, such as its tuning trials, differs from that of the baseline.
+        """Each row's footnote on how its effort differs from that of the baseline.
 
-        Rows are compared within each column, and a row's notes are then merged into one.
+        An example is "2.0 times the gradient computations". A row with equal effort has an empty
+        note. Rows are compared within each column, and a row's notes are then merged into one.
         """
+        grid = self.grid
+        efforts = self._measure_efforts()
+        # The notes by row, and then by the title of the column.
+        by_row: dict[Position, dict[str, _footnotes.Note]] = {row: {} for row in grid.rows}
+        for grid_column in grid.columns:
+            for row, note in self._notes_in_column(grid_column, efforts).items():
+                by_row[row][grid.title(grid.column_keys, grid_column)] = note
+        # If a row's notes differ, `across_columns` adds the column titles to their texts, as in
+        # "2.0 times the bytes (MNIST)".
+        return [_footnotes.across_columns(by_row[row]) for row in grid.rows]
+
+    def _measure_efforts(self) -> dict[str, _effort.Effort]:
+        """Return the gradient computations, traffic and tuning trials of each run, by run ID."""
         grid = self.grid
         # A tuned run has a `selection`, whose list `best` has one entry per tuning trial.
         trials = {run.row["run_id"]: len(run.selection.best) for run in grid.runs if run.selection}
-        efforts = _effort.measure(grid.sweeps.rounds, self._runs, trials)
+        return _effort.measure(grid.sweeps.rounds, self._runs, trials)
+
+    def _notes_in_column(
+        self, grid_column: Position, efforts: dict[str, _effort.Effort]
+    ) -> dict[Position, _footnotes.Note]:
+        """Compare the rows of one column with the baseline, given the `efforts` by run ID."""
+        grid = self.grid
+        efforts_by_row = {
+            row: [efforts[run.row["run_id"]] for run in runs if run.is_completed]
+            for (row, position), runs in grid.cells.items()
+            if position == grid_column
+        }
+        # The notes do not mention settings whose values the table already shows. If the user has
+        # named no baseline, `compare` chooses one, such as FedAvg.
         shown_keys = [*grid.row_keys, *grid.column_keys]
-        # The notes by row, and then by the title of the column.
-        by_row: dict[Position, dict[str, _footnotes.Note]] = {row: {} for row in grid.rows}
-        for position in grid.columns:
-            efforts_by_row = {
-                row: [efforts[run.row["run_id"]] for run in runs if run.is_completed]
-                for (row, column), runs in grid.cells.items()
-                if column == position
-            }
-            notes = _footnotes.compare(efforts_by_row, self._baseline, self._row_title, shown_keys)
-            for row, note in notes.items():
-                by_row[row][grid.title(grid.column_keys, position)] = note
-        return [_footnotes.across_columns(by_row[row]) for row in grid.rows]
+        return _footnotes.compare(efforts_by_row, self._baseline, self._row_title, shown_keys)
 
     def _row_title(self, row: Position) -> str:
+        """Return a row's full name, such as "FedProx, μ = 0.1"."""
         return self.grid.title(self.grid.row_keys, row)
 
     def heading(self, value: Value, amounts: Sequence[float]) -> tuple[float, str]:
@@ -303,15 +333,15 @@ class Summary:
         # `label` returns the user's own label for the quantity, or else the given title.
         return unit, self.grid.label(value.name, capitalize(value.title)) + symbol
 
-    def _shared_heading(self, value: Value) -> tuple[float, str]:
+    def _shared_heading(self, quantity: Value) -> tuple[float, str]:
         """Return the unit and the title that all columns of a quantity share."""
         means = [
             sample.mean
             for column in self._columns
-            if column.value is value
+            if column.value is quantity
             for sample in column.by_row.values()
         ]
-        return self.heading(value, means)
+        return self.heading(quantity, means)
 
     @cached_property
     def table(self) -> TextTable:
@@ -325,6 +355,7 @@ class Summary:
             headings.append((title + _ARROWS[column.value.best], *terms))
             cells_by_column.append(self._value_cells(column, unit))
 
+        # Each row gets the mark of its footnote, which is "" if it has none.
         marks, footnotes = _footnotes.write(self._notes, [*map(self._row_title, grid.rows)])
         rows = []
         for row, mark in zip(grid.rows, marks, strict=True):
@@ -332,6 +363,7 @@ class Summary:
             value_cells = [cells.get(row, Cell("–")) for cells in cells_by_column]
             rows.append([*name_cells, *value_cells])
 
+        # `key_title` gives a setting's printed name, such as "Learning rate" for `local.lr`.
         name_headings = [grid.key_title(key, heading=True) for key in grid.row_keys]
         caption = [*self.about_runs(), *self._about_cells([cell for row in rows for cell in row])]
         return TextTable(name_headings, headings, rows, " ".join(caption), footnotes)
@@ -350,6 +382,7 @@ class Summary:
 
     def _name_cells(self, row: Position, mark: str) -> list[Cell]:
         """Return the cells that name a row, one per setting; a footnote's `mark` ends the last."""
+        # `value_title` gives the printed form of a setting's value, such as "FedAvg" for "fedavg".
         *names, last_name = map(self.grid.value_title, self.grid.row_keys, row)
         return [*map(Cell, names), Cell(_footnotes.marked(last_name, mark))]
 
@@ -358,10 +391,16 @@ class Summary:
 
         `final` says whether the table or figure shows the runs' final values, as opposed to curves.
         """
-        grid = self.grid
-        runs = grid.runs
         if experiment := self._describe_experiment():
             yield f"{experiment}."
+        yield from self._about_evaluation(final)
+        yield from self._about_settings()
+        yield from self._about_stored_results()
+
+    def _about_evaluation(self, final: bool) -> Iterator[str]:
+        """Yield the sentences that say when, and on which samples, the runs were evaluated."""
+        grid = self.grid
+        runs = grid.runs
         # This is a phrase such as "Final evaluation" or "Mean of the last 3 evaluations".
         evaluation = _finals.reported_round(grid.sweeps.rounds, self.last).capitalize()
         seeds = (
@@ -371,25 +410,41 @@ class Summary:
         yield f"{evaluation if final else 'Evaluated'} on the {split} set; {seeds}."
         if split == "test" and any(run.settings.get("data.test_client") for run in runs):
             yield "A held-out client does not train, and its samples are the test set."
-        if grid.sweeps.by_client:
+        if grid.sweeps.by_client:  # The table shows per-client scores, which need explaining.
             yield from _clients.caption(grid.sweeps, self.values)
-        for note in (_subsets.caption(self._runs), scores.client_sample_note(grid.sweeps.rounds)):
+        # These sentences say that the runs use only a subset of a dataset, or evaluate only a
+        # sample of the clients. Each is "" if it does not apply.
+        subset_note = _subsets.caption(self._runs)
+        client_sample_note = scores.client_sample_note(grid.sweeps.rounds)
+        for note in (subset_note, client_sample_note):
             if note:
                 yield markup.plain(note)  # `plain` returns one line of literal text.
+
+    def _about_settings(self) -> Iterator[str]:
+        """Yield the sentences on settings that were tuned, were changed, or differ between runs."""
+        grid = self.grid
+        runs = grid.runs
         tuned = [run.selection is not None for run in runs]
         if any(tuned):
             subject = "Hyperparameters" if all(tuned) else "Some rows' hyperparameters"
             yield f"{subject} were tuned on validation data."
-            yield from inheritance_note(runs)
+            yield from inheritance_note(runs)  # It names the source of values tuned elsewhere.
         if changed := _overridden(runs, [*grid.row_keys, *grid.column_keys]):
             yield markup.plain(f"Changed from the benchmark: {', '.join(changed)}.")
+        # These are settings of the experiment, such as `rounds`, that differ without being shown.
         if unequal := grid.unequal_conditions():
             more = " and other settings" if len(unequal) > 4 else ""
             yield markup.plain(f"The compared runs differ in {', '.join(unequal[:4])}{more}.")
-        if any(run.is_stored for run in runs):  # Some results came with a benchmark.
-            yield STORED_NOTE
-            yield from grid.sweeps.stored_notes()
-            yield from _caveats.sentences(run.settings["benchmark"] for run in runs)
+
+    def _about_stored_results(self) -> Iterator[str]:
+        """Yield the sentences on results that came with a benchmark, if the table has any."""
+        runs = self.grid.runs
+        if not any(run.is_stored for run in runs):
+            return
+        yield STORED_NOTE  # This explains the mark after the names of those methods.
+        yield from self.grid.sweeps.stored_notes()  # These remarks were saved with the results.
+        # Some benchmarks also need a caveat on how their stored results were tuned.
+        yield from _caveats.sentences(run.settings["benchmark"] for run in runs)
 
     def _describe_experiment(self) -> str:
         """Return the benchmark, data, model, graph or sampling, and budget that the runs share."""
@@ -404,7 +459,8 @@ class Summary:
             methods = dict.fromkeys(run.settings["method"] for run in runs)
             setup.insert(0, " or ".join(grid.value_title("method", name) for name in methods))
         settings = pd.DataFrame([run.settings for run in runs])
-        # These phrases describe the model, the graph or sampling, and the budget.
+        # These phrases describe the model, the graph or sampling, and the budget. The lambda
+        # formats a name in them without knowing its setting, so it passes "" as the key.
         setup += _experiment.phrases(settings, lambda name: grid.value_title("", name))
         text = ", ".join(setup)
         if benchmark := _common_benchmark(runs):
@@ -428,7 +484,9 @@ class Summary:
                 f"{self._row_title(self._baseline)}, with its 95 % confidence "
                 f"interval{corrected}."
             )
-        if "(n=" in suffixes:  # Such a cell states its own number of seeds.
+        # A cell states its own number of seeds if that is unusual, or if some of its runs have no
+        # value. In the second case, `format_column` also never makes the cell bold.
+        if "(n=" in suffixes:
             yield "n: the seeds with a value. A cell is not ranked if a finished seed has none."
         if RISING in suffixes:
             yield f"{RISING} Still rising at the last round."
