@@ -27,7 +27,7 @@ QUOTES = {
 """Maps each opening quotation mark to the marks that can close it."""
 BRACKETS = {"[": "]", "(": ")", "{": "}"}
 NUMBERS = re.compile(r"[\d.eE+,:-]+(:log)?")
-"""Matches a number, or a list or range of numbers, such as 0.1,0.2 or 1e-4:1e-1:log."""
+"""Matches a number, or a list or range of numbers, such as 0.1,0.2 or 1e-4..1e-1:log."""
 
 COMMON_KEY_NAMES = {
     "data": "data.name",

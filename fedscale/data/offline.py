@@ -96,7 +96,7 @@ def digits_m(train: bool) -> tuple[Images, Labels]:
     rng = seeds.stream(0, "images", round=_CROP_STREAM, client=int(train))
     photo_ids = rng.integers(num_photos, size=num_images)
     top = rng.integers(height - side + 1, size=num_images)
-    band_left = rng.choice(bands, num_images) * band_width
+    band_left: np.ndarray = rng.choice(bands, num_images) * band_width
     left = band_left + rng.integers(band_width - side + 1, size=num_images)
     # The three indices broadcast to (N, side, side), so `crops` has the shape (N, side, side, 3).
     rows = top[:, None, None] + np.arange(side)[:, None]  # (N, side, 1)

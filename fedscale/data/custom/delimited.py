@@ -138,7 +138,7 @@ def read(
     # Earlier releases missed a decimal comma that only cells such as "1,5 €" show. The imported
     # constant `REVISION` is the number of that fix.
     if file_format.decimal == "," and parsing._decimal_comma_in_formatted(values):
-        file_format.revision = REVISION
+        file_format.revision = max(file_format.revision, REVISION)
     for name, column in values.items():
         typed[name] = parsing.parse_column(name, column, file_format.decimal)
         if pa.types.is_timestamp(typed[name].type):

@@ -129,10 +129,10 @@ def read_splits(sources: Sequence[Any], disjoint: bool = False) -> list[RawSplit
             preprocessing={"shift": shift} if has_images else {},
         )
         # A tuple of equally shaped arrays has been stacked into a single input.
-        was_tuple_stacked = not are_multi_input and isinstance(samples[0], tuple)
-        if was_tuple_stacked:
+        first_sample = samples[0]
+        if not are_multi_input and isinstance(first_sample, tuple):
             raw_split.preprocessing["stacked"] = True
-            if _mixes_floats_and_integers(samples[0]):
+            if _mixes_floats_and_integers(first_sample):
                 split.notes.append(_STACKED)
         raw_splits.append(raw_split.with_notes(*_final_notes(split)))
     return raw_splits
