@@ -48,12 +48,12 @@ Senders = list[tuple[int, float]]
 _HookCall = tuple[Server, int, bool]
 """A finished call of `aggregate`: (the node's server, its ID, whether it now holds a state)."""
 
-# `LiveNodes.scratch(n)` returns the n-th of a list of reusable `FlatModel` buffers. A call of
-# `aggregate` with three senders, for example, uses them as follows:
+# To avoid allocating models, this module works in reusable `FlatModel` buffers. `live.scratch(n)`
+# returns the buffer with the number n. During a call of `aggregate` with three senders, they hold:
 #
-#     buffer 0        the mean, which `_apply_default` computes
-#     buffers 1 to 3  the copies of the senders' models, which `_updates` makes
-#     buffers 4 to 6  one more per update, in case `_apply_default` must complete or rebuild it
+#     buffer 0        the mean of the updates, which `_apply_default` computes
+#     buffers 1 to 3  the copies of the senders' models, which `_updates` makes for the hook
+#     buffers 4 to 6  a spare buffer per update, in which `_apply_default` can rebuild its model
 _MEAN_BUFFER = 0
 _FIRST_COPY_BUFFER = 1
 
@@ -162,8 +162,8 @@ class LiveMixing:
         """Return new copies of the updates that reach a node.
 
         An update is the dict that a sender's `client_update` has returned, such as
-        {"model": state_dict, "steps": 5}. Its message stores the model's tensors in `message.model`
-        and everything else in `message.items`, so the two are joined again here.
+        {"model": state_dict, "steps": 5}. It travels in two parts. The trained tensors of the state
+        dict are in `message.model`, and the rest is in `message.items`. This method joins them.
         """
         arrivals = []
         self._copies = {}
@@ -172,20 +172,20 @@ class LiveMixing:
             if not message.is_update:  # The sender has not trained in this exchange.
                 continue
             items = self._delivered_items(sender, node.id)
-            if items is None:
+            if items is None:  # The sender has addressed its whole update to other nodes.
                 continue
             if "model" in items:
-                # So far, this item has no tensors. It only lists which frozen (never trained)
-                # weights the sender's state dict included.
-                frozen_keys = items["model"]
+                # Copy the sender's model into the next free buffer. `hand_out` does so, and returns
+                # the sent tensors as a state dict whose values are views of the buffer.
                 buffer = self.live.scratch(_FIRST_COPY_BUFFER + len(self._copies))
                 self._copies[sender] = buffer
-                # `hand_out` copies the sender's model into the buffer, and returns the sent tensors
-                # as a state dict of views of the buffer.
                 state = buffer.hand_out(message.model, message.names)
-                if frozen_keys:  # All nodes share the frozen weights, so these are not copied.
+                # Every node has the same frozen (never trained) weights, so the message has only
+                # their keys, as in {"embed.weight": None}. `with_frozen` adds their tensors.
+                frozen_keys = items["model"]
+                if frozen_keys:
                     state = self.models.with_frozen(state, frozen_keys)
-                items["model"] = state
+                items["model"] = state  # The complete state dict replaces the placeholder.
             arrivals.append(Arrival(sender, weight, items))
         # `as_updates` normalizes the weights to a sum of 1, and puts the node's own update first.
         return as_updates(self.runner, arrivals, node.id)
@@ -193,24 +193,26 @@ class LiveMixing:
     def _delivered_items(self, sender: int, receiver: int) -> dict[Any, Any] | None:
         """Copy the items of a sender's update that reach a receiver; return None if none do.
 
-        The result lacks the model's tensors. For the update {"model": state_dict, "steps": 5}, it
-        is {"model": {}, "steps": 5}. If the state dict included a frozen weight "embed.weight", the
-        item "model" is {"embed.weight": None} instead.
+        In the result, the item "model" is only a placeholder, which `_updates` replaces. For the
+        update {"model": state_dict, "steps": 5}, the result is {"model": {}, "steps": 5}.
         """
-        # A message holds its items in a packed form. `pack` converts a dict to that form, `unpack`
-        # converts it back, and `copy` copies its tensors. The frozen weights are never packed or
-        # copied, so both conversions need them as an argument.
+        # The items are in a packed form, an object with two methods: `copy` duplicates it with all
+        # its tensors, and `unpack` turns it into a dict. The function `pack` does the reverse.
         packed = self.messages[sender].items
         if packed is None:  # The update has nothing but a model.
             return {"model": {}}
+
+        # Packed items refer to frozen weights without containing them, so `pack` and `unpack` need
+        # these weights. The sender's items are unpacked here only to see whom they are for.
         frozen = self.models.frozen
         if sender not in self._unpacked:
             self._unpacked[sender] = packed.unpack(frozen)
         all_items = self._unpacked[sender]
 
-        # An item such as `fs.To({3: a, 5: b})` sends `a` only to node 3 and `b` only to node 5. An
-        # update with such items has the key `RECEIVERS`, and `delivered` selects a receiver's part.
-        if RECEIVERS in all_items:
+        # An item may be addressed: `fs.To({3: a, 5: b})` sends `a` only to node 3 and `b` only to
+        # node 5. `delivered` then selects this receiver's part, which is packed to be copied below.
+        has_addressed_items = RECEIVERS in all_items
+        if has_addressed_items:
             selected = delivered(all_items, receiver, is_sender=sender == receiver)
             if selected is None:
                 return None
@@ -223,54 +225,64 @@ class LiveMixing:
     def _call_hook(
         self, node: Node, updates: list[Update], seed: int, warns_if_unchanged: bool
     ) -> _HookCall:
-        """Call a node's `aggregate`, and keep the model and the state that the hook leaves."""
+        """Call a node's `aggregate`, and keep the model and the state that the hook leaves.
+
+        The hook is called as `aggregate(server, updates)`, with a temporary `server` object that
+        represents the node. Whatever the hook changes in it is then copied back into the node.
+        """
         live = self.live
         runner = self.runner
-        # This is the hook's argument `server`. When the hook first reads `server.model`, the node's
-        # reusable module (`node.module`) is loaded with `node.weights` and returned.
+        # When the hook first reads `server.model`, it gets the node's reusable `nn.Module`, loaded
+        # with a copy of `node.weights`. The hook therefore never changes `node.weights` itself.
         server = live.server(node, self.step, "aggregate")
+
+        # The hook may change the updates in place, so these facts are noted before it runs.
         has_models = any(update.get("model") for update in updates)
-        # The hook may change the updates' weights. `graph_weights` has the original ones by sender,
-        # and `applied_weights` gets those of each call of `super().aggregate()`.
-        graph_weights = weights_of(updates)
-        applied_weights: list[dict[int, float]] = []
+        graph_weights = weights_of(updates)  # {sender: mixing weight}
+
+        # This function runs whenever the hook calls `super().aggregate(server, chosen)`.
+        applied_weights: list[dict[int, float]] = []  # the mixing weights of each such call
 
         def default_aggregate(chosen: list[Update]) -> None:
             # `model_updates` keeps the updates that have a "model", and sorts them by sender.
             self._apply_default(node, server, model_updates(chosen))
             applied_weights.append(weights_of(chosen))
 
-        # 1. Call the hook. The server needs two private attributes for that: `_aggregate` is the
-        # function that `super().aggregate()` calls, and `_moments` is the state with which the
-        # hook's optimizers start, if it creates any. A server refuses ordinary assignments to these
-        # attributes, so they are set through `vars`.
-        optimizer_state = node.kept[NODE_OPTIMIZERS]  # It holds that state between hook calls.
-        vars(server).update(_aggregate=default_aggregate, _moments=optimizer_state.value())
+        # A hook may create optimizers, whose state (their "moments") the node keeps between calls.
+        kept_moments = node.kept[NODE_OPTIMIZERS]
+
+        # Give the server that function and that state, and call the hook. A server forbids ordinary
+        # assignments to these attributes, so they are set through `vars`.
+        vars(server).update(_aggregate=default_aggregate, _moments=kept_moments.value())
         runner.hooks.call_among_many("aggregate", server, seed, updates)
 
-        # 2. Record whether the hook has mixed with other weights than the graph's. The results then
-        # omit the graph's mixing rate. In a round with several exchanges, one that carries no
-        # models need not mix at all, so it is not judged.
+        # The run's results include the graph's mixing rate, which is meaningless if a hook mixes
+        # with weights of its own. `replaces_weights` detects that. The test is skipped for an
+        # exchange without models, provided that the round has other exchanges in which to mix.
         is_only_exchange = self.step._position.exchanges == 1
         if has_models or is_only_exchange:
             self.report.has_own_weights |= replaces_weights(runner, graph_weights, applied_weights)
 
-        # 3. Keep `server.state` in the node, and the new state of the hook's optimizers in
-        # `optimizer_state`. `has_state` says whether the hook has used a state that is not empty.
+        # Copy `server.state` and the optimizers' new state back into the node. `has_state` is true
+        # if the hook has used a state and left it non-empty.
         has_state = live.keep_server_state("aggregate", server)
-        live.keep_moments("aggregate", server, optimizer_state)
+        live.keep_moments("aggregate", server, kept_moments)
 
-        # 4. The hook has changed only the module `server.model`, so `node.weights` still has the
-        # old model. Save that for step 5 if necessary, and then overwrite it with the new one.
-        before = node.weights.vector.clone() if warns_if_unchanged and has_models else None
-        # `server.model` is a cached property, so it is in `vars` only if the hook has used it.
-        has_used_model = "model" in vars(server)
+        # Copy `server.model` back into the node. The old weights are saved only if the warning
+        # below needs them.
+        may_warn = warns_if_unchanged and has_models
+        old_weights = node.weights.vector.clone() if may_warn else None
+        has_used_model = "model" in vars(server)  # A cached property is there only once it is read.
         if has_used_model:
             # `server_entries` checks the module and returns its tensors by name.
             node.weights.write(live.server_entries(node, "aggregate", server))
 
-        # 5. Warn if the hook has stored its result neither in the model nor in the state.
-        if before is not None and not has_state and self._ignored_its_senders(node, before):
+        # Warn if the hook has stored its result neither in the state nor in the model.
+        if (
+            old_weights is not None
+            and not has_state
+            and self._ignored_its_senders(node, old_weights)
+        ):
             runner.context.warnings.add(advice.UNCHANGED_SERVER)
         del vars(server)["_aggregate"]  # It refers to `server`, and so forms a reference cycle.
         return server, node.id, has_state
@@ -284,58 +296,63 @@ class LiveMixing:
         return not all(torch.allclose(vector, before) for vector in received)
 
     def _apply_default(self, node: Node, server: Server, updates: list[Update]) -> None:
-        """Load the weighted mean of the updates' models into `server.model`."""
-        # A flat model may name a tensor differently than a state dict does, such as "head.weight"
-        # for "fc.weight". `factory.to_entries` converts a state dict to the flat model's names, and
-        # `factory.to_state` converts it back.
+        """Load the weighted mean of the updates' models into `server.model`.
+
+        An update may be partial, which means that it lacks some of the model's tensors. The node's
+        own tensors then fill its gaps, and a tensor that no update contains stays as it is.
+        """
+        # This method works with the tensor names of a flat model, which may differ from the keys of
+        # a state dict, such as "head.weight" for "fc.weight". `factory.to_entries` renames a state
+        # dict's tensors to the former, and `factory.to_state` renames them back.
         factory = self.models.factory
 
-        # 1. Get the current tensors of `server.model`, under the flat model's names. Usually, that
-        # is still the node's reusable module, and `node.module.entries` returns its tensors at
-        # once. It returns None if the hook has replaced the module or changed its structure, and
-        # the tensors must then be taken from a state dict, which is slower.
+        # 1. Get the node's own tensors, which are those of `server.model`. If that is still the
+        # node's reusable module, `entries` returns them directly. It returns None if the hook has
+        # replaced the module or changed its structure, which requires the slower state dict.
         module_tensors = node.module.entries(server.model)
         if module_tensors:
-            own = module_tensors
+            own_tensors = module_tensors
         else:
-            own = factory.to_entries(self.runner.hooks.server_state_dict("aggregate", server))
+            hooks = self.runner.hooks
+            own_tensors = factory.to_entries(hooks.server_state_dict("aggregate", server))
 
-        # 2. Express each update as a flat model with a normalized weight.
+        # 2. Turn each update into a term of the mean: a whole flat model and its normalized weight.
         total_weight = sum([float(update.weight) for update in updates])
         terms: list[tuple[FlatModel, float]] = []
-        names: set[str] = set()  # the tensors that at least one update contains
+        sent_names: set[str] = set()  # the tensors that at least one update contains
         for update in updates:
-            # `_updates` has copied the sender's model into a buffer. `holds` tests whether the
-            # update's state dict still consists of exactly the views of that whole buffer.
-            model = self._copies.get(update.client_id)
-            if model is not None and model.holds(update["model"]):
-                names.update(own)  # The buffer can be used as it is, and it has every tensor.
+            # `_updates` has built the update's state dict from views of this buffer. `holds` tests
+            # whether the state dict still consists of exactly those views, and has all of them.
+            buffer = self._copies.get(update.client_id)
+            if buffer is not None and buffer.holds(update["model"]):
+                model = buffer
+                sent_names.update(own_tensors)  # The update contains every tensor.
             else:
-                # The update is partial, or the hook has replaced some of its tensors, so it is
-                # rebuilt in a spare buffer. `checked` raises an error for an unknown key or a wrong
-                # shape. With `like={}`, it expects the shapes of the initial model.
+                # The update is partial, or the hook has replaced some of its tensors, so the model
+                # is rebuilt in a spare buffer. `checked` rejects unknown keys and wrong shapes. Its
+                # argument `like` lists the tensors that may have a new shape, and here none may.
                 state = self.models.checked(update["model"], name='update["model"]', like={})
-                sent = factory.to_entries(state)
-                names.update(sent)
+                sent_tensors = factory.to_entries(state)
+                sent_names.update(sent_tensors)
                 first_spare_buffer = _FIRST_COPY_BUFFER + len(self._copies)
                 model = self.live.scratch(first_spare_buffer + len(terms))
-                model.write(own | sent)  # The node's own tensors fill the update's gaps.
+                model.write(own_tensors | sent_tensors)
             # If the hook has made the weights sum to 0, the mean is undefined and becomes NaN.
             # `_call_all_hooks` raises an error if such values end up in the node's weights.
             weight = float(update.weight) / total_weight if total_weight else math.nan
             terms.append((model, weight))
-        if not names:
+        if not sent_names:
             return
 
-        # 3. Compute the mean, and load those of its tensors that some update contains.
+        # 3. Compute the mean, and load the sent tensors from it into `server.model`.
         mean = self.live.scratch(_MEAN_BUFFER)
         mean.set_to_sum(terms)
         if module_tensors:  # These share the module's memory, so copying into them changes it.
-            targets = [module_tensors[name] for name in names]
-            copy_all(targets, [mean.entries[name] for name in names])
+            targets = [module_tensors[name] for name in sent_names]
+            copy_all(targets, [mean.entries[name] for name in sent_names])
         else:
-            state = factory.to_state({name: mean.entries[name] for name in names})
-            server.model.load_state_dict(state, strict=False)
+            mean_state = factory.to_state({name: mean.entries[name] for name in sent_names})
+            server.model.load_state_dict(mean_state, strict=False)
 
 
 def _senders_by_receiver(mixing: Mixing, receivers: range) -> dict[int, Senders]:

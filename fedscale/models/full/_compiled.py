@@ -101,9 +101,14 @@ class CompiledPasses(DirectPasses):
     ) -> tuple[Tensor, list[Factors]]:
         """Return one client's logits for the batch `x`, and an empty list.
 
-        `keys` is a list of the client's one dropout seed, or is empty for a model without dropout.
-        The base class expects a second result, which lists the layers whose weight gradients it
-        must compute without autograd. Here, autograd computes all gradients.
+        The inherited training step calls this method for its forward pass. That step computes the
+        gradients of the layers in the returned list by hand, and all others with autograd. A
+        compiled pass leaves every gradient to autograd, so its list is always empty.
+
+        Args:
+            params, buffers: the client's own tensors, with which the module runs.
+            x: the client's mini-batch.
+            keys: [seed] with the client's dropout seed, or [] if the model has no dropout.
         """
         # A batch of another size would need another compilation, so it runs uncompiled.
         if len(x) != self.batch_size:
@@ -138,46 +143,60 @@ class CompiledPasses(DirectPasses):
 
         If nothing else rules them out, the model is compiled to find out whether that succeeds.
         """
-        network = self.network
-        # `learner._direct` has the learner's uncompiled `DirectPasses`, or is None. Their flag
-        # `together` is set only for a model of linear layers on a CPU.
-        uncompiled = self.learner._direct
-        if uncompiled and uncompiled.together:
+        if self._is_linear_on_cpu():
             return "a model of linear layers trains faster on a CPU without it"
-        # `network.low` lists the weights that have LoRA adapters. `network.deep` is set if only the
-        # output layer runs, on cached features of the frozen layers.
-        has_lora = bool(network.low)
-        trains_on_cached_features = bool(network.deep)
-        if has_lora or trains_on_cached_features:
-            return f"backbone.train={network.train} does not support it"
+        if self._uses_lora_or_cached_features():
+            # `network.train` is the value of the setting `backbone.train`, here "lora" or "head".
+            return f"backbone.train={self.network.train} does not support it"
         log.warning("compile=true: preparing the compiled model; the first time can take minutes")
         return self._trial_step_error()
 
+    def _is_linear_on_cpu(self) -> bool:
+        """Return whether the learner has chosen its fast code for linear layers on a CPU."""
+        # `learner._direct` is the `DirectPasses` object that trains without compilation, or None if
+        # the learner uses vmap. Only for linear layers does it run many clients in one pass.
+        uncompiled = self.learner._direct
+        return bool(uncompiled and uncompiled.together)
+
+    def _uses_lora_or_cached_features(self) -> bool:
+        """Return whether clients train LoRA adapters, or only the last layer on cached features."""
+        weights_with_adapters = self.network.low
+        trains_on_cached_features = self.network.deep
+        return bool(weights_with_adapters or trains_on_cached_features)
+
+    def _trial_client(self) -> tuple[Any, Tensor, Tensor]:
+        """Return the tensors of one trial client, and the inputs and labels of a full batch."""
+        learner = self.learner
+        examples = learner.examples  # a few training samples
+        # A `ModelProbe` makes up two clients with the initial weights, and labels for a batch. It
+        # takes the batch both before (`cached`) and after (`x`) preprocessing. It reads only the
+        # length of `x`, so the same samples can serve as both.
+        probe = ModelProbe(learner, cached=examples, x=examples)
+
+        # A payload is a dict of tensors with one row per client. Its entry `DRAWS` holds each
+        # client's dropout seed, and any seed will do for the trial.
+        first_client = probe.payload.at(slice(1))
+        payload = first_client | {DRAWS: torch.tensor([1])}
+
+        # The examples are repeated to fill a batch: three examples give the rows 0, 1, 2, 0, 1, ….
+        rows = torch.arange(self.batch_size, device=learner.device) % len(examples)
+        return payload, examples[rows], probe._trial_labels()[rows]
+
     def _trial_step_error(self) -> str:
         """Compile the model by taking one trial step; return its error message, or "" if none."""
-        learner = self.learner
-        # The probe supplies the weights and the labels of the trial. `learner.examples` has a few
-        # training samples. The argument `x` is meant for the same samples after preprocessing, but
-        # the probe only counts them, so the unprocessed ones will do.
-        probe = ModelProbe(learner, cached=learner.examples, x=learner.examples)
-        # `probe.payload` is a dict of the initial weights, with one row for each of two clients.
-        # The trial takes the first row, and adds an arbitrary dropout seed under the key `DRAWS`.
-        payload = probe.payload.at(slice(1)) | {DRAWS: torch.tensor([1])}
-        # The few example samples are repeated to fill a batch.
-        rows = torch.arange(self.batch_size, device=learner.device) % len(learner.examples)
-        inputs = learner.examples[rows]
-        labels = probe._trial_labels()[rows]
+        payload, inputs, labels = self._trial_client()
         try:
-            # `add_gradients` adds the gradients, times `scales`, to the tensors in `totals`. Both
-            # are empty here, so the gradients are computed and then discarded.
+            # `add_gradients` is the inherited training step. It runs `_logits` and the backward
+            # pass, and adds the gradients, times `scales`, to the tensors in `totals`. Both dicts
+            # are empty here, so the gradients are discarded.
             self.add_gradients(
                 totals={},
                 scales={},
                 payload=payload,
                 inputs=inputs,
                 labels=labels,
-                counts=[self.batch_size],
-                chunk=self.batch_size,
+                counts=[self.batch_size],  # the batch size of each client
+                chunk=self.batch_size,  # the largest number of samples in one forward pass
             )
         except Exception as error:  # The compiler raises many kinds of errors.
             # PyTorch wraps the error of a compiler backend, and keeps it as `inner_exception`.

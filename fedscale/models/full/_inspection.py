@@ -98,22 +98,16 @@ def inspect_model(network: Network, module: nn.Module, inputs: Any) -> Findings:
         prediction = _trace_prediction(tracer, module, inputs, network.shape)
 
     # The remaining checks concern the last trace, which is that of the mode in which clients train.
-    head_outputs = [output for layer, output in tracer.calls if layer is head]
-    is_head_output = len(head_outputs) == 1 and head_outputs[0] is prediction
-    # `_modified` means that an in-place operation has changed the head's output afterwards.
-    findings.ends_with_head = is_head_output and not prediction._modified
-    # `_sources` has the IDs of the trained parameters that get a gradient from the prediction.
-    unused = [path for weight_id, path in trained.items() if weight_id not in prediction._sources]
-    if unused:
-        raise UnknownModelError(f"the prediction does not use {min(unused)}")
+    findings.ends_with_head = _ends_with_head(tracer, head, prediction)
+    _check_all_parameters_used(trained, prediction)
     return findings
 
 
 def _trained_parameters(network: Network) -> dict[int, str]:
     """Map the ID of each parameter that clients train to its path, such as "fc.weight"."""
-    directly_trained_paths = network.entries.values()
-    lora_paths = network.low  # A weight with a LoRA adapter counts as trained too.
-    paths = *directly_trained_paths, *lora_paths
+    # The values of `network.entries` are the paths of the parameters that are trained directly. The
+    # keys of `network.low` are the paths of the weights with LoRA adapters, which count as well.
+    paths = *network.entries.values(), *network.low
     return {id(network.module.get_parameter(path)): path for path in paths}
 
 
@@ -139,6 +133,25 @@ def _trace_prediction(
         raise
     except Exception:  # The model's code may do anything with a stand-in.
         raise tracer.unknown("an operation") from None
+
+
+def _ends_with_head(tracer: _Tracer, head: nn.Module | None, prediction: _Value) -> bool:
+    """Return whether the prediction is the unchanged result of the output layer's only call."""
+    # `tracer.calls` lists each layer that the model has called, with the stand-in of its result.
+    head_outputs = [output for layer, output in tracer.calls if layer is head]
+    if len(head_outputs) != 1 or head_outputs[0] is not prediction:
+        return False
+    # A stand-in is marked as modified if an in-place operation has overwritten its tensor.
+    return not prediction._modified
+
+
+def _check_all_parameters_used(trained: dict[int, str], prediction: _Value) -> None:
+    """Reject a model in which a trained parameter gets no gradient from the prediction."""
+    # The stand-in of a tensor has the IDs of the trained parameters from which it was computed.
+    used_ids = prediction._sources
+    unused = [path for weight_id, path in trained.items() if weight_id not in used_ids]
+    if unused:
+        raise UnknownModelError(f"the prediction does not use {min(unused)}")
 
 
 def _check_hooks(root: nn.Module) -> None:
@@ -248,6 +261,8 @@ class _Layer(_StandIn):
             raise tracer.unknown(f"the property {name}")
         value = getattr(module, name)
         if isinstance(value, Tensor) and name in module._parameters | module._buffers:
+            # A `_Value` tracks the trained parameters that it depends on, which are its sources. A
+            # trained parameter is its own only source, and a buffer or frozen weight has none.
             is_trained = id(value) in tracer.trained
             sources = frozenset([id(value)] if is_trained else [])
             return _Value(tracer, value, batched=False, sources=sources)
@@ -315,30 +330,32 @@ class _Value(_StandIn):
         return self.shape if dim is None else self.shape[dim]
 
 
+def _operator_method(name: str, reflected: bool) -> Callable[..., _Value]:
+    """Return a method for `_Value` that passes the operator `name`, such as "sub", to a tracer."""
+    function = getattr(operator, name)
+
+    def apply(value: _Value, *others: object) -> _Value:
+        # Python evaluates `2 - x` as `x.__rsub__(2)`, so a reflected method swaps the operands.
+        operands = (*others, value) if reflected else (value, *others)
+        return value._tracer.call_function(name, function, *operands)
+
+    return apply
+
+
 def _define_operators() -> None:
     """Give `_Value` its operators, so that `x + y` becomes `call_function("add", add, x, y)`.
 
     Python looks for a method such as `__add__` on the class and never asks `__getattr__`. This
     function therefore adds these methods to the class, once, when this module is imported.
     """
-
-    def method(name: str, reflected: bool) -> Callable[..., _Value]:
-        function = getattr(operator, name)
-
-        def apply(value: _Value, *others: object) -> _Value:
-            # Python evaluates `2 - x` as `x.__rsub__(2)`, so a reflected method swaps the operands.
-            operands = (*others, value) if reflected else (value, *others)
-            return value._tracer.call_function(name, function, *operands)
-
-        return apply
-
+    # These methods, such as `__rsub__` for `2 - x`, apply if the stand-in is the right operand.
     for name in ("add", "sub", "mul", "truediv", "pow", "matmul"):
-        setattr(_Value, f"__r{name}__", method(name, reflected=True))
-    # Each known function that is also a Python operator, such as "add" or "getitem", gets its
-    # method. "concat" is left out, because `operator.concat` is unrelated to `torch.concat`.
+        setattr(_Value, f"__r{name}__", _operator_method(name, reflected=True))
+    # Each known function that is also a Python operator gets its method, such as `__getitem__` for
+    # "getitem". "concat" is left out, because `operator.concat` is unrelated to `torch.concat`.
     operators = vars(operator).keys() - {"concat"}
     for name in operators & known.FUNCTIONS.keys():
-        setattr(_Value, f"__{name}__", method(name, reflected=False))
+        setattr(_Value, f"__{name}__", _operator_method(name, reflected=False))
 
 
 _define_operators()
@@ -352,6 +369,11 @@ def _values(tree: object) -> list[_Value]:
 def _real(tree: object) -> Any:
     """Return nested tuples, lists and dictionaries with real tensors instead of stand-ins."""
     return tree_map_only(_Value, lambda value: value._tensor, tree)
+
+
+def _is_trained_weight(value: _Value) -> bool:
+    """Return whether a tensor is a trained parameter, or was computed from one without a batch."""
+    return not value._batched and bool(value._sources)
 
 
 class _Tracer:
@@ -474,36 +496,47 @@ class _Tracer:
     def call_function(
         self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> _Value:
-        """Apply one of the known functions, if its rule allows these arguments."""
+        """Apply one of the known functions, if its rule allows these arguments.
+
+        Two checks ensure that it keeps the samples apart. Before the call, the function's rule sees
+        the arguments and rejects, for example, `x.mean(0)`. After it, `_keeps_samples_apart` checks
+        which operands have the batch, and how they were broadcast to the shape of the result.
+        """
         if name in known.RESHAPES:  # `view` and `reshape`
             args = self._without_batch_size(args)
+        operands = self._tensor_operands(name, args, kwargs)
+        real_args, real_kwargs = _real((args, kwargs))
+        # Operations on weights and constants alone cannot mix samples, so they skip both checks.
+        has_batch = any(operand._batched for operand in operands)
+        rule = known.FUNCTIONS[name]
+        if has_batch and ("out" in kwargs or not rule(*real_args, **real_kwargs)):
+            raise self.unknown(f"{name} across samples")
+        if any(map(_is_trained_weight, operands)):  # as in `F.linear(x, self.fc.weight)`
+            self.findings.only_linear = False
+
+        if name in known.DROPOUTS:
+            # Name the positional arguments as in `F.dropout(x, p, training, inplace)`.
+            options = dict(zip(("x", "p", "training", "inplace"), args, strict=False)) | kwargs
+            return self._call_dropout(operands, options, has_batch)
+
+        in_place = _is_in_place(name, args, kwargs)
+        if in_place and not operands[0]._batched:
+            raise self.unknown("an in-place operation on a weight or buffer")
+        result = function(*real_args, **real_kwargs)
+        if has_batch and not _keeps_samples_apart(name, operands, result):
+            raise self.unknown(f"{name} across samples")
+        return self._wrap_result(result, operands, own_trained=set(), in_place=in_place)
+
+    def _tensor_operands(
+        self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> list[_Value]:
+        """Return the tensors among a function's arguments; all others must be constants."""
         leaves = tree_leaves((args, kwargs))
         for leaf in leaves:
             is_allowed = isinstance(leaf, _Value) or type(leaf) in (*_CONSTANTS, *_OPTIONS)
             if not is_allowed:  # It is another stand-in, such as the batch size, or an object.
                 raise self.unknown(getattr(leaf, "_name", name))
-        values = _values(leaves)
-        real_args, real_kwargs = _real((args, kwargs))
-        has_batch = any(value._batched for value in values)
-        rule = known.FUNCTIONS[name]
-        # Operations on weights and constants alone cannot mix samples, so no rule applies to them.
-        if has_batch and ("out" in kwargs or not rule(*real_args, **real_kwargs)):
-            raise self.unknown(f"{name} across samples")
-        if any(value._sources for value in values if not value._batched):
-            self.findings.only_linear = False  # A trained weight is used outside its layer.
-
-        if name in known.DROPOUTS:
-            # Name the positional arguments as in `F.dropout(x, p, training, inplace)`.
-            options = dict(zip(("x", "p", "training", "inplace"), args, strict=False)) | kwargs
-            return self._call_dropout(values, options, has_batch)
-
-        in_place = _is_in_place(name, args, kwargs)
-        if in_place and not values[0]._batched:
-            raise self.unknown("an in-place operation on a weight or buffer")
-        result = function(*real_args, **real_kwargs)
-        if has_batch and not _keeps_samples_apart(name, values, result):
-            raise self.unknown(f"{name} across samples")
-        return self._wrap_result(result, values, own_trained=set(), in_place=in_place)
+        return _values(leaves)
 
     def _call_dropout(
         self, values: list[_Value], options: dict[str, Any], has_batch: bool
@@ -552,22 +585,29 @@ class _Tracer:
         return _Value(self, result, batched=bool(batched), sources=sources)
 
     def _record_in_place(self, target: _Value, result_is_trained: bool) -> None:
-        """Record that an operation overwrites `target`.
+        """Record that an operation overwrites `target`, which may be the model's input.
 
-        `result_is_trained` says whether the new values depend on a trained parameter.
+        `result_is_trained` says whether the new values depend on a trained parameter. For the input
+        `x` and `h = self.fc(x)`, there are three cases:
+
+        - `h.relu_()` is harmless. `h` depends on a trained parameter, so it cannot be the input.
+        - `x *= 2` is allowed, but is recorded so that the model gets a copy of each batch.
+        - `x += h` is rejected. Its result differs by client, and vmap cannot write that into an
+          input that the clients share.
         """
-        # A tensor that depends on no trained parameter may be the model's input, or a view of it.
-        may_be_model_input = not target._sources
+        may_be_model_input = not target._sources  # It depends on no trained parameter.
         if may_be_model_input and result_is_trained:
-            # An example is `x += self.fc(x)`. The result differs by client, and vmap cannot write
-            # it into an input that the clients share.
             raise self.unknown("an in-place operation on its input")
         if may_be_model_input:
             self.findings.modifies_input = True
         target._modified = True
 
     def interpret(self, function: FunctionType, /, *args: Any, **kwargs: Any) -> Any:
-        """Run a Python function in which every outside name is a stand-in."""
+        """Run one of the user's functions, such as a `forward`, so that it sees only stand-ins.
+
+        Python itself executes the bytecode. The arguments are stand-ins already, and the function
+        is copied to replace everything else that it can read, such as the global name `F`.
+        """
         code = function.__code__
         caller = self.place
         # A nested function `make.<locals>.block` is called `block` in messages.
@@ -579,6 +619,15 @@ class _Tracer:
         result = traced(*args, **kwargs)
         self.place = caller
         return result
+
+    def _wrap_variable(self, value: object, name: str) -> Any:
+        """Return the stand-in for the value of a global or enclosing variable."""
+        wrapped = self.wrap(value, name)
+        if isinstance(value, type):
+            # In a call `super(Net, self)`, the class `Net` is such a variable and so arrives as a
+            # stand-in. The replacement for `super`, below, gets the real class from `_class`.
+            wrapped._class = value
+        return wrapped
 
     def _traced_builtins(
         self, args: tuple[Any, ...], free_variables: dict[str, Any]
@@ -592,12 +641,12 @@ class _Tracer:
             return value.shape[0] if isinstance(value, _Value) else len(value)
 
         def traced_super(*super_args: Any) -> _Namespace:
-            # In `super(Net, self)`, the variable `Net` is a stand-in, on which `_wrap_variable` has
-            # stored the real class as `_class`. For `super()` without arguments, Python gives the
-            # method its class as the free variable `__class__`.
-            owner = super_args[0]._class if super_args else free_variables["__class__"]
-            self_stand_in = args[0]
-            parent = super(owner, self_stand_in._module)
+            # The call `super(Net, self)` names the class that defines the method. For a plain
+            # `super()`, Python provides that class as the free variable `__class__`.
+            defining_class = super_args[0]._class if super_args else free_variables["__class__"]
+            real_self = args[0]._module  # The method's first argument is the `_Layer` for `self`.
+            parent = super(defining_class, real_self)
+            # The namespace ensures that a method such as `super().forward` is traced too.
             return _Namespace(self, "super()", partial(getattr, parent))
 
         builtins: dict[str, object] = {builtin.__name__: builtin for builtin in _BUILTINS}
@@ -633,13 +682,6 @@ class _Tracer:
         copy = FunctionType(code, new_globals, argdefs=defaults, closure=closure)
         copy.__kwdefaults__ = {name: self.wrap(value, name) for name, value in keywords.items()}
         return copy
-
-    def _wrap_variable(self, value: object, name: str) -> Any:
-        """Wrap the value of a global or enclosing variable."""
-        wrapped = self.wrap(value, name)
-        if isinstance(value, type):
-            wrapped._class = value  # `traced_super` needs the real class for `super(Net, self)`.
-        return wrapped
 
     def _check_code(self, code: CodeType, outside: set[str]) -> None:
         """Reject code that keeps state, or that could catch the errors of the stand-ins.

@@ -201,24 +201,14 @@ class Network:
         self.shape = (classes, *mask_shape)  # The shape of the prediction for one sample
         self.unpack = unpack
         self.batch_norms = _batch_norms(module)
-        # `spoils` is whether the module modifies its input in place. This is assumed until
-        # `_trace_layers` has checked it.
-        self.spoils = True
-        # `foreground_only` is whether the module predicts a binary mask with one logit per pixel
-        # instead of two. `_first_prediction` detects this.
-        self.foreground_only = False
-        # `mode` is None until `set_mode` stores the pair (whether the module is training, whether
-        # BatchNorm updates its statistics).
-        self.mode: tuple[bool, bool] | None = None
-        self.half = False  # The learner that owns this object sets it to use bfloat16 autocast.
-        self.deep = False  # `deepen` sets it if inputs are cached features, so only the head runs.
+        self._initialize_flags()
 
         # Save the tensors that the trial passes below may change. `_mutable_buffers` restores them.
         untrained = dict(module.named_buffers()) if stateless else _untrained_tensors(module)
         initial = {path: value.detach().clone() for path, value in untrained.items()}
 
-        # The first trial pass runs in eval mode. It finds `head`, the path of the output layer or
-        # None, and `values`, the number of activations per sample.
+        # The first trial pass runs in eval mode. It finds the path of the output layer, which is
+        # None if there is no such layer, and counts the activations (values) per sample.
         with preserve_rng_state(x.device):
             rng_before = rng_state(x.device)
             self.head, self.values = self._trace_layers(x)
@@ -230,8 +220,9 @@ class Network:
                 f"backbone.train={train}: the model has no identifiable output layer; end it with "
                 "nn.Linear or use backbone.train=all"
             )
-        # Layers may share a weight, so `shared` maps every parameter path to the canonical one.
-        # `places` has only those of its paths at which `call` must substitute a client's tensors.
+        # Both dicts map a parameter's path to its canonical path, which is the same path unless the
+        # weight is tied. `shared` has every path, as a state dict does. `places` omits the repeats
+        # of a layer that is registered twice, because `call` must replace each attribute only once.
         self.shared = _canonical_paths(module)
         self.places = _parameter_slots(module, self.shared)
         self._assign_parameters()
@@ -242,6 +233,23 @@ class Network:
         with preserve_rng_state(x.device):
             self.buffers = self._mutable_buffers(x, initial, stateless)
         module.requires_grad_(False)  # noqa: FBT003
+
+    def _initialize_flags(self) -> None:
+        """Set the flags that control a forward pass to the values that the trial passes need."""
+        # A module "spoils" its input if it modifies it in place, and must then get a copy. This is
+        # assumed until `_trace_layers` has checked it.
+        self.spoils: bool = True
+        # A segmentation model may predict a binary mask with only the foreground's logit, instead
+        # of two logits per pixel. `_first_prediction` detects this.
+        self.foreground_only: bool = False
+        # `set_mode` stores the pair (whether the module is training, whether BatchNorm updates its
+        # statistics) here.
+        self.mode: tuple[bool, bool] | None = None
+        # The learner sets this flag to run the module in half precision, with bfloat16 autocast.
+        self.half: bool = False
+        # `deepen` sets this flag when it enables feature caching. A batch then holds the "deep"
+        # features that enter the head instead of samples, and only the head runs.
+        self.deep: bool = False
 
     def _detect_randomness_in_eval(self, x: Tensor, rng_before: bytes, rng_after: bytes) -> None:
         """Find out whether the module applies dropout, or draws other random numbers, in eval mode.
@@ -290,13 +298,17 @@ class Network:
         self.entries = body | head
 
     def _initialize_lora_attributes(self) -> None:
-        """Name the LoRA residuals, and set the defaults that `configure_lora` replaces."""
-        # Averaging the factors a and b separately does not give the mean of the products b·a. With
-        # `merge.name=products`, aggregation therefore adds the difference, the residual, to the
-        # payload. For the prefix `lora.fc1.weight`, the residual has one of two names:
-        #     sent.buffers.lora.fc1.weight          if it differs between the clients
-        #     sent.buffers.alike.lora.fc1.weight    if it is the same for all clients
-        # `added` maps both names to that prefix. `BUFFERS` is the string "sent.buffers".
+        """Name the LoRA residuals, and set the defaults that `configure_lora` replaces.
+
+        Averaging the factors a and b separately does not give the mean of the products b·a. With
+        `merge.name=products`, aggregation therefore stores the difference in the payload. This
+        tensor is called the residual, and the adapter adds it to b·a.
+        """
+        # `added` lists the residuals that aggregation may add to a payload. It maps each one's name
+        # to the prefix of its adapter. A residual that is the same for all clients has "alike" in
+        # its name, so the adapter `lora.fc1.weight` has two entries:
+        #     "sent.buffers.lora.fc1.weight":       "lora.fc1.weight"
+        #     "sent.buffers.alike.lora.fc1.weight": "lora.fc1.weight"
         self.added = {
             f"{section}.{prefix}": prefix
             for section in (BUFFERS, f"{BUFFERS}.alike")
@@ -341,8 +353,8 @@ class Network:
             return
         self._keep_lora_targets(options)
 
-        # Test which adapters can be factored. `held` returns a client's initial payload, and this
-        # random stream is the one from which the learner later initializes client 0.
+        # Test which adapters can be factored. The test uses the initial payload of client 0, which
+        # `held` builds from the same random stream as the learner will use for that client.
         initial = self.held(self.module, seeds.stream(seed, "weights", round=1, client=0))
         params = {name: torch.as_tensor(value, device=x.device) for name, value in initial.items()}
         self._find_factored_layers(params, x)
@@ -411,15 +423,11 @@ class Network:
 
         # A factored adapter is a forward hook, so it works only if the model calls the layer and
         # does not just read its weight. The temporary hooks below record which layers are called.
-        # `supports_factors` accepts standard linear, convolutional and embedding layers.
         called: set[str] = set()
-        hooks = []
-        canonical_paths = list(self.shared.values())
-        for path in self.low:
-            layer = self._layer_of(path)
-            is_tied = canonical_paths.count(path) != 1  # Several paths lead to this weight.
-            if path.endswith(".weight") and supports_factors(layer) and not is_tied:
-                hooks.append(layer.register_forward_hook(lambda *_, path=path: called.add(path)))
+        hooks = [
+            self._layer_of(path).register_forward_hook(lambda *_, path=path: called.add(path))
+            for path in self._factorable_weights()
+        ]
         self.set_mode(training=False, batch=len(x))
 
         def logits() -> Tensor:
@@ -435,6 +443,18 @@ class Network:
         agrees = (logits() - expected).norm() <= _FACTORED_TOLERANCE * expected.norm()
         if not agrees:
             self.factored = set()
+
+    def _factorable_weights(self) -> list[str]:
+        """Return the paths of the adapted weights that belong to a single standard layer."""
+        canonical_paths = list(self.shared.values())
+        factorable = []
+        for path in self.low:
+            layer = self._layer_of(path)
+            is_tied = canonical_paths.count(path) != 1  # Several paths lead to this weight.
+            # `supports_factors` accepts standard linear, convolutional and embedding layers.
+            if path.endswith(".weight") and supports_factors(layer) and not is_tied:
+                factorable.append(path)
+        return factorable
 
     def _layer_of(self, weight: str) -> nn.Module:
         return self.module.get_submodule(_layer_path(weight))
@@ -538,19 +558,25 @@ class Network:
         Their cross-entropy is the binary cross-entropy of z.
         """
         logits: Tensor = returned
-        if type(returned) is not Tensor:
+        if type(returned) is not Tensor:  # The model has returned a tuple or a dict, for example.
             logits = select_prediction(returned, self.shape)
-        if self.foreground_only and logits.shape[1:] == (2, *self.shape[1:]):
-            return logits.float()  # The background's channel has already been added.
-        # A model that calls `squeeze` may drop a dimension of size 1, which is restored here. For a
-        # batch of one, (classes,) becomes (1, classes). For a single output per sample, (samples,)
-        # becomes (samples, 1). Either of the two calls of `reshape` handles both cases.
-        if logits.shape[1:] != self.shape:
-            if count < 0:  # The batch size is unknown, so it is inferred from the sample's shape.
-                logits = logits.reshape(-1, *self.shape)
-            else:  # The batch size is known, so the number of classes is inferred instead.
-                logits = logits.reshape(count, -1, *self.shape[1:])
-        if self.foreground_only:
+
+        # For a foreground-only model, `self.shape` is (1, H, W). If the logits are (count, 2, H, W)
+        # instead, this method has already converted them.
+        has_background = self.foreground_only and logits.shape[1:] == (2, *self.shape[1:])
+        if has_background:
+            return logits.float()
+
+        # A model that calls `squeeze` may have dropped a dimension of size 1, which is restored:
+        #     (classes,) becomes (1, classes) for a batch of one sample;
+        #     (samples,) becomes (samples, 1) for a model with a single output.
+        was_squeezed = logits.shape[1:] != self.shape
+        if was_squeezed and count < 0:  # `reshape` infers the unknown batch size.
+            logits = logits.reshape(-1, *self.shape)
+        elif was_squeezed:  # The batch size is known, so `reshape` infers the number of classes.
+            logits = logits.reshape(count, -1, *self.shape[1:])
+
+        if self.foreground_only:  # The background gets a channel of zeros.
             logits = torch.cat([torch.zeros_like(logits), logits], dim=1)
         return logits.float()
 
@@ -662,7 +688,7 @@ class Network:
         """
         parameters = dict(module.named_parameters())
         arrays = {}
-        for weight_path, prefix in self.low.items():
+        for weight_path, prefix in self.low.items():  # the weights with LoRA adapters
             outputs, *input_shape = parameters[weight_path].shape
             fan_in = float(np.prod(input_shape))
             bound = fan_in**-0.5  # As in `nn.Linear`
@@ -702,32 +728,36 @@ class Network:
             with kernels or nullcontext():
                 return self._call_head(own, x)
 
-        # `tensors` has the client's weights by canonical path. A factored LoRA adapter is attached
-        # to its layer as a hook, and any other is merged into its weight.
+        # 1. Rename the client's trained parameters from their payload names to their paths.
         tensors = {path: own[name] for name, path in self.entries.items()}
+
+        # 2. Build its LoRA adapters. A factored one will be attached to its layer as a hook, and
+        # any other is merged into its weight.
         adapters = {}
-        for weight_path, prefix in self.low.items():
-            adapter = self._adapter(prefix, own, residual=buffers.get(prefix))
+        for weight_path, prefix in self.low.items():  # such as ("fc1.weight", "lora.fc1.weight")
+            residual = buffers.get(prefix)  # It is None unless aggregation has added one.
+            adapter = self._adapter(prefix, own, residual)
             if weight_path in self.factored:
                 adapters[self._layer_of(weight_path)] = adapter
             else:
                 tensors[weight_path] = adapter.merge_into(self.module.get_parameter(weight_path))
 
-        # `state` has the tensors to substitute, by path. `places` maps each path to its canonical
-        # one, so a tied weight is listed under all its paths and `functional_call` need not search
-        # for them.
+        # 3. Collect the tensors that replace the module's own, by path. A tied weight is listed
+        # under each of its paths, so that `functional_call` need not search for ties.
         state = {
             path: tensors[canonical]
             for path, canonical in self.places.items()
             if canonical in tensors
         }
-        # Add the module's buffers, but not the residuals, which the adapters already include.
+        # The residuals in `buffers` are skipped, because they are not tensors of the module.
         lora_prefixes = self.low.values()
         state |= {path: value for path, value in buffers.items() if path not in lora_prefixes}
         module = self.module
         if wrapper is not None:  # Seen from the wrapper, every path starts with `model`.
             module = wrapper
             state = {f"model.{path}": value for path, value in state.items()}
+
+        # 4. Run the module with these tensors. `features` receives the input of the head.
         with (
             self._record_features(wanted=wrapper is None and kernels is None) as features,
             torch.autocast(x.device.type, torch.bfloat16, enabled=self.half),
@@ -779,6 +809,31 @@ class Network:
     def _head_module(self) -> nn.Module:
         return self.module.get_submodule(self.head or "")
 
+    @torch.no_grad()
+    def read(self, x: Tensor) -> Tensor:
+        """Run the model in eval mode and return the head's input features."""
+        self.set_mode(training=False, batch=len(x))
+        with (
+            self._record_features() as features,
+            torch.autocast(x.device.type, torch.bfloat16, enabled=self.half),
+            self.controlled_randomness(x.device),
+        ):
+            call_model(self.module, self.inputs(x))
+        return features[-1].float()
+
+    def features(self, x: Tensor) -> Tensor:
+        """Return the features (batch, dimension) that enter the model's output layer.
+
+        With feature caching enabled, `x` already contains these features and is returned unchanged.
+        """
+        return x if self.deep else self.read(x)
+
+    def _is_head_tied_to_body(self) -> bool:
+        """Return whether a layer outside the head uses one of the head's trained parameters."""
+        trained = set(self.entries.values())  # Only the head is trained when this is called.
+        trained_paths = [path for path, canonical in self.places.items() if canonical in trained]
+        return not all(path.startswith(f"{self.head}.") for path in trained_paths)
+
     def deepen(self, x: Tensor) -> Tensor | None:
         """Enable feature caching, so that training skips the frozen layers before the head.
 
@@ -793,10 +848,7 @@ class Network:
         """
         if self.train != "head" or self.random_in_eval:
             return None
-        trained = set(self.entries.values())
-        trained_paths = [path for path, canonical in self.places.items() if canonical in trained]
-        if not all(path.startswith(f"{self.head}.") for path in trained_paths):
-            # An earlier layer has a weight that is tied to the head, so training changes features.
+        if self._is_head_tied_to_body():  # Training the head would then change the features too.
             return None
 
         # The head alone must give the same logits as the whole model. The test uses large weights,
@@ -808,7 +860,7 @@ class Network:
             params[name] = 3 * torch.arange(weight.numel()).to(weight).sin().view(weight.shape)
         try:
             with torch.no_grad():
-                features = self.read(x)  # `read` runs the model and returns the head's input.
+                features = self.read(x)
                 repeated = self.read(x)
                 first_alone = self.read(x[:1])
                 model_logits = self.call(params, buffers={}, x=x).logits
@@ -846,25 +898,6 @@ class Network:
             )
         return last.in_features
 
-    def features(self, x: Tensor) -> Tensor:
-        """Return the features (batch, dimension) that enter the model's output layer.
-
-        With feature caching enabled, `x` already contains these features and is returned unchanged.
-        """
-        return x if self.deep else self.read(x)
-
-    @torch.no_grad()
-    def read(self, x: Tensor) -> Tensor:
-        """Run the model in eval mode and return the head's input features."""
-        self.set_mode(training=False, batch=len(x))
-        with (
-            self._record_features() as features,
-            torch.autocast(x.device.type, torch.bfloat16, enabled=self.half),
-            self.controlled_randomness(x.device),
-        ):
-            call_model(self.module, self.inputs(x))
-        return features[-1].float()
-
     def losses(self, logits: Tensor, labels: Tensor, sizes: Sequence[int] = ()) -> Tensor:
         """Return each client's loss summed over its batch, from logits (clients, batch, classes).
 
@@ -898,6 +931,7 @@ class Network:
         """Return one client's full state dict: the frozen tensors plus the client's weights."""
         own = {name: value[0] for name, value in payload.items()}  # Drop the client axis.
         state = dict(self.module.state_dict())
+        # `entries` and `buffers` map the payload names of the client's tensors to their paths.
         state |= {path: own[name] for name, path in self.entries.items()}
         # LoRA adapters and their residuals are merged into the frozen weights. `added` maps each
         # possible payload name of a residual to the prefix of its adapter.
