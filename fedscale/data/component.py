@@ -131,7 +131,8 @@ class Data(Part):
 
     Natural clients are those that the data itself defines, such as writers or hospitals.
     """
-    # `check_sizes` reads this value. A subclass may take it from its setting `min_size`.
+    # `check_sizes` rejects a dataset that cannot give every client at least `least` samples. The
+    # Dirichlet partitions take this value from their setting `min_size`.
     least: ClassVar[int] = 1
     """Minimum number of training samples per client."""
 
@@ -152,7 +153,8 @@ class Data(Part):
     `{split}_client_{client}.csv`. If empty, common layouts are tried."""
     image_size: Annotated[int, Field(ge=0, le=4096)] = 0
     """Crop and resize images to this side length when loading; 0 keeps their size."""
-    # The user sets neither `amounts` nor `masks`; the method `reading` derives them from the task.
+    # The next two fields say how to interpret the labels. For example, the integer label 3 is an
+    # amount in regression, and otherwise a class. The method `reading` sets both from the task.
     amounts: bool = False
     """Whether integer labels of custom data are regression targets. Derived from the task."""
     masks: bool = False
@@ -219,6 +221,41 @@ class Data(Part):
     """Content hash of a custom dataset, computed automatically. It identifies the data in the run
     ID, and data with a different hash is rejected."""
 
+    # The next properties collect related settings in small objects, for the methods below.
+
+    @property
+    def read_options(self) -> loading.ReadOptions:
+        """The settings that affect how a custom dataset is parsed, such as its label column."""
+        settings = self._base_settings(_READ_SETTINGS)
+        # `ReadOptions` uses the same names as the settings, except that `image_size` is `side`.
+        return loading.ReadOptions(side=settings.pop("image_size", 0), **settings)
+
+    @property
+    def client_splits(self) -> ClientSplits:
+        """The settings that keep samples or clients out of training."""
+        return ClientSplits(**self._base_settings(ClientSplits._fields))
+
+    @property
+    def client_shift(self) -> Shift:
+        """The settings that make the distributions of groups of clients differ."""
+        return Shift(**self._base_settings(Shift._fields))
+
+    @property
+    def _subclass_fields(self) -> set[str]:
+        """Names of the fields declared by subclasses, which may shadow fields of `Data`."""
+        # These are the classes that precede `Data` in the method resolution order.
+        subclasses = type(self).__mro__[: type(self).__mro__.index(Data)]
+        return {name for cls in subclasses for name in vars(cls).get("__annotations__", ())}
+
+    def _base_settings(self, names: tuple[str, ...]) -> dict[str, Any]:
+        """Return {name: value} for the named settings, except those that a subclass redeclares.
+
+        Normally, `_base_settings(("label", "text"))` returns both values. But a user's subclass may
+        declare its own setting `label` with another meaning. That value is not the name of a label
+        column, so it is left out, and the caller uses its default for `label` instead.
+        """
+        return {name: getattr(self, name) for name in set(names) - self._subclass_fields}
+
     # Pydantic runs the validators below when an object is created. The object is frozen, so they
     # store computed settings through `self.__dict__`, which does not mark them as set by the user.
 
@@ -227,15 +264,19 @@ class Data(Part):
         """Determine the kind of data, and record its content hash and feature scaling."""
         self._check_mask_syntax()
 
+        # The hash is empty unless these settings are a copy of ones that were already validated,
+        # possibly on another machine, or the user has given a hash.
+        has_hash = bool(self.sha256)
+
         # A local folder named `synthetic` takes precedence over the generated dataset.
-        if self.name == synthetic.NAME and not self.sha256 and not loading.exists(self.name):
+        if self.name == synthetic.NAME and not has_hash and not loading.exists(self.name):
             self._reject_custom_data_settings()
             self._inspect_synthetic_dataset()
             return self._resolve_scale(self.dataset_metadata)
 
-        if self.name in catalogue.CATALOGUE:
+        if self.name in catalogue.CATALOGUE:  # built-in images
             self._reject_custom_data_settings()
-            if self.sha256:
+            if has_hash:
                 raise ValueError(
                     f"data.sha256={self.sha256}: this hash identifies a custom dataset, but "
                     f"data.name={self.name} is built in; also set data.name to the custom "
@@ -243,9 +284,9 @@ class Data(Part):
                 )
             return self._resolve_scale(None)
 
-        # If the hash is already set, the data was inspected earlier, possibly on another machine.
-        # `dataset_metadata` looks it up without reading the data, and is None if it is not here.
-        if self.sha256:
+        if has_hash:
+            # The data need not be read again, because `dataset_metadata` can look it up by its
+            # hash. The result is None if the data is not on this machine.
             return self._resolve_scale(self.dataset_metadata)
         return self._resolve_scale(self._inspect_custom_dataset())
 
@@ -382,9 +423,11 @@ class Data(Part):
         """
         if self.name != synthetic.NAME:
             return None
-        spec = self._synthetic_parameters()
-        # Any hash other than that of these parameters belongs to such a folder.
-        return spec if self.sha256 in ("", spec.sha256) else None
+        parameters = self._synthetic_parameters()
+        # The generated dataset has the hash of its parameters, or none yet before validation. Any
+        # other hash is that of a folder's content.
+        is_generated = self.sha256 in ("", parameters.sha256)
+        return parameters if is_generated else None
 
     def implied_settings(self, new: Mapping[str, Any]) -> dict[str, Any]:
         """Return the extra settings that follow from the user's overrides, `new`.
@@ -426,24 +469,29 @@ class Data(Part):
         unchanged. `train_size` and `test_size` are dropped when switching to a custom dataset.
         """
         assert isinstance(old, Data)
-        # `found` has only settings that the user has set, so these two derived ones are added.
+        # `found` has only the settings that the user has set, so it lacks `amounts` and `masks`,
+        # which are derived from the task.
         kept = old._base_settings(("amounts", "masks")) | found
-        # If the hash is left out, validation inspects the data again and computes a new one.
+        # Each case that may change the data omits the hash, so that validation computes it again.
         kept_without_hash = _without(kept, "sha256")
 
         new_name = new.get("name", old.name)
-        if new_name != old.name:
-            if new_name in catalogue.CATALOGUE:
-                return kept_without_hash
+        switches_dataset = new_name != old.name
+        if switches_dataset and new_name in catalogue.CATALOGUE:  # to built-in images
+            return kept_without_hash
+        if switches_dataset:  # to any other data, for which the old split sizes were not meant
             return _without(kept_without_hash, "train_size", "test_size")
+
         if old._synthetic:
-            # The hash of synthetic data depends on the other settings. Its number of clients may
-            # have been filled in by validation, in which case `found` lacks it.
+            # Synthetic data is generated from the settings, so an override may change it. `clients`
+            # is added because `found` lacks it if validation, and not the user, has chosen it.
             return kept_without_hash | {"clients": old.clients}
+
+        # The same files give other data if they are parsed differently, as with another `label`.
         changes_parsing = any(key in new for key in _READ_SETTINGS)
         if changes_parsing or cls._changes_meaning_of_subfolders(old):
             return kept_without_hash
-        return {**kept, "sha256": old.sha256}
+        return {**kept, "sha256": old.sha256}  # The data is unchanged, and is not read again.
 
     @classmethod
     def _changes_meaning_of_subfolders(cls, old: Data) -> bool:
@@ -455,38 +503,6 @@ class Data(Part):
         if cls._keeps_natural_clients == old._keeps_natural_clients:
             return False
         return bool(old.dataset_metadata and old.dataset_metadata.two_readings)
-
-    @property
-    def _subclass_fields(self) -> set[str]:
-        """Names of the fields declared by subclasses, which may shadow fields of `Data`."""
-        # These are the classes that precede `Data` in the method resolution order.
-        subclasses = type(self).__mro__[: type(self).__mro__.index(Data)]
-        return {name for cls in subclasses for name in vars(cls).get("__annotations__", ())}
-
-    def _base_settings(self, names: tuple[str, ...]) -> dict[str, Any]:
-        """Return the values of the named settings, except those that a subclass redeclares.
-
-        For example, a user's subclass may declare a setting `label` for a purpose of its own. Its
-        value must not be taken for the name of the label column, so it is left out of the result.
-        `read_options` then gets the default of `label`, as if the user had not set it.
-        """
-        return {name: getattr(self, name) for name in set(names) - self._subclass_fields}
-
-    @property
-    def read_options(self) -> loading.ReadOptions:
-        """The settings that affect how a custom dataset is parsed, such as its label column."""
-        settings = self._base_settings(_READ_SETTINGS)
-        return loading.ReadOptions(side=settings.pop("image_size", 0), **settings)
-
-    @property
-    def client_splits(self) -> ClientSplits:
-        """The settings that keep samples or clients out of training."""
-        return ClientSplits(**self._base_settings(ClientSplits._fields))
-
-    @property
-    def client_shift(self) -> Shift:
-        """The settings that make the distributions of groups of clients differ."""
-        return Shift(**self._base_settings(Shift._fields))
 
     @property
     def _global_validation(self) -> float:
@@ -507,7 +523,7 @@ class Data(Part):
         `masks` is True. The data is not read again until the returned settings are validated.
         """
         wanted = {"amounts": amounts, "masks": masks}
-        current = self._base_settings(tuple(wanted))
+        current = self._base_settings(("amounts", "masks"))
         changed = {key: wanted[key] for key, value in current.items() if value != wanted[key]}
         if not changed:
             return self
@@ -539,7 +555,8 @@ class Data(Part):
     def _is_on_another_machine(self, metadata: loading.DatasetMetadata | None) -> bool:
         """Return whether this is custom data that only the machine which planned the run has.
 
-        Such data has a hash, but its `metadata`, the value of `dataset_metadata`, is None here.
+        `metadata`, the value of `dataset_metadata`, is None in two cases. The hash tells them
+        apart, because built-in images have no hash, whereas data on another machine has one.
         """
         return bool(self.sha256) and not metadata
 
@@ -585,11 +602,18 @@ class Data(Part):
             "indices per client"
         )
 
-    # Partitioning proceeds in three levels: it takes the training split, divides its samples by
-    # domain, and calls `split` for each domain. Each level below has two methods. The private one
-    # does the work and returns a `Partition`, which holds the indices of all clients in one array.
-    # The public one exists for subclasses to override, and returns a list with an array per client.
-    # Such a list is slow for many clients, so a public method is called only if it is overridden.
+    # Partitioning passes through three levels before it reaches `split`. Each level has a private
+    # method that does the work, and a public twin that a user's subclass may override instead:
+    #
+    #     level   input                       private method        public twin
+    #     1       the training split          _partition_split      of
+    #     2       the labels of all domains   _partition_samples    rows
+    #     3       the labels of one domain    _partition_domain     deal
+    #
+    # A private method returns a `Partition`, which stores all clients' indices in a single array.
+    # Its twin converts that result to a list with one array per client. Such a list is slow for
+    # many clients, so the twin is called only if a subclass overrides it. The caller passes either
+    # result to `Partition.of`, which converts a list back and returns a `Partition` unchanged.
 
     def partition_of(self, split: catalogue.Split, seed: int) -> Partition:
         """Partition a training split among the clients.
@@ -598,11 +622,14 @@ class Data(Part):
             ValueError: the settings cannot be satisfied with these samples.
         """
         is_overridden = type(self).of is not Data.of
-        partition_split = self.of if is_overridden else self._partition_split
-        # `split.partition` normally calls the function with the split itself. A tokenized split
-        # passes its original texts instead, so that each text stays on one client. The constructor
-        # `Partition.of` converts a list of arrays, and returns a `Partition` unchanged.
-        return split.partition(lambda samples: Partition.of(partition_split(samples, seed)))
+        run_level_1 = self.of if is_overridden else self._partition_split
+
+        def divide(samples: catalogue.Split) -> Partition:
+            return Partition.of(run_level_1(samples, seed))
+
+        # For most data, this is simply `divide(split)`. A split of tokenized texts calls `divide`
+        # with its original texts instead, so that all sequences of a text stay on one client.
+        return split.partition(divide)
 
     # Level 1 takes the training split.
 
@@ -612,8 +639,8 @@ class Data(Part):
 
     def _partition_split(self, train: catalogue.Split, seed: int) -> Partition:
         is_overridden = type(self).rows is not Data.rows
-        partition_samples = self.rows if is_overridden else self._partition_samples
-        return Partition.of(partition_samples(train.labels, train.domains, seed))
+        run_level_2 = self.rows if is_overridden else self._partition_samples
+        return Partition.of(run_level_2(train.labels, train.domains, seed))
 
     # Level 2 takes the labels of all domains.
 
@@ -631,10 +658,10 @@ class Data(Part):
     def _partition_samples(self, labels: np.ndarray, domains: np.ndarray, seed: int) -> Partition:
         """Give each domain an equal share of the clients, and partition it among them."""
         is_overridden = type(self).deal is not Data.deal
-        partition_domain = self.deal if is_overridden else self._partition_domain
+        run_level_3 = self.deal if is_overridden else self._partition_domain
         if domains.min() == domains.max():  # There is only one domain.
             labels = labels.copy() if self.origin else labels  # Custom code may modify its input.
-            return Partition.of(partition_domain(labels, self.clients, seed, int(domains[0])))
+            return Partition.of(run_level_3(labels, self.clients, seed, int(domains[0])))
         by_domain = partitioning.group_rows(domains)  # the sample indices of each domain
         if self.clients < len(by_domain):
             raise ValueError(
@@ -647,7 +674,7 @@ class Data(Part):
         sizes = []
         for samples, clients in zip(by_domain, clients_by_domain, strict=True):
             domain = int(domains[samples[0]])
-            parts = Partition.of(partition_domain(labels[samples], len(clients), seed, domain))
+            parts = Partition.of(run_level_3(labels[samples], len(clients), seed, domain))
             # `parts.indices` are positions within the domain, which `samples` maps to the split.
             indices.append(samples[parts.indices])
             sizes.append(parts.sizes)
@@ -731,13 +758,19 @@ class Data(Part):
                 f"{run.task.as_setting}: answers are generated only for the global test set; use "
                 "task.name=causal_lm with data.local_test"
             )
-        # A run may have class labels without predicting them, as a language model does. Settings
-        # that change the classes, such as `label_noise`, must then be rejected. `check_images`,
-        # which checks every kind of data, sees only the labels and would accept these settings.
+        self._check_label_shifts(run)
+        self.check_images()  # This performs the remaining checks, for any kind of data.
+
+    def _check_label_shifts(self, run: RunSettings) -> None:
+        """Reject settings that change classes, such as `label_noise`, if the run predicts none.
+
+        For example, a language model may train on texts with class labels, but predicts tokens.
+        `check_images` runs the same client checks, but it does not see the run. It therefore
+        assumes that class labels are predicted, and would accept these settings.
+        """
         predicts_tokens = getattr(run.backbone, "predicts_tokens", False)
         if predicts_tokens or run.task._target_type != "multiclass":
             self._check_client_settings(classifies=False)
-        self.check_images()
 
     def _check_number_of_inputs(self, run: RunSettings, metadata: loading.DatasetMetadata) -> None:
         """Raise a ValueError if the samples have several inputs, but the model takes only one."""
@@ -859,7 +892,8 @@ class Data(Part):
 
     def check_images(self) -> None:
         """Raise a ValueError if a requested split size is invalid or too small for the clients."""
-        # Despite its name, this method has all checks that need no run, for every kind of data.
+        # This method checks every kind of data, not only images. It needs no run, so it can also be
+        # called before showing a partition.
         self._check_mask_settings()
         self._check_client_settings()
         metadata = self.dataset_metadata

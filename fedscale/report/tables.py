@@ -11,8 +11,9 @@ The main function is `sweep_table`, which works in three steps:
 2. `compared_runs` adds each run's difference from the baseline.
 3. `_statistics` averages over the seeds.
 
-The first part of the file chooses the table's columns. The last part has helpers for other reports,
-which select rounds, name runs and format values.
+The functions before `sweep_table` choose the table's columns and compute each run's final metrics.
+The last part of the file has helpers for other reports, which select rounds, name runs and format
+values.
 """
 
 from __future__ import annotations
@@ -115,14 +116,15 @@ def columns(tasks: Sequence[Measure]) -> list[str]:
 
     `tasks` lists the runs' primary metrics, such as accuracy.
     """
-    primary_metrics = tasks  # Each task has one, and a `Measure` describes it.
+    score_names = [primary_metric.name for primary_metric in tasks]
     return [
         "runs",  # the number of completed runs
-        *_with_std(score.name for score in primary_metrics),
-        "difference",
-        "difference_ci",
+        *_with_std(score_names),
+        "difference",  # from the baseline's score
+        "difference_ci",  # the half-width of its confidence interval
         # An "own" score evaluates each client on its own data distribution.
-        *_with_std(f"{score.name}_own" for score in primary_metrics),
+        *_with_std(f"{name}_own" for name in score_names),
+        # In prompt tuning, these measure how the prompts differ between and within clients.
         *_with_std(["consensus_error", "prompt_spread"]),
         *COSTS,
         # Each other status, such as "failed", has a column that counts its runs.
@@ -135,18 +137,31 @@ def _with_std(names: Iterable[str]) -> list[str]:
     return [column for name in names for column in (name, f"{name}_std")]
 
 
+def _metrics_among(names: list[str]) -> list[str]:
+    """Return the columns among `names` that have a standard deviation, which are the metrics.
+
+    For example, ["runs", "accuracy", "accuracy_std"] gives ["accuracy"].
+    """
+    return [name for name in names if f"{name}_std" in names]
+
+
+def _standard_names() -> set[str]:
+    """Return the names without a dot that belong to a standard column or to a setting."""
+    # `SCHEMAS` lists the standard columns of the stored tables, and `RunConfig` has the settings.
+    names = {*SCHEMAS["rounds"].names, *SCHEMAS["runs"].names, *RunConfig.model_fields}
+    # The keys of `BASES` are the fields of `RunConfig` that hold a component, such as `privacy`. A
+    # component is stored in dotted columns such as `privacy.name`, so its bare name remains free.
+    component_fields = BASES.keys()
+    return names - component_fields
+
+
 def extra_metrics(rounds: pd.DataFrame) -> list[str]:
     """Return the names of the additional, non-standard metric columns in per-round results.
 
     Metric components, tasks and custom components can record such columns.
     """
     # A column is an additional metric if it is neither standard, a setting, nor a primary metric.
-    # `SCHEMAS` lists the standard columns of the stored tables, and `RunConfig` has the settings.
-    known = {*SCHEMAS["rounds"].names, *SCHEMAS["runs"].names, *RunConfig.model_fields}
-    # Some fields of `RunConfig`, such as `privacy`, hold a whole component. Their settings have
-    # dotted columns such as `privacy.name`, so a column named just `privacy` must be a metric.
-    component_fields = BASES.keys()
-    known -= component_fields
+    known = _standard_names()
     # Each primary metric has several columns, such as `accuracy_mean` and `accuracy_min`.
     primary = {
         name for score in scores.primary_metrics(rounds) for name in scores.columns_of(score)
@@ -172,6 +187,40 @@ def summary_column(name: str, rounds: pd.DataFrame) -> str:
         *(f"{metric}_std" for metric in extra_metrics(rounds)),
     }
     return f"{name}_metric" if name in reserved else name
+
+
+def _identifying_keys(runs: pd.DataFrame, key: str | Sequence[str]) -> list[str]:
+    """Return the settings that the summary shows, so that no row mixes different configurations.
+
+    They come from four sources, each of which has its function below:
+
+    1. The caller has requested them as `key`.
+    2. They differ between runs of one method, as a swept learning rate does.
+    3. They are experimental conditions that differ between methods, such as the dataset.
+    4. The evaluation interval `eval_every` is shown if it affects the reported values.
+    """
+    requested = _checked_keys(runs, key)
+    swept = varying_keys(runs)
+    keys = list(dict.fromkeys([*requested, *swept]))
+    keys += _differing_conditions(runs, keys)
+    if _needs_evaluation_interval(runs, keys):
+        keys.append("eval_every")
+    return keys
+
+
+def _checked_keys(records: pd.DataFrame, key: str | Sequence[str]) -> list[str]:
+    """Return one or several keys as a list, after checking that `records` has these columns."""
+    keys = [key] if isinstance(key, str) else list(key)
+    for name in keys:
+        if name not in records.columns:
+            last_word = name.split(".")[-1]
+            similar = [column for column in records.columns if column.split(".")[-1] == last_word]
+            did_you_mean = f"; did you mean {similar[0]}?" if similar else ""
+            raise InvalidResultsError(
+                f"key={name!r}: there is no such column in the results; use the full name of a "
+                f"setting, such as local.lr{did_you_mean}"
+            )
+    return keys
 
 
 def varying_keys(records: pd.DataFrame) -> list[str]:
@@ -297,6 +346,26 @@ def _varies_within(runs: pd.DataFrame, fixed: list[str], name: str) -> bool:
     return _count_combinations(runs, [*fixed, name]) > _count_combinations(runs, fixed)
 
 
+def _needs_evaluation_interval(runs: pd.DataFrame, keys: list[str]) -> bool:
+    """Return whether the setting `eval_every` must be added to the table's `keys`.
+
+    By default, the table reports a single final evaluation, and the interval is not shown. It
+    matters if `summary_options` averages several evaluations, or looks for the first one that
+    reaches a target. Runs with different intervals must then not share a row.
+    """
+    has_default_options = _options.get() == _DEFAULT_OPTIONS
+    if has_default_options or "eval_every" not in runs or "eval_every" in keys:
+        return False
+    row_columns = list(dict.fromkeys(["label", "method", *keys]))
+    intervals_per_row = runs.groupby(row_columns, dropna=False)["eval_every"].nunique()
+    return bool(intervals_per_row.max() > 1)
+
+
+def setting_keys(keys: Sequence[str]) -> list[str]:
+    """Return the names of the swept settings, excluding "method"."""
+    return [name for name in keys if name != "method"]
+
+
 def select_rows(records: pd.DataFrame, where: Mapping[str, Any]) -> pd.DataFrame:
     """Return the result rows whose settings have the values given in `where`.
 
@@ -323,15 +392,20 @@ def group_by_settings(
     combinations = records[list(keys)].drop_duplicates().sort_values(list(keys))
     for values in combinations.itertuples(index=False, name=None):
         where = dict(zip(keys, values, strict=True))
-        known = {key: value for key, value in where.items() if pd.notna(value)}
-        # A combination with a missing value gets no group if a fuller one already includes its
-        # runs. For example, the combinations may be ("ring",), ("grid",) and (NaN,). The last has
-        # no known value, so it agrees with all three, and is skipped. Its runs are not lost,
-        # because `select_rows` includes them in the groups of "ring" and "grid".
-        agrees = (combinations[list(known)] == pd.Series(known)).all(axis=1)
-        agrees_only_with_itself = agrees.sum() == 1
-        if agrees_only_with_itself:
+        if _needs_own_group(where, combinations):
             yield values, select_rows(records, where)
+
+
+def _needs_own_group(combination: Mapping[str, Any], combinations: pd.DataFrame) -> bool:
+    """Return whether `combination` is the only row of `combinations` that has its known values.
+
+    Suppose that the topologies are "ring", "grid" and NaN, where NaN belongs to runs with a server.
+    "ring" matches only itself and gets a group, and so does "grid". NaN has no known value, so it
+    matches all three rows and gets no group. `select_rows` adds its runs to the other two groups.
+    """
+    known = {key: value for key, value in combination.items() if pd.notna(value)}
+    is_match = (combinations[list(known)] == pd.Series(known)).all(axis=1)
+    return bool(is_match.sum() == 1)
 
 
 def final_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
@@ -454,16 +528,14 @@ def sweep_table(
     num_comparisons = count_comparisons(by_run, config_keys)
 
     standard_columns = columns(primary_metrics)
-    # Of these columns, the metrics are those that come with a standard deviation.
-    standard_metrics = [name for name in standard_columns if f"{name}_std" in standard_columns]
+    standard_metrics = _metrics_among(standard_columns)
     extra = [summary_column(name, rounds) for name in extra_metrics(rounds)]
     # `_objective.VALUE` is the name of the column that holds the objective.
     added_metrics = [*extra, _objective.VALUE] if objective else extra
     table = _statistics(by_run, keys, [*standard_metrics, *added_metrics], num_comparisons)
     if objective:
-        # So far, a positive difference means a better run. If the objective is a loss of 0.3 and
-        # the baseline has 0.5, the difference is +0.2. The table must show 0.3 − 0.5 = −0.2, so the
-        # difference is multiplied by `sign`, which is −1 for a minimized objective and otherwise 1.
+        # `compared_runs` has negated an objective that is minimized, for which `sign` is −1. The
+        # table shows the original direction, so a loss of 0.3 against 0.5 has the difference −0.2.
         table["difference"] *= objective.sign
     table = _sort_rows(table, keys, order)
     optional = [name for name in ("verdict", *TO_TARGET) if name in table]
@@ -521,51 +593,29 @@ def compared_runs(
     finals = summarize_runs(rounds)
     by_run = _final_metrics(distinct_runs, finals, keys, extra)
     if objective := _objective.current(rounds):
-        # Copy the objective's final values into the column `_objective.VALUE`.
-        values = finals.set_index("run_id").reindex(columns=[objective.column]).astype(float)
-        by_run = by_run.join(values.set_axis([_objective.VALUE], axis=1), on="run_id")
-        # The objective replaces the score. Comparisons assume that a higher score is better, so a
-        # minimized objective is negated by its `sign` of −1. An objective has no per-client values,
-        # so it also replaces the score of the worst client.
-        by_run["score"] = by_run[WORST_CLIENT] = objective.sign * by_run[_objective.VALUE]
+        by_run = _with_objective_as_score(by_run, finals, objective)
     if options.target is not None:
         by_run = by_run.join(_costs_to_target(rounds, options.target), on="run_id")
     by_run["difference"] = differences(by_run, setting_keys(keys))
     return by_run, keys
 
 
-def _identifying_keys(runs: pd.DataFrame, key: str | Sequence[str]) -> list[str]:
-    """Return the requested `key` or keys, and all others that tell the table's rows apart."""
-    keys = list(dict.fromkeys([*_checked_keys(runs, key), *varying_keys(runs)]))
-    keys += _differing_conditions(runs, keys)
-    # The evaluation interval `eval_every` matters if the options average several evaluations or set
-    # a target. It then becomes a key if it varies among runs that would otherwise share a row.
-    interval_matters = _options.get() != _DEFAULT_OPTIONS
-    if interval_matters and "eval_every" in runs and "eval_every" not in keys:
-        configurations = runs.groupby([*dict.fromkeys(["label", "method", *keys])], dropna=False)
-        if configurations["eval_every"].nunique().max() > 1:
-            keys.append("eval_every")
-    return keys
+def _with_objective_as_score(
+    by_run: pd.DataFrame, finals: pd.DataFrame, objective: Any
+) -> pd.DataFrame:
+    """Return `by_run` with the objective's final values, which also replace the runs' scores.
 
-
-def _checked_keys(records: pd.DataFrame, key: str | Sequence[str]) -> list[str]:
-    """Return one or several keys as a list, after checking that `records` has these columns."""
-    keys = [key] if isinstance(key, str) else list(key)
-    for name in keys:
-        if name not in records.columns:
-            last_word = name.split(".")[-1]
-            similar = [column for column in records.columns if column.split(".")[-1] == last_word]
-            did_you_mean = f"; did you mean {similar[0]}?" if similar else ""
-            raise InvalidResultsError(
-                f"key={name!r}: there is no such column in the results; use the full name of a "
-                f"setting, such as local.lr{did_you_mean}"
-            )
-    return keys
-
-
-def setting_keys(keys: Sequence[str]) -> list[str]:
-    """Return the names of the swept settings, excluding "method"."""
-    return [name for name in keys if name != "method"]
+    Comparisons assume that a higher score is better, so an objective that is minimized is negated.
+    For example, a run with a loss of 0.3 gets 0.3 in `_objective.VALUE` and the score −0.3.
+    """
+    values = finals.set_index("run_id").reindex(columns=[objective.column]).astype(float)
+    joined = by_run.join(values.set_axis([_objective.VALUE], axis=1), on="run_id")
+    signed_values = objective.sign * joined[_objective.VALUE]  # `sign` is −1 or 1.
+    joined["score"] = signed_values
+    # The test of `--until` also reads the score of each run's worst client. An objective has only
+    # one value per run, so that value serves for both.
+    joined[WORST_CLIENT] = signed_values
+    return joined
 
 
 def _final_metrics(

@@ -80,20 +80,27 @@ class Preprocessor:
         dtype, shape = description["kinds"][0]
         self.dtype = np.dtype(dtype)
         self.shape = tuple(shape)
-        # "black_white" is the pair of values that black and white had in the user's training
-        # arrays, such as (0, 255), before those were converted to uint8.
+        # Training has converted the user's images to uint8. The pixel range is the pair of values
+        # that black and white had before that, such as (0, 1) for floats or (0, 4095) for 12 bits.
         self.pixel_range = tuple(description.get("black_white", (0.0, 1.0)))
         self.settings = json.loads(description.get("preprocessing") or "{}")
         # A model with several inputs has a layout, which packs them into one row per sample. For
         # other models, the layout is None.
         self.layout = InputLayout.read(description.get("preprocessing", ""))
-        # Training has resized its images in two cases: the user has set `data.image_size`, which is
-        # saved as "side", or training has decoded files or PIL images, which saves a "shift".
-        self.resizes = bool(description.get("side")) or "shift" in self.settings
+        # New images are resized if training has resized its own. That happens if the user has set
+        # `data.image_size`, or if the images came from files or PIL and so had to be decoded.
+        has_image_size = bool(description.get("side"))  # "side" is the value of that setting.
+        self.resizes = has_image_size or self._was_decoded
         # The remaining attributes describe a training table. The two lists are empty without one.
         self.inputs: list[str] = self.settings.get("inputs", [])
         self.encoders = [ColumnEncoder(**fields) for fields in self.settings.get("columns", ())]
         self.file_format = parsing.FileFormat(**self.settings.get("file", {}))
+
+    @property
+    def _was_decoded(self) -> bool:
+        """Whether training has decoded its images from files or PIL images, and not from arrays."""
+        # Only decoding saves "shift", the number of low bits that it drops from 16-bit pixels.
+        return "shift" in self.settings
 
     def __call__(
         self, samples: Any, tokenize: Callable[[Sequence[str]], np.ndarray] | None = None
@@ -144,13 +151,19 @@ class Preprocessor:
             return self._decode(samples)
         array = self._from_array(objects.to_array(samples))
 
-        # A model that was trained on token IDs, and has no tokenizer, may get lists of IDs such as
-        # [[5, 8], [7]]. They are padded to the length of the training sequences.
-        are_token_lists = self.dtype.kind == "i" and isinstance(samples, list) and array.ndim == 2
-        if are_token_lists and not tokenize:
-            padding = max(0, self.shape[0] - array.shape[1])
-            return np.pad(array, ((0, 0), (0, padding)), constant_values=values.PAD)
+        takes_token_ids = self.dtype.kind == "i" and not tokenize
+        if takes_token_ids and isinstance(samples, list) and array.ndim == 2:
+            return self._pad_to_training_length(array)
         return array
+
+    def _pad_to_training_length(self, token_ids: np.ndarray) -> np.ndarray:
+        """Pad token IDs (N, length) on the right to the length of the training sequences.
+
+        For the lists [[5, 8], [7]], `to_array` has already produced [[5, 8], [7, 0]]. If the
+        training sequences have the length 3, the result is [[5, 8, 0], [7, 0, 0]].
+        """
+        padding = max(0, self.shape[0] - token_ids.shape[1])
+        return np.pad(token_ids, ((0, 0), (0, padding)), constant_values=values.PAD)
 
     def _read(self, path: str) -> Any:
         """Read prediction inputs from a path, as a table, named arrays or a list of image paths."""
@@ -225,16 +238,18 @@ class Preprocessor:
         """Convert a pandas, Polars or Arrow table to Arrow; return None for any other value."""
         table = objects.to_arrow(frame)
         # `numbered` is the number of columns of a training file without a header, and otherwise 0.
-        if table is not None and self.file_format.numbered:
+        training_lacked_header = self.file_format.numbered > 0
+        if table is not None and training_lacked_header:
             return self._name_columns_by_position(table)
         return table
 
     def _name_columns_by_position(self, table: pa.Table) -> pa.Table:
         """Give a table the column names "1", "2", … of a training file that had no header.
 
-        The table may have only the input columns of that file, or all of its columns.
+        Suppose that the file had three columns, of which the first was the label. A table with two
+        columns then gets the names of the inputs, "2" and "3", and one with three gets all names.
         """
-        table = columns.select_features(table).columns  # This drops a pandas index.
+        table = _without_pandas_index(table)
         if set(table.column_names) == set(self.inputs):
             return table
         all_columns = [str(number) for number in range(1, self.file_format.numbered + 1)]
@@ -285,8 +300,7 @@ class Preprocessor:
     def _as_features(self, table: pa.Table) -> np.ndarray:
         """Take columns that training has not seen as the features (N, D), without encoding them."""
         try:
-            feature_table = columns.select_features(table).columns  # This drops a pandas index.
-            inputs = feature_table.columns
+            inputs = _without_pandas_index(table).columns
             return np.stack([column.cast("float64", safe=False).to_numpy() for column in inputs], 1)
         except (ValueError, NotImplementedError):
             expected_input = (
@@ -313,11 +327,16 @@ class Preprocessor:
         mark, _ = parsing.detect_decimal_mark(numeric, semicolons=separator == ";")
         return mark
 
+    # The remaining methods convert images and other arrays. New images must get the same brightness
+    # and size as the training images did. `_decode` handles files and PIL images, and `_from_array`
+    # handles arrays.
+
     @property
     def _was_standardized(self) -> bool:
         """Whether the user's training images were floats that had been standardized per channel.
 
-        Black and white in `pixel_range` then have one value per channel, instead of one in all.
+        Training has converted such images back to uint8. Their `pixel_range` has a value for each
+        channel, as in ([-2.1, -2.0, -1.8], [2.2, 2.4, 2.6]), instead of two plain numbers.
         """
         black = self.pixel_range[0]
         return np.ndim(black) > 0
@@ -329,12 +348,13 @@ class Preprocessor:
         return int(self.pixel_range[1])
 
     def _dropped_bits(self, white: int) -> int:
-        """Return the number of low bits that are dropped to reduce a 16-bit image to 8 bits."""
-        # If training has decoded its images, it has saved this number as "shift". Otherwise, the
-        # number follows from the training images' `white`: 12-bit data, with 4095, loses 4 bits.
-        default_shift = decoding.bits_to_drop(white) if white > 255 else 8
-        shift: int = self.settings.get("shift", default_shift)
-        return shift
+        """Return the number of low bits that are dropped to reduce a new 16-bit image to 8 bits."""
+        if self._was_decoded:  # Training has saved the number that it used.
+            saved_bits: int = self.settings["shift"]
+            return saved_bits
+        if white > 255:  # For example, training arrays with 12 bits (white is 4095) give 4.
+            return decoding.bits_to_drop(white)
+        return 8  # Training saw only 8-bit images, so the new image is assumed to use all 16 bits.
 
     def _decode(self, images: Sequence[Any]) -> np.ndarray:
         """Decode images with the size and the bit depth of the training images."""
@@ -345,51 +365,55 @@ class Preprocessor:
                 "transform as for training"
             )
         white = self._training_white()
-        shift = self._dropped_bits(white)
+        dropped_bits = self._dropped_bits(white)
         size = (self.shape[1], self.shape[0])  # (width, height)
         shrink = self.settings.get("shrink", False)  # whether to decode JPEGs at reduced resolution
         decoded = []
         for index, image in enumerate(images):
             try:
                 source = decoding.lossless_source(image)  # This preserves 16-bit colour.
-                decoded.append(decoding.decode_image(source, size, shift, shrink))
+                decoded.append(decoding.decode_image(source, size, dropped_bits, shrink))
             except (OSError, ValueError, SyntaxError) as error:
                 raise BadDataError(
                     f"image {index} cannot be read ({error}); pass a valid image, such as a PNG or "
                     "JPEG file"
                 ) from None
         array = np.stack(decoded)
-
-        # Very dark training arrays, whose maximum was below `DARK` (64), were stretched to the
-        # range 0 to 255. For example, with pixels from 0 to 16, the value 16 became 255. Decoding
-        # does not stretch, so equally dark images also pass through `_from_array`, which does.
-        was_stretched = 1 < white < values.DARK
-        if was_stretched and array.max() < values.DARK:
-            return self._from_array(array)
+        if _needs_brightening(array, white):
+            return self._from_array(array)  # This maps the training images' white to 255.
         return array
 
     def _from_array(self, array: np.ndarray) -> np.ndarray:
-        """Convert an array to the training data's dtype, layout, pixel range and image size."""
+        """Convert an array to the training data's dtype, layout, pixel range and image size.
+
+        If training has resized its images, new ones are resized too. `_resizes_as_floats` selects
+        those for which this precedes the conversion; the others are resized as uint8 afterwards.
+        """
         self._check_batch(array)
-        expects_uint8_images = self.dtype == np.uint8
-        # 16-bit pixels lose the same low bits as those of the training images did.
-        if expects_uint8_images and array.dtype == np.uint16 and "shift" in self.settings:
+        stores_uint8_images = self.dtype == np.uint8
+        if stores_uint8_images and self._was_decoded and array.dtype == np.uint16:
+            # These 16-bit pixels lose the same low bits as those of the training images did.
             array = np.minimum(array >> self.settings["shift"], 255).astype(np.uint8)
 
-        # A model that was trained on float images gets its new float images resized before they are
-        # converted. That includes standardized images, which training has only stored as uint8.
-        trained_on_floats = not expects_uint8_images or self._was_standardized
-        if self.resizes and trained_on_floats and array.dtype.kind == "f":
+        if self._resizes_as_floats(array):
             array = values.resize_to_square(array.astype(np.float32), self.shape[1])
 
         # This converts the dtype. For uint8 images, it also moves the channels to the last axis,
         # and maps the pixel range to 0 to 255.
         array = values.match_training_format(array, self.dtype, self.shape, self.pixel_range)
 
-        # `fit_images` crops and resizes the uint8 images, unless they already have the right size.
-        if expects_uint8_images and self.resizes:
+        if stores_uint8_images and self.resizes:
+            # `fit_images` crops and resizes the images, unless they already have the right size.
             return values.fit_images(array, *self.shape[:2])
         return array
+
+    def _resizes_as_floats(self, array: np.ndarray) -> bool:
+        """Return whether new images are resized as floats, before their conversion.
+
+        They are if the training images were kept as floats, or were standardized floats.
+        """
+        trained_on_floats = self.dtype != np.uint8 or self._was_standardized
+        return self.resizes and trained_on_floats and array.dtype.kind == "f"
 
     def _check_batch(self, array: np.ndarray) -> None:
         """Reject an array that is empty, has no batch axis, or has the wrong feature count."""
@@ -411,6 +435,23 @@ class Preprocessor:
                 f"the samples have shape {array.shape[1:]}, but this model was trained on "
                 f"{self.shape[0]} features; pass them in the same form as the training data"
             )
+
+
+def _needs_brightening(images: np.ndarray, training_white: int) -> bool:
+    """Return whether decoded images are as dark as training images that were brightened.
+
+    Training stretches arrays whose maximum is below `values.DARK` (64) to the range 0 to 255. With
+    pixels from 0 to 16, for example, the value 16 becomes 255. Decoding never does this, so image
+    files with equally dark pixels need the same stretch afterwards.
+    """
+    was_brightened = 1 < training_white < values.DARK  # A white of 1 is the usual one for floats.
+    return was_brightened and bool(images.max() < values.DARK)
+
+
+def _without_pandas_index(table: pa.Table) -> pa.Table:
+    """Return a table without the columns that hold the index of a pandas DataFrame."""
+    # `select_features` returns a wrapper, whose attribute `columns` is the resulting Arrow table.
+    return columns.select_features(table).columns
 
 
 def _sentence_pairs(table: pa.Table, names: Sequence[str]) -> list[tuple[str, str]]:
@@ -448,31 +489,32 @@ def _input_arrays(source: Any, names: Sequence[Any]) -> InputArrays:
     samples: list[Any] = []  # one dict of inputs per sample
     # `finite` raises an error if the items seem to be endless.
     for item in torch_loaders.finite(items, type(source).__name__):
-        # An item may hold the inputs a and b directly, as in (a, b, label) or {"a": …, "b": …}.
-        # `entries` has the item's values by key or by position.
-        entries: Mapping[Any, Any]
+        # First find the collection that holds the inputs. An item may hold the inputs a and b
+        # directly, as in (a, b, label) or {"a": …, "b": …, "label": …}.
+        by_name: Mapping[Any, Any]
         if isinstance(item, Mapping):
-            entries = item
-            sample = torch_loaders.sample_of(item)  # the value of a key such as "x", or None
+            by_name = item
+            nested = torch_loaders.sample_of(item)  # the value of a key such as "x", or None
         else:
-            entries = dict(enumerate(item))
-            sample = item[0]
+            by_name = dict(enumerate(item))
+            nested = item[0]
+        # The inputs may instead be nested one level deeper, as in {"x": {"a": …, "b": …}, …} or
+        # ((a, b), label). A loader turns the inner tuple (a, b) into a list.
+        if isinstance(nested, Mapping):
+            by_name = nested
+        elif isinstance(nested, tuple) or (is_loader and isinstance(nested, list)):
+            by_name = dict(enumerate(nested))
 
-        # The inputs may instead be grouped in the item's sample, as in ((a, b), label) or
-        # {"x": {"a": …, "b": …}, "label": …}. A loader collates the tuple (a, b) into a list.
-        if isinstance(sample, Mapping):
-            entries = sample
-        elif isinstance(sample, tuple) or (is_loader and isinstance(sample, list)):
-            entries = dict(enumerate(sample))
-        inputs = {name: entries[name] for name in names if name in entries}  # This drops the label.
+        # Keeping only the model's inputs drops the label.
+        inputs = {name: by_name[name] for name in names if name in by_name}
 
-        # Each row has one sample's value of every input. For example, the batch
-        # {0: [a1, a2], 1: [b1, b2]} gives the rows (a1, b1) and (a2, b2).
         is_batch = is_loader and source.batch_sampler is not None
-        rows: Iterable[Iterable[Any]] = (
-            zip(*inputs.values(), strict=True) if is_batch else [inputs.values()]
-        )
-        samples += [dict(zip(inputs, row, strict=True)) for row in rows]
+        if is_batch:
+            # The batch {0: [a1, a2], 1: [b1, b2]} has the samples {0: a1, 1: b1}, {0: a2, 1: b2}.
+            rows = zip(*inputs.values(), strict=True)
+            samples += [dict(zip(inputs, row, strict=True)) for row in rows]
+        else:
+            samples.append(inputs)
     # `of_samples` takes the names from the first sample, so an empty source gets an empty dict.
     return InputArrays.of_samples(samples or [{}], objects.to_array)
 
