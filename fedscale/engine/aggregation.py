@@ -1,12 +1,14 @@
 """Aggregate the clients' models, either on a server or for a group of gossip clients.
 
-The input is an `Exchange`: the senders' messages, and the receivers' own state `before` and `after`
-local training. A server counts as a single receiver. State is stored as a `Block`, a dict of arrays
-with one row per client, and is processed as a `Payload`, the same dict with tensors.
+The input is an `Exchange`, which has the senders' messages and the receivers' own state before and
+after local training. A server counts as a single receiver.
 
-`aggregate` decides whether the receivers are processed together or one by one.
-`_aggregate_together` converts the exchange to a `Near` object, the `neighbourhood`, which is what
-the hooks of the run's components receive. `_combine` then calls these hooks and averages the rest.
+The work has three levels:
+
+- `aggregate` decides whether the receivers are processed together or one by one.
+- `_aggregate_together` converts the stored NumPy arrays to tensors, and the result back to arrays.
+- `_combine` computes the new models. It calls the hooks of the run's components, such as the
+  `merge` method of the aggregation rule, and averages the tensors that no hook has handled.
 """
 
 from __future__ import annotations
@@ -38,12 +40,15 @@ from fedscale.updates._transform import transforms
 MIN_ROW_VALUES = 2**13
 """For tensors this large, adding a few senders' rows beats a matrix product."""
 
+# A `Payload` is a dict of named tensors with one row per client. A `Near` object, always called
+# `neighbourhood`, holds the inputs of an aggregation in the form in which hooks receive them.
 Combine = Callable[[Near, Payload], Payload]
-"""Maps (neighbourhood, tensors that are already averaged) to the receivers' new tensors."""
+"""The type of `_combine`, which returns the receivers' new tensors."""
 Wrapper = Callable[[Near, Payload, Combine], Payload]
-"""A function that is called instead of `_combine`, and gets `_combine` as its third argument.
+"""A function that is called in place of `_combine`, and gets `_combine` as a third argument.
 
-The engine uses one to run the `aggregate` hook of a method that is an `Algorithm` class.
+A method that is written as an `Algorithm` class needs a wrapper. The wrapper calls the algorithm's
+`aggregate` hook, and uses `_combine` whenever that hook calls `super().aggregate()`.
 """
 
 
@@ -57,7 +62,8 @@ def aggregate(
     """Aggregate the received models into a new model for each receiving client or the server.
 
     Returns:
-        The receivers' new parameters and state, by name. Logged values are added to `report`.
+        The receivers' new parameters and state as a `Block`, which is a dict of named NumPy arrays
+        with one row per receiver. Logged values are added to `report`.
     """
     run = context.run
     count = len(exchange.receivers)
@@ -66,17 +72,19 @@ def aggregate(
     if exchange.receivers[0] == 0:
         _report_round_columns(context, step, report)
 
-    # Some hooks need the updates of one receiver at a time (`aggregates_alone`). They are an
-    # `Algorithm`'s `aggregate` hook, and transforms that read all updates, such as some attacks.
-    has_single_receiver_hook = count != 1 and aggregates_alone(run)
-    # The loop below is unnecessary if the `Algorithm` is the only component that acts here
-    # (`only_averages`), because `wrapper` then calls its hook for each receiver.
-    needs_loop = has_single_receiver_hook and not only_averages(context)
-    if not needs_loop:
+    # Usually, one call serves all receivers. `aggregates_alone` is true if some hook instead takes
+    # the updates of one receiver at a time, as an `Algorithm`'s `aggregate` and some attacks do.
+    if count == 1 or not aggregates_alone(run):
         return _aggregate_together(context, step, exchange, report, wrapper)
 
-    # `context.dense` is set if a component must see all clients at once. Each receiver then gets
-    # the messages of all senders, and otherwise only those of its neighbours.
+    # `only_averages` is true if no component other than an `Algorithm` acts on the aggregation. One
+    # call then still suffices, because `wrapper` has its own loop over the receivers.
+    if only_averages(context):
+        return _aggregate_together(context, step, exchange, report, wrapper)
+
+    # In the remaining runs, each receiver gets an exchange of its own with its neighbours'
+    # messages. If a component must see all clients at once (`context.dense`), that exchange has the
+    # messages of all senders.
     results = []
     for row in range(count):
         single = exchange.single(step, row, all_senders=context.dense)
@@ -121,12 +129,15 @@ def _aggregation_device(context: RunContext, exchange: Exchange) -> str:
     more than compute a weighted mean.
     """
     run = context.run
+    # Four kinds of component may do more than average: the aggregation rule, the local update rule
+    # in its `receive` hook, the server optimizer (`run.server`) and the transforms.
     rule = run.merge if overrides_hook(run.merge, "merge") else None
     local_update = run.local if run.local and overrides_hook(run.local, "receive") else None
-    # These are the components that act during aggregation.
     acting = [part for part in (rule, local_update, run.server, *transforms(run)) if part]
-    on_server = exchange.means is not None  # Only a server's exchange has a dict of means.
-    # In gossip, only a rule other than the mean justifies a GPU; on a server, any of these does.
+    # A server's exchange has a dict `means` with the tensors that the workers have averaged in
+    # advance. In gossip, that attribute is None.
+    on_server = exchange.means is not None
+    # On a server, any acting component justifies a GPU. In gossip, only an aggregation rule does.
     may_use_gpu = rule or (on_server and acting)
     if not may_use_gpu:
         return "cpu"
@@ -139,24 +150,30 @@ def _neighbourhood_of(context: RunContext, step: Step, exchange: Exchange, devic
     """Return an exchange as the `neighbourhood` argument of hooks, with its tensors on `device`."""
     count = len(exchange.receivers)
     senders = exchange.senders
-    # Custom hooks may write in place, so they get copies (`tensors`) instead of views. Both
-    # functions repeat an entry that has a single, shared row for all `count` receivers.
-    convert = blocks.tensors if has_custom_hooks(context) else blocks.views
-    before = convert(exchange.before, device, count)
-    # An array that training has not replaced is the same object before and after. Its converted
-    # tensor is reused, so that it is moved to the device only once. `convert` accepts the resulting
-    # mixture of tensors and arrays.
-    after = {
+    # `blocks.tensors` copies arrays to tensors, whereas `blocks.views` may share their memory.
+    # Custom hooks may write in place, so they get copies. If all receivers share an array, it has a
+    # single row, which both functions repeat `count` times.
+    to_tensors = blocks.tensors if has_custom_hooks(context) else blocks.views
+    before = to_tensors(exchange.before, device, count)
+
+    # An array that training has not replaced is the same object in `exchange.before` and
+    # `exchange.after`. It is already on the device as a tensor of `before`, so that tensor is used.
+    partly_converted = {
         name: before[name] if value is exchange.before.get(name) else value
         for name, value in exchange.after.items()
     }
-    # `view` returns a `Clients` object with the receivers' IDs and data. Their state after training
-    # becomes its attribute `payload`.
-    clients = context.view(np.asarray(exchange.receivers), convert(after, device, count), step)
-    on_server = exchange.means is not None  # Only a server's exchange has a dict of means.
-    # `chunked` records that the hooks see only a subset of the clients. `call_hook` then checks
-    # that a custom component supports this.
+    after = to_tensors(partly_converted, device, count)
+    # `view` returns a `Clients` object with the receivers' IDs and data. It stores `after` in its
+    # attribute `payload`, so `neighbourhood.payload` is always the state after training.
+    clients = context.view(np.asarray(exchange.receivers), after, step)
+
+    # Some custom components are correct only if they see all clients at once. If `chunked` is true,
+    # `call_hook` watches for signs of that, and then makes the run repeat the work with all
+    # clients. `view` has set the flag if these are only some of the worker's clients. It must also
+    # be set for a server, which is a single receiver, and if some clients are not senders.
+    on_server = exchange.means is not None
     clients.chunked |= on_server or len(senders) < context.run.data.clients
+
     received = blocks.views(exchange.received, device, len(senders))
     # `Near` is a subclass of `Clients`. It gets all fields of `clients`, and adds the messages.
     return Near(
@@ -185,9 +202,9 @@ def _aggregate_together(
     means = Payload()
     for name, mean in blocks.views(exchange.means or {}, device).items():
         means[name] = mean.to(neighbourhood.payload[name].dtype)
-    # `neighbourhood.payload` is the receivers' state after training. This shallow copy refers to
-    # the same tensors, so it will show any change that a hook makes to them in place.
-    trained_state = Payload(neighbourhood.payload)
+    # A custom hook may edit the receivers' tensors in place instead of returning new ones. This
+    # shallow copy keeps a reference to each tensor, so that the last step below can find the edits.
+    editable = Payload(neighbourhood.payload)
 
     transform_state = Payload()
     # Receivers apply the transforms in the reverse of the senders' order. Each transform may
@@ -203,10 +220,10 @@ def _aggregate_together(
 
     if neighbourhood.on_server or not has_custom_hooks(context):
         return blocks.arrays(merged)
-    # In gossip, a custom hook may have updated the receivers' state in place instead of returning
-    # it. The hook worked on copies, so `exchange.after` still has the earlier values. `modified`
-    # returns the tensors that differ from those, and they become a part of the result.
-    not_returned = {name: value for name, value in trained_state.items() if name not in merged}
+    # In gossip, the edits that a custom hook has made in place become a part of the result. The
+    # hook worked on copies, so `exchange.after` still has the unedited values. `blocks.modified`
+    # returns the tensors that differ from those.
+    not_returned = {name: value for name, value in editable.items() if name not in merged}
     return blocks.modified(not_returned, exchange.after) | blocks.arrays(merged)
 
 
@@ -223,10 +240,7 @@ def _combine(neighbourhood: Near, means: Payload) -> Payload:
     merged = Payload()
     if overrides_hook(run.merge, "merge"):
         merged = call_hook(run.merge, "merge", neighbourhood)
-    # Stage 4 must not overwrite a buffer that the rule has set. A Byzantine-robust rule, such as
-    # the median, only takes the place of the mean, so its results get no such protection.
-    is_robust = "robust aggregation" in run.merge.offers
-    set_by_rule = set() if is_robust else set(merged)
+    handled_by_rule = set(merged)
 
     # 2. The remaining tensors are averaged, unless the workers have already done so.
     merged |= means
@@ -246,18 +260,22 @@ def _combine(neighbourhood: Near, means: Payload) -> Payload:
     for transform in reversed(transforms(run)):
         merged |= transform._after_merge(neighbourhood, merged, hooks)
 
-    # 4. Normally, clients train and then send their models. With the order "combine", they have
-    # sent their models from before training, so their own training must still be added.
-    if step.order == "combine":
-        _add_local_updates(neighbourhood, merged, set_by_rule)
+    # 4. Clients normally train first, and then send their models. Some protocols instead average
+    # the models from before training, and each client then adds its own update to the average.
+    sent_before_training = step.order == "combine"
+    if sent_before_training:
+        # A buffer normally keeps the client's local value, unless the aggregation rule has computed
+        # it. A robust rule such as the median only replaces the mean, and is treated like the mean.
+        is_robust = "robust aggregation" in run.merge.offers
+        _add_local_updates(neighbourhood, merged, set() if is_robust else handled_by_rule)
 
     # 5. The local update rule (`run.local`) and the server optimizer (`run.server`) may change the
     # aggregate.
     if run.local is not None and overrides_hook(run.local, "receive"):
         merged |= call_hook(run.local, "receive", neighbourhood, merged)
     if run.server is not None and step.train:
-        # `chunked` makes `call_hook` check that a custom component can work on a subset of the
-        # clients. That check is switched off here, because this hook gets only the aggregate.
+        # The server optimizer works on the aggregate alone, so it cannot need all clients at once.
+        # Clearing `chunked` keeps `call_hook` from checking for that.
         neighbourhood.chunked = False
         merged |= call_hook(run.server, "apply", neighbourhood, neighbourhood.before, merged)
     return merged

@@ -11,7 +11,7 @@ The clients' models are evaluated in one of two ways:
 - A run's `Algorithm`, which is a method written in ordinary PyTorch, may instead choose an
   `nn.Module` for each client. `_module_report` evaluates these one at a time.
 
-Both ways lead to `Evaluator.report`. It scores the models on the shared test set or, with
+Both ways lead to `Evaluator.report`. It scores the models on the global test set or, with
 `data.local_test`, on samples that each client has held out from its own training data.
 """
 
@@ -83,12 +83,16 @@ class Summary:
 
     Attributes:
         moments: the mean and variance of the models of all of the worker's clients.
-        shared_score: the score of the shared model if all of those clients use it, otherwise None.
-        prompts: the soft prompts of the evaluated clients, with one item per group of clients.
-        deployed: the evaluated clients' closed-form classifiers, if a metric compares them.
-        outcome: how far each tensor of an algorithm's models has moved from its initial value.
+        shared_score: the score of the model if all of those clients have the same one, else None.
+        prompts: the arrays in which the clients' models are compared, usually their soft prompts.
+        deployed: the classifier heads that the clients predict with, if a metric compares them.
+        outcome: the evidence for warnings about an `Algorithm` that loses its training. Its dict
+            `trained` says how far each tensor was from its initial value after local training, and
+            its dict `evaluated` says the same for the evaluated models. For example, a bias with
+            the distances 0.3 and 0 was trained, but was then evaluated with its initial value.
 
-    An item of `prompts` or `deployed` (`Rows`) maps each array's name to (client IDs, their rows).
+    `prompts` and `deployed` have one item for each group of clients. Such an item, a `Rows`, maps
+    each array's name to the pair (client IDs, their rows).
     """
 
     moments: Moments | None = None
@@ -196,9 +200,8 @@ class Evaluator:
         reports = []
         summary = Summary()
         if self.algorithm:
-            # `outcomes.seen` records which tensors training has changed on this worker. The copy
-            # starts with an empty dict `evaluated`, in which `_module_report` records the same for
-            # the evaluated models. `_untrained_warnings` compares the two after the last round.
+            # `outcomes.seen` is the `Outcome` that this worker has collected during training. The
+            # summary gets a copy whose dict `evaluated` is empty, for this evaluation to fill.
             summary.outcome = replace(self.algorithm.outcomes.seen, evaluated={})
         # Models are ragged if they differ in size, such as in their number of soft prompts.
         is_ragged = blocks.is_ragged(store.shared)
@@ -211,13 +214,14 @@ class Evaluator:
             read_ids = chunk[:1] if all_equal else chunk
             # `reader.names` lists the stored arrays on which the evaluated models depend.
             block = store.read(read_ids, reader.names)
-            # Some methods evaluate other parameters than the stored ones, such as Ditto's personal
-            # model or a closed-form classifier. For most methods, this dict is empty.
+            # `eval_parameters` returns the arrays that replace stored ones during evaluation, such
+            # as Ditto's personal model or a closed-form classifier. Most methods have none.
             eval_overrides = reader.eval_parameters(read_ids, block)
             reports += self._group_reports(chunk, block | eval_overrides, summary, all_equal)
 
-            summary.prompts.append(_prompt_rows(block, chunk, is_ragged))
-            # A head that overrides `measure` compares the clients' closed-form classifiers.
+            summary.prompts.append(_rows_to_compare(block, chunk, is_ragged))
+            # `run.head` is the component that fits the classifier. If it has a `measure` hook, that
+            # hook later compares the clients' classifiers, which are in `eval_overrides`.
             if overrides_hook(self.run.head, "measure"):
                 summary.deployed.append(as_rows(eval_overrides, chunk))
 
@@ -231,12 +235,17 @@ class Evaluator:
     def _group_reports(
         self, ids: np.ndarray, block: Block, summary: Summary, all_equal: bool
     ) -> list[dict[str, Any]]:
-        """Return one report for a group of stacked models, or one for each client's module."""
+        """Return one report for a group of stacked models, or one for each client's module.
+
+        A report is a dict whose arrays have one value per client. Its main items for two clients
+        look like this, where "notes" has the metrics other than the score and the loss:
+
+            {"score": [0.8, 0.7], "loss": [0.6, 0.9], "notes": {"f1": [0.75, 0.6]}}
+        """
         if self.module_of:
             return [self._module_report(client, summary) for client in ids.tolist()]
         # `model_entries` selects the parameters and buffers, without the method's other state.
         report = self._stacked_report(ids, model_entries(block))
-        # A report's "notes" is a dict of the metrics other than the score and the loss.
         report["notes"] |= self._hook_columns(ids, block, all_equal)
         return [report]
 
@@ -248,16 +257,17 @@ class Evaluator:
         """
         store = self.reader.store
         all_equal = all(summary.shared_score is not None for summary in summaries)
-        prompts = _gather(ids, (summary.prompts for summary in summaries))
-        # "head_error" remains None unless the run has a closed-form classifier that measures it.
-        result: dict[str, Any] = metrics.consensus_metrics(prompts) | {"head_error": None}
+        compared = _gather(ids, (summary.prompts for summary in summaries))
+        # `consensus_metrics` returns statistics of the soft prompts, such as "prompt_norm", and the
+        # "disagreement" of the arrays that it is given. Only a closed-form head sets "head_error".
+        result: dict[str, Any] = metrics.consensus_metrics(compared) | {"head_error": None}
         shared = {name: store.shared[name] for name in self.reader.names}
 
-        if blocks.is_ragged(store.shared):
+        if blocks.is_ragged(store.shared):  # `compared` has the whole models in this case.
             return result | self._ragged_metrics(shared, all_equal)
 
-        # `consensus_metrics` has seen only the prompts, so its "disagreement" is replaced by that
-        # of the whole models.
+        # In all other cases, `compared` has at most the prompts. The disagreement must describe the
+        # whole models, so it is taken from their moments instead.
         if all_equal:
             mean = shared
             result["disagreement"] = 0.0
@@ -267,6 +277,46 @@ class Evaluator:
             result["disagreement"] = moments.disagreement
         return result | self._mean_model_metrics(mean, ids, summaries, all_equal)
 
+    def shared_metrics(
+        self, model: Models | None, unseen_model: Callable[[int], Models] | None = None
+    ) -> dict[str, Any]:
+        """Score one model for the whole run, such as the average of the clients' models.
+
+        In the result, "averaged" is the model's score on the global test set. If the run has unseen
+        clients, which never train and are only evaluated, "unseen" is their mean score. A score
+        that is not computed is None.
+
+        Args:
+            model: the model to score, or None if the run has no such model.
+            unseen_model: returns the model of an unseen client, given its ID; by default `model`.
+        """
+        task = self.run.task
+        data = self.run.data
+        result: dict[str, Any] = {
+            "measure": task.main_measure.name,
+            "images": len(self.all_labels),  # This key counts test samples of any kind.
+            "averaged": None,
+        }
+        # If clients hold out samples, two kinds of run are scored only on those: runs of a
+        # personalized method, and tuning runs, which set `data.validation`.
+        skips_global_test = self.held_out and (self.personal or data.validation)
+        if model is not None and not skips_global_test:
+            raw_scores, _ = model.score(self.tests.inputs, self.tests.labels)
+            # `final_scores` completes metrics that depend on all test labels, such as R².
+            scores = task.final_scores(raw_scores.numpy(), self.all_labels.numpy())
+            result["averaged"] = float(self._mean_score(scores)[0])
+        if self.held_out and data.client_splits.unseen_clients:
+            result["unseen"] = None
+            if unseen_model is not None:
+                result["unseen"] = self.held_out.unseen_score(unseen_model)
+            elif model is not None:
+                result["unseen"] = self.held_out.unseen_score(lambda _: model)
+        return result
+
+    def _empty_scores(self) -> dict[str, Any]:
+        """Return the items of `shared_metrics` with None for every score."""
+        return self.shared_metrics(model=None)
+
     def _ragged_metrics(self, shared: Block, all_equal: bool) -> dict[str, Any]:
         """Return `shared_metrics` for models of different sizes, which have no average."""
         # If all clients use the shared model and were scored only on their held-out samples, the
@@ -274,52 +324,54 @@ class Evaluator:
         if all_equal and self.held_out:
             model = self._stacked(shared | self.reader.eval_parameters(_first_client(), shared))
             return self.shared_metrics(model)
-        return self.shared_metrics(model=None)
+        return self._empty_scores()
 
     def _mean_model_metrics(
         self, mean: Block, ids: np.ndarray, summaries: Sequence[Summary], all_equal: bool
     ) -> dict[str, Any]:
-        """Return the scores of the averaged model `mean`, and the other results that need it.
-
-        The model is scored on the test set and on the unseen clients, which never train.
-        """
+        """Return the scores of the averaged model `mean`, and the other results that need it."""
+        # 1. A closed-form head measures how far the clients' classifiers are from that of the
+        # averaged model, and returns {"head_error": distance}. Other heads return {}.
+        # `blocks.views` converts the arrays to tensors.
         eval_overrides = self.reader.eval_parameters(_first_client(), mean)
-        # A closed-form head measures how far the clients' classifiers are from that of the averaged
-        # model. `views` converts the arrays to tensors.
         classifiers = _gather(ids, (summary.deployed for summary in summaries))
         result: dict[str, Any] = {}
         result |= self.run.head.measure(blocks.views(classifiers), blocks.views(eval_overrides))
 
+        # 2. After the last round, warn if an algorithm's training is missing from its models.
+        # `Outcome.combine` keeps each tensor's largest distance on any worker.
         outcome = Outcome.combine(summary.outcome for summary in summaries)
         if self.algorithm and self.is_last:
             result["warnings"] = self._untrained_warnings(outcome, mean | eval_overrides)
 
-        # An algorithm that chooses each client's module may never train the model `mean`, which is
-        # then not scored.
+        # 3. Score the averaged model, in one of three ways.
         if self.module_of:
+            # The algorithm chooses each client's module, and may never have trained `mean`. An
+            # untrained model is not scored.
             model = self._stacked(mean | eval_overrides) if self._is_trained(mean) else None
             return result | self._module_metrics(model, outcome.evaluated)
 
-        # If all clients have this same model and were scored on the test set, that score is reused.
-        if all_equal and not self.held_out:
-            return result | self.shared_metrics(None) | {"averaged": summaries[0].shared_score}
+        is_already_scored = all_equal and not self.held_out
+        if is_already_scored:
+            # Every client has this same model, and has been scored on the global test set.
+            return result | self._empty_scores() | {"averaged": summaries[0].shared_score}
 
-        # In any other run, the averaged model is scored now. A personalized method with held-out
-        # samples scores it only on the unseen clients, which have no personal model to substitute.
+        # In any other run, the model is scored now. With a personalized method and held-out
+        # samples, only the unseen clients use it. They have never trained, so a personal model such
+        # as Ditto's must not replace the averaged one.
         if self.held_out and self.personal:
             eval_overrides = self._reader_without_personal().eval_parameters(_first_client(), mean)
         return result | self.shared_metrics(self._stacked(mean | eval_overrides))
 
     def _untrained_warnings(self, outcome: Outcome, mean_model: Block) -> list[str]:
-        """Return the warnings about training that an algorithm discarded or did not evaluate.
-
-        They are based on `outcome.evaluated`, which has each evaluated tensor's distance from its
-        initial value. `_module_report` has filled it in if the algorithm chooses each client's
-        module. Otherwise, this method computes it from the averaged model.
-        """
+        """Return the warnings about training that an algorithm discarded or did not evaluate."""
         assert self.algorithm is not None
         checker = self.algorithm.outcomes
+        # The warnings compare `outcome.trained` with `outcome.evaluated`. The latter has been
+        # filled only if the clients' modules were evaluated one by one, in `_module_report`.
+        # Otherwise, the averaged model stands for the evaluated models.
         if not self.module_of:
+            # `changes` returns each tensor's distance from its initial value, by state dict key.
             outcome.evaluated = checker.changes(self.algorithm.models.state_dict(mean_model))
         return checker.warnings(outcome)
 
@@ -356,50 +408,24 @@ class Evaluator:
         ]
         return all(has_changed) if self.personal else any(has_changed)
 
-    def shared_metrics(
-        self, model: Models | None, unseen_model: Callable[[int], Models] | None = None
-    ) -> dict[str, Any]:
-        """Return the scores on the global test set (`averaged`) and on the unseen clients.
-
-        Args:
-            model: the single global or averaged model; None if there is none.
-            unseen_model: returns the model of an unseen client, given its ID; by default `model`.
-        """
-        task = self.run.task
-        data = self.run.data
-        result: dict[str, Any] = {
-            "measure": task.main_measure.name,
-            "images": len(self.all_labels),  # This key counts test samples of any kind.
-            "averaged": None,
-        }
-        # If clients hold out samples, two kinds of run are scored only on those: runs of a
-        # personalized method, and tuning runs, which set `data.validation`.
-        skips_global_test = self.held_out and (self.personal or data.validation)
-        if model is not None and not skips_global_test:
-            raw_scores, _ = model.score(self.tests.inputs, self.tests.labels)
-            # `final_scores` completes metrics that depend on all test labels, such as R².
-            scores = task.final_scores(raw_scores.numpy(), self.all_labels.numpy())
-            result["averaged"] = float(self._mean_score(scores)[0])
-        if self.held_out and data.client_splits.unseen_clients:
-            result["unseen"] = None
-            if unseen_model is not None:
-                result["unseen"] = self.held_out.unseen_score(unseen_model)
-            elif model is not None:
-                result["unseen"] = self.held_out.unseen_score(lambda _: model)
-        return result
-
     def _module_metrics(self, model: Models | None, trained_changes: Changes) -> dict[str, Any]:
         """Return `shared_metrics` for an algorithm that chooses each client's module.
 
+        The unseen clients get no score if their modules are incomplete. For example, in a method
+        with private heads, the training clients have trained heads, but an unseen client's module
+        may still have the initial head. Its score would then say nothing about the method.
+
         `trained_changes` says how far each tensor of the training clients' modules is from its
-        initial value. If an unseen client's module still has the initial value of a tensor that
-        they have trained, that module is incomplete, and the unseen clients get no score.
+        initial value.
         """
+        # `shared_metrics` calls `unseen_model` to build the module of each unseen client. That
+        # function also checks the module, and adds the names of its untrained tensors to this list.
         untrained: list[str] = []
 
         def unseen_model(client: int) -> Models:
             chosen, activity = self._module_of_client(client)
             changes = self._changed_tensors(chosen, activity)
+            # These tensors have their initial value here, but not in the training clients' modules.
             untrained.extend(left_untrained(changes, trained_changes))
             return chosen
 
@@ -424,12 +450,13 @@ class Evaluator:
         """
         assert self.module_of and self.algorithm
         module, activity = self.module_of(client)
+        # Running the module may draw random numbers, so the global generators must be restored
+        # afterwards. A `hooks.session()` block does that when it ends. Outside such a block, the
+        # `ModuleModel`, which scores the module, has to do it.
         model = ModuleModel(
             self.algorithm.models.factory,
             module,
             self._batch_size,
-            # The global random generators must be restored after the module has run. If this call
-            # is inside a `with hooks.session()` block, that block restores them once at its end.
             restores_generators=not self.algorithm.hooks.is_in_session,
         )
         return model, activity
@@ -477,9 +504,8 @@ class Evaluator:
 
         def model_of(position: int) -> torch.nn.Module:
             """Return a module with the weights of the client `ids[position]`."""
-            # `state_dict` builds a state dict from row 0 of each array, and the slice makes this
-            # client's row the first one. `copy` returns a new module with that state dict.
-            rows = {name: values[position:] for name, values in stacked.items()}
+            rows = {name: values[position : position + 1] for name, values in stacked.items()}
+            # `state_dict` converts the one-row arrays, and `copy` loads them into a new module.
             return models.copy(models.state_dict(rows))
 
         # If all clients have the same model and samples, one call of the hook may serve them all.
@@ -492,8 +518,9 @@ class Evaluator:
         ids = np.array([client])
         models = self.algorithm.models
         model, activity = self._module_of_client(client)
-        # Record each tensor's largest change in any client's module. The final warnings and
-        # `_module_metrics` need these changes.
+        # `outcome.evaluated` collects each tensor's largest distance from its initial value in any
+        # client's module. It is needed only for the final warnings and to check the modules of
+        # unseen clients.
         if self.is_last or self.run.data.client_splits.unseen_clients:
             keep_largest(summary.outcome.evaluated, self._changed_tensors(model, activity))
 
@@ -502,6 +529,7 @@ class Evaluator:
             block = models.complete(model.module, "the module from eval_model")
             return blocks.views(block, self.context.device)
 
+        # There is a single model, so the client's index among the models is 0.
         report = self.report(ids, model, which=np.zeros(1, int), payload=payload)
         # "prompts" is the client's number of soft prompts, and "effort" counts the samples and
         # weights of any fine-tuning that the hook has done.
@@ -716,12 +744,12 @@ def _linearize_weighted_mean(
     return mean_score[:, None] + (sample_scores - mean_score[:, None]) * weights
 
 
-def _prompt_rows(block: Block, ids: np.ndarray, is_ragged: bool) -> Rows:
-    """Return the arrays of clients `ids` that `Evaluator.population` needs for its prompt metrics.
+def _rows_to_compare(block: Block, ids: np.ndarray, is_ragged: bool) -> Rows:
+    """Return the arrays of clients `ids` that `Evaluator.population` compares between clients.
 
-    Usually, these are only the soft prompts, if there are any. Ragged models have no `Moments`, so
-    they are compared directly. That needs all of `model_entries`: the parameters, the buffers and
-    the true lengths of padded arrays.
+    Usually, these are only the soft prompts, if there are any, because `Moments` summarizes the
+    rest of the models. Ragged models have no `Moments`, so all of their `model_entries` are needed:
+    the parameters, the buffers and the true lengths of padded arrays.
     """
     names = model_entries(block) if is_ragged else block.keys() & {"prompts"}
     return as_rows({name: block[name] for name in names}, ids)

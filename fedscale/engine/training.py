@@ -59,10 +59,14 @@ class LocalResult:
     """The result of local training for a group of C clients.
 
     Training fills in the new tensors and the loss. Most other fields serve to count the cost.
+
+    For example, a client trains "body.weight" and "head.weight", but keeps its head private. `sent`
+    has both names, because the aggregation is handed the whole model. A real client would not
+    upload the head, so "head.weight" is also in `withheld`, and its bytes are not counted.
     """
 
     changed: Entries
-    """The arrays or tensors (C, …) that training has changed or added, by name."""
+    """What training has changed or added, as a dict of NumPy arrays or tensors of shape (C, …)."""
     loss: np.ndarray
     """Each client's mean training loss, or NaN if it took no step."""
     notes: dict[str, np.ndarray] = field(default_factory=dict)
@@ -81,7 +85,7 @@ class LocalResult:
     start: Entries = field(default_factory=dict)
     """The tensors from which training started. A missing one is taken from the stored state."""
     extra_bytes: float | np.ndarray = 0
-    """The size of what a client's message holds besides its model tensors."""
+    """The size of the items besides the model in an algorithm's update, such as a gradient."""
     download: np.ndarray | None = None
     """The bytes that each client has received, or None if it has received the global model."""
     not_downloaded: set[str] = field(default_factory=set)
@@ -95,7 +99,10 @@ class LocalResult:
     links: Links | None = None
     """The client's receivers and what each of them gets, if they get different messages."""
     counted: tuple[float, float] | None = None
-    """The further bytes (sent, received) that the algorithm has declared with `count_bytes`."""
+    """The bytes (sent, received) that an algorithm has declared by calling `count_bytes`.
+
+    They stand for communication outside the client's message, which the engine cannot measure.
+    """
     on_transformed: Callable[[Outgoing], None] | None = None
     """A function to call with the client's update after the run's transforms."""
 
@@ -159,7 +166,9 @@ class LocalTrainer:
             store: receives the group's IDs, that state and the result.
         """
         context = self.context
-        computes_statistics = self.step.describe  # feature statistics for a closed-form head
+        # Some methods fit the classifier head in closed form, from statistics of the clients'
+        # features. `step.describe` marks the rounds in which clients compute these statistics.
+        computes_statistics = self.step.describe
         if computes_statistics:
             row_bytes += statistics_bytes(context.learner)
         if train_with_algorithm := self.update:
@@ -214,8 +223,9 @@ class LocalTrainer:
                     name: rows if len(rows) == 1 else rows[positions]  # A single row is shared.
                     for name, rows in group_state.items()
                 }
-                # Given a finished result, `self.run` does not train, but only checks and sends it.
-                store(ids[positions], block, self.run(ids[positions], block, result))
+                # These clients are already trained. When `self.run` is given their result, it skips
+                # the training, and only checks the result, transforms it and counts its cost.
+                store(ids[positions], block, self.run(ids[positions], block, update=result))
             del group_state, results, block, result  # Free this group before reading the next.
 
     def _run_if_it_fits(self, ids: np.ndarray, block: Block) -> LocalResult | None:
@@ -234,10 +244,13 @@ class LocalTrainer:
             raise
 
     def run(self, ids: np.ndarray, block: Block, update: LocalResult | None = None) -> LocalResult:
-        """Train the sampled clients among `ids`, starting from the parameters and state in `block`.
+        """Obtain the training result of a group of clients, send it, and return it.
 
-        If an algorithm has already trained them, `update` is its result, which is only checked and
-        sent.
+        Args:
+            ids: the group's client IDs. Only those that the round has sampled are trained.
+            block: the parameters and state from which the clients start.
+            update: the finished result, if an algorithm has already trained the clients. If it is
+                None, the run's `local` component trains them now.
 
         Raises:
             DivergedError: a client's loss or parameters are not finite.
@@ -259,14 +272,14 @@ class LocalTrainer:
             else:  # The clients only communicate in this round.
                 result = LocalResult(changed={}, loss=np.full(len(ids), np.nan, np.float32))
 
-            # A closed-form classifier head is fitted from statistics of the clients' features.
             if computes_statistics:
+                # A closed-form classifier head is fitted from statistics of the clients' features.
                 # `blocks.tensors` copies the arrays to the device, with one row for each client.
                 payload = blocks.tensors(block | result.changed, context.device, len(ids))
                 # `view` bundles the tensors and the data into the `Clients` object that hooks take.
                 clients = context.view(ids, payload, step, uses_data=True)
-                # `adds="beside"` lets the hook return new state to store beside the model, but no
-                # model parameters.
+                # A hook may normally return only tensors that the clients already have. The option
+                # `adds="beside"` also allows new state, which is stored beside the model.
                 statistics = call_hook(
                     context.run.head, "feature_statistics", clients, adds="beside"
                 )
@@ -274,7 +287,7 @@ class LocalTrainer:
 
             # Select the names of the tensors that clients send in this round, and send them.
             result.sent = context.sent_entries(step, block | result.changed)
-            if step.update_scales is not None:
+            if step.update_scales is not None:  # Only push-sum gossip scales the local updates.
                 _scale_update(block, result, step.update_scales.at(ids))
             self._send(ids, block, result)
         except WORKER_ERRORS:  # These errors already have a complete message for the user.
@@ -290,28 +303,28 @@ class LocalTrainer:
         """Pass the updates in `result` through the run's transforms, and record their cost."""
         config = self.context.run
         report = self.report
-        # The names of an algorithm's additional uploads start with `UPLOADS`. They are left out
-        # here, because `result.extra_bytes` has their size.
+        # 1. Select the model tensors that the clients upload, and transform them. An algorithm's
+        # other uploads have names that start with `UPLOADS`, and `result.extra_bytes` counts them.
         model_names = [name for name in result.sent if not name.startswith(UPLOADS)]
-        transmitted = [name for name in model_names if name not in result.withheld]
-        outgoing = self._transform(ids, block, result, transmitted) if transforms(config) else None
+        uploaded = [name for name in model_names if name not in result.withheld]
+        outgoing = self._transform(ids, block, result, uploaded) if transforms(config) else None
 
-        # Count the bytes in both directions. `broadcast` gives every tensor one row per client.
+        # 2. Count the bytes in both directions. `broadcast` gives every tensor one row per client.
         after = broadcast(block | result.changed, len(ids))
-        download = result.download
-        if download is None:  # Each client receives the global model.
+        bytes_from_server = result.download
+        if bytes_from_server is None:  # Each client has received the global model.
             downloaded = [name for name in model_names if name not in result.not_downloaded]
-            download = download_bytes(config, self.step, after, downloaded)
+            bytes_from_server = download_bytes(config, self.step, after, downloaded)
         # `Traffic.of` computes the size of each client's message, and the totals of the group.
         traffic = Traffic.of(
             config,
             self.step,
             ids=ids,
             block=after,
-            sent=transmitted,
+            sent=uploaded,
             outgoing=outgoing,  # It has the encoded size if the updates were compressed.
             extra=result.extra_bytes,
-            model=download,  # the bytes that a server sends to each client
+            model=bytes_from_server,
             links=result.links,
         )
         report.add_traffic(traffic)
@@ -320,30 +333,32 @@ class LocalTrainer:
             report.bytes_sent += declared_sent
             report.bytes_downloaded += declared_received
 
+        # 3. Record the optimizer steps, the losses and the logged metrics.
         report.gradient_steps += result.steps
         is_honest = ~is_faulty(config, ids)  # The losses of Byzantine clients are not reported.
         report.losses.append(result.loss[is_honest])
         report.notes.append(result.notes)
+
+        # 4. If a client has chosen its own receivers, list its messages as (sender, receiver,
+        # bytes). For a listed sender, they replace the messages that the mixing matrix implies.
+        simulates_time = config.devices is not None
         if result.links is not None:
-            # `report.links` lists messages as (sender, receiver, bytes). For a sender in this list,
-            # they replace the messages that the mixing matrix implies. An empty message to itself
-            # puts the client in the list even if it has chosen to send to nobody.
-            sender = ids[0]
+            sender = ids[0]  # A result with `links` belongs to a single client.
+            # An empty message to itself lists the client even if it has chosen to send to nobody.
             report.links.append((sender, sender, 0))
-        if config.devices is not None:  # The run simulates the clients' hardware.
+            # The individual messages are needed only to simulate how long they take.
+            if simulates_time and traffic.by_link is not None:
+                for receiver, size in zip(result.links.receivers, traffic.by_link, strict=True):
+                    report.links.append((sender, receiver, size))
+        if simulates_time:
             self._record_workload(ids, result, traffic)
 
     def _record_workload(self, ids: np.ndarray, result: LocalResult, traffic: Traffic) -> None:
-        """Record the clients' computation and messages, from which their times are simulated."""
+        """Record the clients' computation and traffic, from which their times are simulated."""
         report = self.report
-        # A result with `links` or `counted` belongs to a single client, which is `ids[0]`.
-        if result.links is not None and traffic.by_link is not None:
-            for receiver, size in zip(result.links.receivers, traffic.by_link, strict=True):
-                report.links.append((ids[0], receiver, size))
-
         upload = traffic.message  # The bytes that each client sends to one receiver
         download = traffic.model  # The bytes that a server sends to each client
-        if result.counted:
+        if result.counted:  # Such a result belongs to a single client, which is `ids[0]`.
             declared_sent, declared_received = result.counted
             if self.context.run.regime.server:
                 upload = upload + declared_sent
@@ -378,9 +393,11 @@ class LocalTrainer:
             before=before,
             after=after,
             sent=sent,
-            # Given the plan of another round, this function returns the names that are sent in it.
+            # A transform may call `sent_in(other_step)` to learn which tensors another round sends.
             sent_in=partial(context.sent_entries, entries=after),
-            hooks=hooks,  # Transforms use this module to seed custom code and to locate its errors.
+            # Transforms call a user's code through the module `engine.hooks`. They belong to a
+            # lower layer that may not import the engine, so the module is passed to them.
+            hooks=hooks,
             cache=context.cache,  # values that the transforms keep for the whole run
             warnings=context.warnings,
             altered=np.zeros(len(ids), bool),  # Transforms mark the clients that they alter.
@@ -409,10 +426,11 @@ class LocalTrainer:
         has_local_training = not self.update and self.step.train
         if not has_local_training or not devices.is_usable(self.context.device):
             return ids
+        # `step.cohort` is the sparse mask of the sampled clients among all clients of the run.
         sampled = ids[self.step.cohort.at(ids)]
         for client in sampled[:, None]:  # Each `client` is an array with one ID.
-            # The field `active` sets the round's cohort. This mask over all clients is true only
-            # for `client`, so the others do not train.
+            # This mask is true only for `client`. A step takes its cohort from its field `active`,
+            # so in the copy of the step below, no other client trains.
             alone = SparseVector(self.step.cohort.size, client, np.ones(1, bool))
             try:
                 self._train(self.step.replace(active=alone), ids, block)
@@ -428,9 +446,10 @@ class LocalTrainer:
         config = context.run
         # `origin` says where a custom component was loaded from, and is None for a built-in one.
         is_custom = bool(config.local.origin or config.optimizer.origin)
-        # Custom code may write in place, so it gets copies (`tensors`) instead of views.
-        convert = blocks.tensors if is_custom else blocks.views
-        payload = convert(block, context.device, len(ids))
+        # `payload` is `block` as tensors on the device. `blocks.tensors` copies the arrays, whereas
+        # `blocks.views` may share their memory. Custom code may write in place, so it gets copies.
+        to_tensors = blocks.tensors if is_custom else blocks.views
+        payload = to_tensors(block, context.device, len(ids))
         # The transforms need the tensors from before training. If these stay unmodified and are on
         # the transforms' device (`update_device`), keeping them saves a second transfer.
         start: Entries = {}
@@ -501,30 +520,35 @@ def _detached(payload: Payload) -> Entries:
 def _modified_in_place(clients: Clients, block: Block, returned: Payload) -> Block:
     """Return the client tensors that the `train` hook modified in place without returning them.
 
-    Raises:
-        DenseLayoutError: the change may also be meant for clients that were not sampled.
-    """
-    # Find the tensors that differ from `block`, the state before training. Private state, whose
-    # names start with `KEPT`, is compared even if the hook has returned it, because of the check
-    # below. The optimizer's state, whose names start with `MOMENTS`, is stored separately.
-    candidates = {
-        name: value
-        for name, value in clients.payload.items()
-        if (name.startswith(KEPT) or name not in returned) and not name.startswith(MOMENTS)
-    }
-    edits = blocks.modified(candidates, block)  # those that are new or have other values
-    private_edits = [name for name in edits if name.startswith(KEPT)]
+    An edit in place reaches only the clients of the current group, which can be too few. Suppose
+    that a hook decays its private state with `state *= 0.9`, and means this for all clients. If a
+    server samples only some clients, the others may be in no group, and their state would not
+    decay. This function detects that case too, because it has to find the edits anyway.
 
-    # A hook may mean to change the private state of all clients, as in `state *= 0.9`. If a server
-    # samples clients, those that it has not sampled may be in no group, and would miss the change.
-    # The error below makes the run repeat the work with all of the worker's clients in one group.
-    local = clients.run.local
+    Raises:
+        DenseLayoutError: an edit may have missed the clients that were not sampled. The run catches
+            this error, and repeats the work with all of the worker's clients in one group.
+    """
+    # 1. Find the edits by comparing the tensors with `block`, the state before training.
+    candidates = {}
+    for name, value in clients.payload.items():
+        # Private state is compared even if the hook has returned it, so that step 2 sees it.
+        is_compared = name.startswith(KEPT) or name not in returned
+        # The optimizer's state, whose names start with `MOMENTS`, is stored separately.
+        if is_compared and not name.startswith(MOMENTS):
+            candidates[name] = value
+    edits = blocks.modified(candidates, block)  # These tensors are new or have other values.
+
+    # 2. Raise the error if private state, whose names start with `KEPT`, has been edited while some
+    # clients were left out.
+    private_edits = [name for name in edits if name.startswith(KEPT)]
     step = clients.step
     # `mixing.row` exists if all clients aggregate with the same weights, as they do with a server.
     has_server = step.mixing.row is not None
     is_partial_participation = has_server and len(step.cohort.ids) < step.cohort.size
-    has_only_some_clients = clients.chunked
-    may_miss_clients = private_edits and is_partial_participation and has_only_some_clients
+    group_lacks_clients = clients.chunked  # The group has only some of the worker's clients.
+    may_miss_clients = private_edits and is_partial_participation and group_lacks_clients
+    local = clients.run.local
     # By setting `cohort_aware`, a component declares that it is correct for any group of clients.
     if may_miss_clients and not type(local).cohort_aware:
         raise DenseLayoutError(

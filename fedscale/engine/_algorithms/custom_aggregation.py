@@ -1,13 +1,19 @@
 """Aggregate the updates of an `Algorithm`, by the run's own rule or by its `aggregate` hook.
 
-`aggregate_updates` chooses between the two. `_CustomAggregation` calls the hook once per receiver
-(`_call_hook`) with the decoded updates (`_updates`). If the hook calls `super().aggregate()`,
-`_apply_default` applies the run's own rule. The receivers are a central server or a group of gossip
-nodes.
+`aggregate_updates` chooses between the two. The receivers of the updates are either a central
+server or a group of gossip nodes. A typical hook looks like this:
 
-The engine keeps models and state as entries, which are named tensors with one row per client. A
-`Payload` is a dict of entries. Hooks instead work with modules and Python values, so most of this
-module converts between the two forms.
+    def aggregate(self, server, updates):
+        super().aggregate(server, updates)  # This loads the mean into `server.model`.
+        server.state["losses"] = [update["loss"] for update in updates]
+
+The hook thus works with a module and with Python values. The engine instead keeps everything as
+entries, which are named tensors with one row per client. Each tensor of the model is one entry, and
+a Python value such as `server.state` is one entry whose rows hold its encoded bytes.
+
+`_CustomAggregation` converts between the two forms. For each receiver, `_updates` decodes the
+updates, and `_call_hook` runs the hook and turns its effects back into entries. `_apply_default`
+implements the call of `super().aggregate()`.
 """
 
 from __future__ import annotations
@@ -58,7 +64,7 @@ def aggregate_updates(
     means: Payload,
     combine: Combine,
 ) -> Payload:
-    """Return the receivers' new entries.
+    """Return the receivers' new entries as a `Payload`, which is a dict of tensors.
 
     Args:
         runner: runs the algorithm's hooks on this worker.
@@ -75,8 +81,13 @@ def aggregate_updates(
         combine: the run's own aggregation. It takes a neighbourhood and `means`, and returns the
             receivers' new entries.
     """
-    # Besides its model, a client may send the entries MASK, UPDATE and STALENESS, whose names start
-    # with `UPLOADS`. They are moved to `extras`, so that only the model stays in `received`.
+    # Besides its model, a client sends up to three entries whose names start with `UPLOADS`:
+    #
+    # - MASK says which of the model's tensors the client has included in its update.
+    # - UPDATE has the update's other items, such as {"loss": 0.3}, as encoded bytes.
+    # - STALENESS is the update's age in an asynchronous run.
+    #
+    # They are moved to `extras`, so that only the model stays in `received`.
     received = neighbourhood.received
     extras = {name: received.pop(name) for name in list(received) if name.startswith(UPLOADS)}
     if not runner.has_custom_aggregate:
@@ -129,7 +140,8 @@ class _SentUpdate(NamedTuple):
 class _CustomAggregation:
     """Calls `aggregate` for each receiver of a neighbourhood, with its senders' updates.
 
-    In all methods, `place` is the index of a receiver, and `row` is the index of a sender.
+    The entries of the receivers are indexed by `receiver_row`, and those of the senders by
+    `sender_row`. For example, if the senders are the clients [2, 5, 7], client 5 has the row 1.
     """
 
     def __init__(
@@ -151,20 +163,23 @@ class _CustomAggregation:
         self.weights = neighbourhood.weights.numpy()
         self.sender_ids: list[int] = neighbourhood.senders.tolist()
 
-        # `before` has the entries from which the hook starts. The model is the one from before
-        # training, but three entries are taken from after training. SERVER holds `server.state`.
+        # `self.before` has the receivers' entries as they are before the hook runs. A hook expects
+        # `server.model` to be the model from before local training, so that is the basis. The
+        # stored state must be up to date, however, so three entries come from after training:
+        #
+        # - SERVER holds `server.state`.
+        # - CLIENT holds a gossip node's `server.client.state`.
+        # - NODE_OPTIMIZERS holds the state of the optimizers that a node's hook created earlier.
         self.before = neighbourhood.before | neighbourhood.payload.only(SERVER)
-        # The other two concern gossip nodes. CLIENT holds `server.client.state`, and
-        # NODE_OPTIMIZERS holds the state of the optimizers that the hook has created earlier.
         self.before |= neighbourhood.payload.only(CLIENT, NODE_OPTIMIZERS)
         self.before_arrays = blocks.arrays(self.before)
-        # After each call of the hook, `server.model` is copied to the receiver's row of these.
-        self.new_models: dict[str, Tensor] = {}
 
-        # `_delivered_items` fills these two caches, whose keys are the senders' rows. The first has
-        # the results of `_read_sender`, and the second the decoded items that receivers can share.
+        self.new_models: dict[str, Tensor] = {}
+        """The model entries of the result. Each call of the hook fills in its receiver's row."""
         self.senders: dict[int, _SentUpdate | None] = {}
+        """A cache of the senders' still encoded updates, by sender row."""
         self.addressed: dict[int, dict[str, Any]] = {}
+        """A cache of the decoded updates that need no copy for each receiver, by sender row."""
 
         # `_apply_default` has a shortcut for runs whose own aggregation is only a weighted mean. A
         # server optimizer (`run.server`) corrects that mean. So does a protocol whose step has
@@ -176,21 +191,22 @@ class _CustomAggregation:
         """Return the new tensors and state of all receivers."""
         count = len(self.neighbourhood.ids)
         with self.hooks.session():
-            changes = [self._call_hook(place) for place in range(count)]
+            changes = [self._call_hook(receiver_row) for receiver_row in range(count)]
 
-        # Start from the old model and server state, and replace what any receiver has changed.
+        # The result always has the model and the server's state. They start with their old values.
         initial_names = (*self.neighbourhood.received, SERVER)
         result = Payload({name: self.before[name] for name in initial_names})
-        # `changes[place]` has the entries that the hook has changed for that receiver.
+        # `changes` has one dict per receiver, with the entries that its hook has changed. Each such
+        # entry is rebuilt from the changed rows and the other receivers' old rows.
         changed_names = dict.fromkeys(name for changed in changes for name in changed)
         for name in changed_names:
-            if name in self.new_models:
+            if name in self.new_models:  # The changed rows of a model tensor are already in place.
                 result[name] = self._completed_tensor(name, changes)
-                continue
-            # The entry holds state. A receiver that has not changed it keeps its row of `old`,
-            # which is None if the hook has only just created the entry.
-            old = self.before[name] if name in result else self.neighbourhood.payload.get(name)
-            result[name] = _stacked_state(name, changes, old)
+            elif name in result:  # For example, this is the server's state.
+                result[name] = _stacked_state(name, changes, old=self.before[name])
+            else:  # This is other state, such as CLIENT. If it is new, it has no old rows.
+                old = self.neighbourhood.payload.get(name)
+                result[name] = _stacked_state(name, changes, old)
         self._check_finite()
         # The entry UPDATE holds the encoded updates. They have been used, so it is reset to EMPTY,
         # which is the encoding of no value.
@@ -199,9 +215,9 @@ class _CustomAggregation:
     def _completed_tensor(self, name: str, changes: list[Entries]) -> Tensor:
         """Return a new model tensor, with the old rows of the receivers that did not write it."""
         tensor = self.new_models[name]
-        for place, changed in enumerate(changes):
+        for receiver_row, changed in enumerate(changes):
             if name not in changed:
-                tensor[place] = self.before[name][place]
+                tensor[receiver_row] = self.before[name][receiver_row]
         return tensor
 
     def _check_finite(self) -> None:
@@ -214,27 +230,32 @@ class _CustomAggregation:
             if not (np.isfinite(value) | (value == self.before_arrays[name])).all():
                 raise self.hooks.not_finite("aggregate", self.neighbourhood.step.round)
 
-    def _call_hook(self, place: int) -> Entries:
+    def _call_hook(self, receiver_row: int) -> Entries:
         """Call the hook for one receiver, and return the entries that it has changed."""
         runner = self.runner
         neighbourhood = self.neighbourhood
 
         # 1. Collect the updates. `receiver` is a client ID, for which a central server uses 0.
         has_central_server = self.run.regime.server
-        receiver = 0 if has_central_server else neighbourhood.ids[place]
-        updates = self._updates(place, receiver)
+        receiver = 0 if has_central_server else neighbourhood.ids[receiver_row]
+        updates = self._updates(receiver_row, receiver)
         if not updates:
             return {}
+        # The hook may edit the updates, so step 4 needs these two facts from before the call.
         has_models = any(update.get("model") for update in updates)
-        given_weights = weights_of(updates)  # The hook may change these weights of the senders.
+        given_weights = weights_of(updates)  # This is {sender ID: mixing weight}.
 
-        # 2. Build the hook's `server` argument from the receiver's entries. A `Server` forbids
-        # setting its private attributes, so they are assigned through `vars`.
-        own_entries = {name: rows[place : place + 1] for name, rows in self.before_arrays.items()}
+        # 2. Build the hook's `server` argument. `runner.server` returns a `Server` whose `model`
+        # and `state` come from the given entries. In gossip, every node has such a server.
+        own_entries = {
+            name: rows[receiver_row : receiver_row + 1] for name, rows in self.before_arrays.items()
+        }
         server = runner.server(neighbourhood.step, own_entries, "aggregate", node=receiver)
+        # A `Server` refuses assignments to its private attributes, so they go through this dict.
+        server_attributes = vars(server)
         if NODE_OPTIMIZERS in own_entries:
             # An optimizer that the hook creates resumes from the state in `server._moments`.
-            vars(server)["_moments"] = self.hooks.decode(own_entries[NODE_OPTIMIZERS])
+            server_attributes["_moments"] = self.hooks.decode(own_entries[NODE_OPTIMIZERS])
 
         # 3. Call the hook. If it calls `super().aggregate(server, chosen)`, the base class passes
         # `chosen` on to `server._aggregate`, which is the following function.
@@ -244,20 +265,21 @@ class _CustomAggregation:
         def default_aggregate(chosen: list[Update]) -> None:
             with server._activity.uncounted():  # The run's own rule takes no simulated time.
                 changed_by_super.update(
-                    self._apply_default(server, place, chosen, earlier=changed_by_super)
+                    self._apply_default(server, receiver_row, chosen, earlier=changed_by_super)
                 )
             applied_weights.append(weights_of(chosen))
 
-        vars(server)["_aggregate"] = default_aggregate
+        server_attributes["_aggregate"] = default_aggregate
         with runner.counting_operations(server):  # Simulated time needs the hook's FLOPs.
             self.hooks.call("aggregate", server, receiver, updates)
-        del vars(server)["_aggregate"]  # The reference cycle would keep the model alive.
+        del server_attributes["_aggregate"]  # The reference cycle would keep the model alive.
 
         # 4. Check how the hook has aggregated. An algorithm may exchange messages several times per
         # round. An exchange that carries no models then need not aggregate, and is not checked.
-        is_only_exchange = neighbourhood.step._position.exchanges == 1
-        if has_models or is_only_exchange:
-            # A robust rule or a server optimizer takes effect only through `super().aggregate()`.
+        exchanges_per_round = neighbourhood.step._position.exchanges
+        if has_models or exchanges_per_round == 1:
+            # This list has the run's aggregation rule, unless it is the weighted mean, and any
+            # server optimizer. These components take effect only through `super().aggregate()`.
             components_needing_super = runner.default_aggregation
             has_called_super = bool(applied_weights)
             if components_needing_super and not has_called_super:
@@ -268,24 +290,32 @@ class _CustomAggregation:
             # If a node has replaced the graph's weights, the results omit the graph's mixing rate.
             self.report.has_own_weights |= replaces_weights(runner, given_weights, applied_weights)
 
-        # 5. Record the hook's logs and costs. A central server is normally the only receiver. If a
-        # custom component needs all clients at once, however, every client is a receiver and
-        # repeats the server's aggregation. Only client 0 then writes to the real report.
-        is_repetition = neighbourhood.ids[place] != receiver
-        report = StageReport() if is_repetition else self.report
-        # `finish` also returns the entries SERVER and CLIENT, if the hook has changed those states.
+        # 5. Record the hook's logs and costs, but only once for a central server. Such a server
+        # normally has a single row, that of client 0. If a custom component needs all clients at
+        # once, every client has a row and repeats the server's work. The repetitions write to a
+        # report that is discarded.
+        repeats_central_server = neighbourhood.ids[receiver_row] != receiver
+        report = StageReport() if repeats_central_server else self.report
+        # `finish` adds the logs and costs to `report`. It returns the entry SERVER if the hook has
+        # changed `server.state`, and the entry CLIENT if it has changed `server.client.state`.
         changed_state = runner.finish("aggregate", server, receiver, report)
 
-        # 6. Copy `server.model` to the row `place` of `new_models`. The model is a cached property,
-        # so it is in `vars(server)` only if the hook has used it.
+        # 6. Store the model. `server.model` is a cached property, so it is among the attributes
+        # only if the hook has used it.
         written_rows = {}
-        if "model" in vars(server):
-            model = self.hooks.server_state_dict("aggregate", server)
+        if "model" in server_attributes:
+            state_dict = self.hooks.server_state_dict("aggregate", server)
+            # `write` copies the state dict to the receiver's row of `new_models`, and returns the
+            # written rows. It first creates any missing entry, with `count` rows that are shaped
+            # like the row in `own_entries`.
             count = len(neighbourhood.ids)
-            written_rows = self.models.write(model, own_entries, self.new_models, place, count)
+            written_rows = self.models.write(
+                state_dict, own_entries, self.new_models, receiver_row, count
+            )
 
         # 7. Warn if the hook has stored its result neither in the model nor in the state.
-        if has_models and not changed_state and self._ignored_its_senders(place, written_rows):
+        should_change_model = has_models and not changed_state
+        if should_change_model and self._ignored_its_senders(receiver_row, written_rows):
             runner.context.warnings.add(advice.UNCHANGED_SERVER)
         return changed_by_super | written_rows | changed_state | self._moments_to_store(server)
 
@@ -302,84 +332,100 @@ class _CustomAggregation:
         encoded, _size = self.hooks.encode("aggregate", moments, "optimizer")
         return {NODE_OPTIMIZERS: encoded}
 
-    def _ignored_its_senders(self, place: int, written: dict[str, Tensor]) -> bool:
+    def _ignored_its_senders(self, receiver_row: int, written: dict[str, Tensor]) -> bool:
         """Return whether a receiver has kept its model, although it has received other ones."""
         has_changed = any(
-            not self.before[name][place].equal(value.cpu()) for name, value in written.items()
+            not self.before[name][receiver_row].equal(value.cpu())
+            for name, value in written.items()
         )
         if has_changed:
             return False
-        sender_rows = np.flatnonzero(self.weights[place])
+        sender_rows = np.flatnonzero(self.weights[receiver_row])
         return any(
-            not torch.allclose(received[row], self.before[name][place])
+            not torch.allclose(received[sender_row], self.before[name][receiver_row])
             for name, received in self.neighbourhood.received.items()
-            for row in sender_rows
+            for sender_row in sender_rows
         )
 
-    def _updates(self, place: int, receiver: int) -> list[Update]:
+    def _updates(self, receiver_row: int, receiver: int) -> list[Update]:
         """Return new copies of the updates that reach a receiver; a node's own comes first."""
-        weights = self.weights[place]
+        weights = self.weights[receiver_row]
         arrivals = []
-        for row in np.flatnonzero(weights).tolist():
-            items = self._delivered_items(row, receiver)
+        for sender_row in np.flatnonzero(weights).tolist():
+            items = self._delivered_items(sender_row, receiver)
             if items is not None:
-                staleness = int(self.extras[STALENESS][row])  # the age in server updates
-                arrivals.append(
-                    Arrival(self.sender_ids[row], float(weights[row]), items, staleness)
-                )
+                staleness = int(self.extras[STALENESS][sender_row])  # the age in server updates
+                sender = self.sender_ids[sender_row]
+                arrivals.append(Arrival(sender, float(weights[sender_row]), items, staleness))
+        # `as_updates` builds the hook's `Update` objects, with weights that sum to 1.
         return as_updates(self.runner, arrivals, receiver)
 
-    def _delivered_items(self, row: int, receiver: int) -> dict[str, Any] | None:
+    def _delivered_items(self, sender_row: int, receiver: int) -> dict[str, Any] | None:
         """Return the items of a sender's update that reach a receiver, or None if none does."""
         # The two caches pay off only if several receivers read the same sender.
         has_several_receivers = len(self.weights) > 1
-        sent = self.senders[row] if row in self.senders else self._read_sender(row)
+        if sender_row in self.senders:
+            sent = self.senders[sender_row]
+        else:
+            sent = self._read_sender(sender_row)
         if has_several_receivers:
-            self.senders[row] = sent
+            self.senders[sender_row] = sent
         if sent is None:
             return None
 
         # Every receiver normally decodes its own copy of the items, because its hook may change
-        # them. An addressed item such as `fs.To({3: a, 5: b})` is different: only client 3 gets a,
-        # and only client 5 gets b. If all items besides "model" are addressed, no value is shared,
-        # so the update is decoded once and cached.
-        items = self.addressed.get(row)
+        # them. An addressed item such as `fs.To({3: a, 5: b})` needs no copies, because only client
+        # 3 gets a, and only client 5 gets b. `is_addressed` is true if all items besides "model"
+        # are of this kind, and the update is then decoded only once.
+        items = self.addressed.get(sender_row)
         if items is None:
             items = {"model": {}} if sent.items is None else self.hooks.decode(sent.items)
             if has_several_receivers and is_addressed(items):
-                self.addressed[row] = items
+                self.addressed[sender_row] = items
 
         # `delivered` keeps the receiver's part of each `fs.To` item, and all other items.
-        arrived = delivered(items, receiver, is_sender=self.sender_ids[row] == receiver)
+        arrived = delivered(items, receiver, is_sender=self.sender_ids[sender_row] == receiver)
         if arrived and "model" in arrived:
-            # The model's tensors travel separately, in `sent.model`. Frozen weights are not sent at
-            # all, because every client has them. The decoded item "model" is only a placeholder
-            # that lists their keys, and is replaced here by a state dict with both kinds.
+            # The encoded items do not contain the model's tensors. For a model with a frozen
+            # embedding and a trained head, the model is put together as follows:
+            #
+            # - `sent.model` has the trained tensors, {"fc.weight": tensor}.
+            # - `arrived["model"]` only names the frozen tensors, {"embed.weight": None}.
+            # - `models.with_frozen` adds the values of those, which every client already has.
+            #
+            # The complete state dict then replaces the names in `arrived["model"]`.
             frozen_keys = arrived["model"]
             state = {key: value.clone() for key, value in sent.model.items()}
             arrived["model"] = self.models.with_frozen(state, frozen_keys) if frozen_keys else state
         return arrived
 
-    def _read_sender(self, row: int) -> _SentUpdate | None:
-        """Return the update of the sender in `row`, or None if that client has not trained."""
-        encoded = self.extras[UPDATE][row]
+    def _read_sender(self, sender_row: int) -> _SentUpdate | None:
+        """Return the update of one sender, or None if that client has not trained."""
+        encoded = self.extras[UPDATE][sender_row]
         if is_empty(encoded):
             return None
         received = self.neighbourhood.received
-        flags = zip(self.models.names, self.extras[MASK][row].tolist(), strict=True)
-        tensors = {name: received[name][row : row + 1] for name, is_sent in flags if is_sent}
-        # With no keys to add, `with_frozen` only puts the state dict into the module's order.
-        model = self.models.with_frozen(self.models.state_dict(tensors), keys=())
-        # An update that has nothing but a model always encodes to the same bytes. Comparing with
-        # those bytes saves decoding. The senders' rows are padded to a common length, so only the
-        # beginning of `encoded` is compared.
-        model_only = self.runner.model_only_update[0]  # The array has the shape (1, bytes).
+        # `received` has a row of every model tensor for every sender. MASK says which of them this
+        # sender has really sent, with one flag for each of `models.names`.
+        flags = zip(self.models.names, self.extras[MASK][sender_row].tolist(), strict=True)
+        tensors = {
+            name: received[name][sender_row : sender_row + 1] for name, is_sent in flags if is_sent
+        }
+        unordered = self.models.state_dict(tensors)
+        # `with_frozen` adds the frozen weights named in `keys`, and sorts the state dict into the
+        # module's order. Only the sorting is needed here.
+        model = self.models.with_frozen(unordered, keys=())
+
+        # Most updates have only a model. Their encoded items are always the same bytes, which the
+        # runner has stored as an array of shape (1, bytes), so they need not be decoded. `encoded`
+        # may be padded to the length of another sender's row, so only its beginning is compared.
+        model_only = self.runner.model_only_update[0]
         if encoded[: len(model_only)].tobytes() == model_only.tobytes():
             return _SentUpdate(None, model)
         return _SentUpdate(encoded, model)
 
     def _apply_default(
-        self, server: Server, place: int, updates: list[Update], earlier: Entries
+        self, server: Server, receiver_row: int, updates: list[Update], earlier: Entries
     ) -> Payload:
         """Apply the run's aggregation to `server.model`, and return all that it has changed.
 
@@ -402,12 +448,14 @@ class _CustomAggregation:
         else:
             # The run's own rule, `combine`, reads its inputs from a neighbourhood. It gets a copy
             # that has only this receiver, and only the updates that the hook has chosen.
-            has_several_receivers = len(self.neighbourhood.ids) > 1
-            single = self.neighbourhood.one(place) if has_several_receivers else self.neighbourhood
-            # The rule must start from the receiver's current entries. These are its row of
-            # `before`, overwritten by the results of the `earlier` calls and then by the present
-            # weights of `server.model`, which `models.rows` converts to entries.
-            current = self.before.at(slice(place, place + 1)) | earlier
+            single = self.neighbourhood
+            if len(single.ids) > 1:
+                single = single.one(receiver_row)
+            # The rule must start from the receiver's current entries. Earlier calls may have
+            # changed some of them, such as the momentum of a server optimizer.
+            current = self.before.at(slice(receiver_row, receiver_row + 1)) | earlier
+            # The hook may also have edited `server.model`. `models.rows` converts its state dict to
+            # one-row entries that are shaped like those of the initial model.
             current |= blocks.views(self.models.rows(own_model, like=self.models.initial))
             inputs = replace(
                 single,
@@ -431,7 +479,9 @@ class _CustomAggregation:
         to_entries = self.models.factory.to_entries  # This converts a state dict to entries.
         models = []
         for update in updates:
-            # The hook may have edited the update, so its keys and shapes are checked again.
+            # The hook may have edited the update, so `checked` compares its keys and shapes with
+            # those of the run's model. The empty `like` allows no other shapes, and the second
+            # argument names the value in error messages.
             state = self.models.checked(update["model"], 'update["model"]', like={})
             models.append(blocks.views(to_entries(state)))  # `views` returns tensors on the CPU.
         names = [
@@ -449,11 +499,11 @@ class _CustomAggregation:
 def _stacked_state(name: str, changes: list[Entries], old: Tensor | None) -> Tensor:
     """Return an entry with one row per receiver: its new value, or else its row of `old`."""
     rows = []
-    for place, changed in enumerate(changes):
+    for receiver_row, changed in enumerate(changes):
         if name in changed:
             rows.append(np.asarray(changed[name]))
         elif old is not None:
-            rows.append(np.asarray(old[place : place + 1]))
+            rows.append(np.asarray(old[receiver_row : receiver_row + 1]))
         else:
             rows.append(EMPTY)
     return torch.from_numpy(blocks.stack(rows))  # `stack` pads the rows to a common length.
