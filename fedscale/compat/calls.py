@@ -5,7 +5,7 @@ and graphs. A current function with the decorator `@backward_compatible("calls.N
 call to the adapter NAME, which also receives the undecorated function as `original`. The last
 section holds the replacements. Each adapter and each replacement can be read on its own.
 
-The "first release" is commit a9610d0.
+The "first release" is commit a9610d0. An "older release" is any release before the current one.
 """
 
 from __future__ import annotations
@@ -28,7 +28,13 @@ if TYPE_CHECKING:
 
 Settings = Mapping[str, Any]
 _Make = Callable[[Settings, list[str] | None], "RunConfig"]
-"""The current `preset` for a fixed method and scale. Its arguments are `overrides` and `spare`."""
+"""The current `preset` for a fixed method and scale, called as `make(overrides, spare)`.
+
+`spare` decides what happens to an override that the method does not use:
+
+- `make(overrides, None)` raises a ConfigError.
+- `make(overrides, some_list)` skips the override, and appends its key to the list.
+"""
 MODEL_INPUT_PREFIXES = ("backbone.", "data.", "task.")
 """Prefixes of the settings that a language model needs to form a valid configuration."""
 
@@ -48,12 +54,12 @@ def preset(
 ) -> RunConfig:
     """Build a configuration with `preset`, accepting the overrides of older releases.
 
-    Renamed setting keys are translated. A setting that release a9610d0 accepted for every method is
-    dropped with a warning if `method` does not use it, so that older programs can share overrides
-    between methods. The command line and sweeps still reject such settings.
+    Renamed setting keys are translated. A setting that the first release accepted for every method
+    is dropped with a warning if `method` does not use it, so that older programs can share
+    overrides between methods. The command line and sweeps still reject such settings.
 
-    The current `preset` raises an error for an override that the method does not use. If it is
-    given a list as `spare`, it appends the key of such an override to that list instead.
+    A caller that passes a list as `spare` receives the keys of the dropped settings in that list,
+    and gets no warning.
     """
     # `changes` holds the user's overrides by dotted key, such as {"local.lr": 0.1}.
     changes = {**(overrides or {}), **more}
@@ -64,15 +70,13 @@ def preset(
     if any(map(_is_legacy_key, changes)):
         changes = _translate(changes, _provisional_run(make, changes))
     try:
-        # Only older programs may pass settings that the method does not use. A call is not from
-        # such a program if fedscale itself makes it, or if it overrides a whole slot, as in
-        # merge="ot". A slot is the prefix of a component's settings.
-        slots = settings.UNIVERSAL_SETTINGS.keys()  # "data", "local", "merge" and so on
-        overrides_whole_slot = not changes.keys().isdisjoint(slots)
-        is_current_call = overrides_whole_slot or called_by_package()
-        if is_current_call and spare is None:
+        if spare is not None:  # The caller has asked for unused settings to be dropped.
+            return _build_leniently(make, changes, spare)
+        # Without that request, settings are dropped only for programs that may have been written
+        # for the first release. Calls that fedscale itself makes are never such programs.
+        if _overrides_whole_component(changes) or called_by_package():
             return make(changes, None)
-        return _build_leniently(make, changes, spare)
+        return _build_leniently(make, changes, None)
     except ConfigError as error:
         # The error names the translated keys, so notes relate them to what the user wrote.
         notes = _renaming_notes(overrides or {})
@@ -81,6 +85,16 @@ def preset(
         if method in settings.METHOD_NOTES and any(key.startswith("prompts.") for key in changes):
             notes.append(f"{method} is {settings.METHOD_NOTES[method]}")
         raise ConfigError(f"{error} ({'; '.join(notes)})" if notes else str(error)) from None
+
+
+def _overrides_whole_component(changes: Settings) -> bool:
+    """Return whether an override replaces a component as a whole, as merge="ot" does.
+
+    The first release could only override single settings, as in {"merge.name": "ot"}, so such a
+    call comes from a newer program.
+    """
+    component_names = settings.UNIVERSAL_SETTINGS.keys()  # "data", "local", "merge" and so on
+    return not changes.keys().isdisjoint(component_names)
 
 
 def _is_legacy_key(key: str) -> bool:
@@ -120,40 +134,47 @@ def _build_leniently(make: _Make, changes: Settings, spare: list[str] | None) ->
     try:
         return make(changes, spare)
     except ConfigError as error:
-        rejection = error  # It is raised below unless dropping overrides is a valid remedy.
+        rejection = error  # It is raised below if dropping overrides is not a valid remedy.
 
-    run, unused_keys = _build_without_unused(make, changes, rejection)
+    reduced = _build_without_unused(make, changes)
+    if reduced is None:
+        raise rejection from None
+    run, unused_keys = reduced
     # Only the settings that the first release accepted for every method may be dropped.
     if not all(settings.was_universal(key) for key in unused_keys):
         raise rejection from None
     if spare is not None:
         spare += unused_keys
         return run
-    if _would_lose_weights(run, changes, unused_keys):
+    if _would_lose_weights(run, changes, unused_keys):  # A warning is too weak in this case.
         raise rejection from None
     warn_once(f"{run.method} has no use for {', '.join(unused_keys)}; ignoring these settings")
     return run
 
 
-def _build_without_unused(
-    make: _Make, changes: Settings, rejection: ConfigError
-) -> tuple[RunConfig, list[str]]:
+def _build_without_unused(make: _Make, changes: Settings) -> tuple[RunConfig, list[str]] | None:
     """Build a run without the overrides that its method does not use; return it and their keys.
 
-    `rejection` is the error that all overrides together have caused. It is raised again if the run
-    is invalid even without the unused ones.
+    Return None if the run is invalid even without them.
     """
     unused_keys: list[str] = []
     try:
         return make(changes, unused_keys), unused_keys  # `make` fills the list.
     except ConfigError:
-        if "diagnostics" not in changes:
-            raise rejection from None
-        # A method without diagnostics rejects that setting instead of listing it as unused, so it
-        # is removed here.
-        unused_keys = ["diagnostics"]
-        other_changes = {key: value for key, value in changes.items() if key != "diagnostics"}
-        return make(other_changes, unused_keys), unused_keys
+        if "diagnostics" in changes:
+            return _build_without_diagnostics(make, changes)
+        return None
+
+
+def _build_without_diagnostics(make: _Make, changes: Settings) -> tuple[RunConfig, list[str]]:
+    """Build a run without `diagnostics` and other unused overrides; return it and their keys.
+
+    `diagnostics=True` records the quantities in a method's convergence bound. If the method has no
+    such bound, `make` raises an error for this setting, even if it may skip unused overrides.
+    """
+    unused_keys = ["diagnostics"]
+    other_changes = {key: value for key, value in changes.items() if key != "diagnostics"}
+    return make(other_changes, unused_keys), unused_keys
 
 
 def _would_lose_weights(run: RunConfig, changes: Settings, unused_keys: list[str]) -> bool:
@@ -167,10 +188,8 @@ def _would_lose_weights(run: RunConfig, changes: Settings, unused_keys: list[str
 def _renaming_notes(overrides: Settings) -> list[str]:
     """Return "OLD is now NEW" for each renamed key, except those that are still valid keys."""
     # The `REUSED` keys, `server.name` and `server.lr`, have both an old and a current meaning.
-    current_keys = {
-        key: settings.current_key(key) for key in overrides if key not in settings.REUSED
-    }
-    return [f"{key} is now {new_key}" for key, new_key in current_keys.items() if key != new_key]
+    new_key_of = {key: settings.current_key(key) for key in overrides if key not in settings.REUSED}
+    return [f"{key} is now {new_key}" for key, new_key in new_key_of.items() if key != new_key]
 
 
 def replace(
@@ -186,13 +205,14 @@ def _translate(changes: Settings, run: RunConfig) -> dict[str, Any]:
 
     The translation depends on `run`, the configuration that the overrides will be applied to.
     """
-    # `translate_keys` renames old keys, such as `local.momentum` to `optimizer.momentum`. The
-    # `REUSED` keys, `server.name` and `server.lr`, bypass it if they have their current meaning.
-    current_keys = settings.REUSED if _means_server_optimizer(changes, run) else ()
+    # The `REUSED` keys, `server.name` and `server.lr`, have both an old and a current meaning. They
+    # are exempt from renaming if the current one is meant.
+    exempt_keys = settings.REUSED if _means_server_optimizer(changes, run) else ()
+    # `translate_keys` renames old keys, such as `local.momentum` to `optimizer.momentum`.
     translated = settings.translate_keys(
-        {key: changes[key] for key in changes if key not in current_keys}
+        {key: changes[key] for key in changes if key not in exempt_keys}
     )
-    translated |= {key: changes[key] for key in current_keys if key in changes}
+    translated |= {key: changes[key] for key in exempt_keys if key in changes}
     # The remaining keys kept their names, but used to select or configure another component.
     _translate_prompts(translated, run)
     _translate_mu(translated, run)
@@ -203,28 +223,33 @@ def _translate(changes: Settings, run: RunConfig) -> dict[str, Any]:
 def _means_server_optimizer(changes: Settings, run: RunConfig) -> bool:
     """Return whether the overrides `server.name` and `server.lr` refer to the server optimizer.
 
-    In release a9610d0 the same keys configured the server-side distillation of one-shot methods.
+    In the first release, the same keys configured the server-side distillation of one-shot methods.
     """
-    from fedscale.methods import METHODS
-
-    # The old keys named a distillation method: `DISTILLATION` is ("dense", "coboosting"). Any other
-    # name is that of a server optimizer, such as "adam".
+    # A name settles the question. `DISTILLATION` has the old names, "dense" and "coboosting", and
+    # any other name is that of a server optimizer, such as "adam".
     name = changes.get("server.name", changes.get("server", "none"))
     if name != "none":
         return name not in settings.DISTILLATION
-
-    # The overrides name neither, so the run decides. `run.server` is its server optimizer.
+    # Without a name, `server.lr` belongs to the run's server optimizer if there is one.
     if run.server is not None:
         return True
-    # Distillation is now an aggregation rule (`merge`), and a built-in component's `key` is its
-    # name. In a run that distils, the keys have their old meaning.
-    if changes.get("merge.name", run.merge.key) in settings.DISTILLATION:
-        return False
-    # They also have it in any other one-shot method. A built-in method's `parts` is a dict of the
-    # components and settings that define it.
-    method_definition = getattr(METHODS.get(run.method), "parts", {})
-    is_one_shot = method_definition.get("rounds") == 1
-    return not is_one_shot
+    # Otherwise, it adds a server optimizer, except in the runs in which it had its old meaning.
+    return not (_uses_distillation(changes, run) or _is_one_shot(run.method))
+
+
+def _uses_distillation(changes: Settings, run: RunConfig) -> bool:
+    """Return whether the run aggregates by distillation once the overrides have been applied."""
+    # Distillation is now an aggregation rule. `run.merge.key` is the name of the run's rule.
+    return changes.get("merge.name", run.merge.key) in settings.DISTILLATION
+
+
+def _is_one_shot(method: str) -> bool:
+    """Return whether a method is built in and has a single round of communication."""
+    from fedscale.methods import METHODS
+
+    # A built-in method's `parts` is a dict of the components and settings that define it.
+    definition = getattr(METHODS.get(method), "parts", {})
+    return bool(definition.get("rounds") == 1)
 
 
 def _translate_prompts(translated: dict[str, Any], run: RunConfig) -> None:
@@ -258,25 +283,32 @@ def _translate_mu(translated: dict[str, Any], run: RunConfig) -> None:
     if float(translated["local.mu"]) != 0:
         # `local.on` says to which parameters the proximal term applies.
         translated |= {"local.name": "fedprox", "local.on": "prompts" if run.prompts else "all"}
-    elif run.local.display_name == "train":
-        # The rule is plain local training (local.name=train), which is what mu=0 used to mean.
+    elif run.local.display_name == "train":  # `display_name` is the value of `local.name`.
+        # The rule is plain local training, which is what mu=0 used to mean.
         del translated["local.mu"]
 
 
 def _translate_mixed_optimizer(translated: dict[str, Any], run: RunConfig, given: Settings) -> None:
     """Correct `translated` in place if the run's optimizer is "mixed".
 
-    That optimizer gives the clients different variants of SGD. It used to be written as
-    local.optimizer=sgd with local.devices=mixed. `given` holds the overrides before translation.
+    The mixed optimizer gives the clients different variants of SGD. One setting now selects it,
+    where the first release needed two:
+
+        first release                               current release
+        local.optimizer=sgd local.devices=mixed     optimizer.name=mixed
+        local.optimizer=sgd local.devices=same      optimizer.name=sgd
+
+    The translation needs a correction if the user overrides just one of the two old keys. `given`
+    holds the overrides as the user wrote them.
     """
     if run.optimizer is None or run.optimizer.display_name != "mixed":
         return
     if given.get("local.devices") == "same":
-        # This switched the variants off, which left plain SGD unless another optimizer was named.
+        # This leads to the second row, unless the user has also named another optimizer.
         translated.setdefault("optimizer.name", "sgd")
     elif "local.optimizer" in given and translated.get("optimizer.name") == "sgd":
-        # local.optimizer=sgd has been renamed to optimizer.name=sgd, which would switch the
-        # variants off. The old setting left them on, so the override is removed.
+        # local.optimizer=sgd alone leaves the run in the first row. Its literal translation,
+        # optimizer.name=sgd, would lead to the second row, so it is removed.
         del translated["optimizer.name"]
 
 
@@ -319,7 +351,8 @@ def upgrade_configuration(tree: Settings) -> RunConfig:
     translated = settings.translate_keys(
         {key: value for key, value in flat.items() if key not in skipped}
     )
-    # Unless the old settings say otherwise, three features that current presets may use are off.
+    # Current presets may evaluate on a subset of the test set, decay the learning rate, or limit
+    # the number of local steps. These values turn all three off, unless the old settings use them.
     complete = {"data.eval_size": 0, "local.decay": 1.0, "local.steps": 0} | translated
     method = str(flat.get("method", "dfrost"))
     method = settings.METHODS.get(method, method)  # the current name of a renamed method
@@ -343,8 +376,8 @@ def part_attribute(original: Any, part: Any, name: str) -> Any:
 
     Other names are passed on to `original`, the component's normal `__getattr__`.
     """
-    # The selector is the setting that chooses the class, such as "name" in `merge.name`. Its value,
-    # such as "ot", is now called `display_name`.
+    # Older programs read `config.merge.name` to get "ot". That value is now in `display_name`. A
+    # class's `selector` is the old attribute's name: "name" for most, and "partition" for data.
     if name == type(part).selector:
         return part.display_name
     # SSD-FL's removed settings `rule` and `accept` are derived from its current ones.
@@ -376,7 +409,7 @@ def request(original: Any, self: Any, *args: Any, resume: bool = False, **kwargs
 
 SWEEP_PARAMETERS = """name methods report space cases paper_cases seeds references overrides
 paper_overrides metric mode penalty about advice""".split()  # noqa: SIM905
-"""Positional parameters of `Sweep` in release a9610d0."""
+"""Positional parameters of `Sweep` in the first release."""
 
 
 def sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
@@ -384,17 +417,21 @@ def sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 
     In such old-style calls, `overrides` applies only to the "offline" dataset and model preset.
     """
-    # The current signature has one positional argument, the methods. If there are more, or if the
-    # methods are given by keyword, the positional arguments are in the old order.
+    # The current signature has one positional argument, the methods. A call such as
+    # Sweep("a", ["dfrost"]) or Sweep("a", methods=["dfrost"]) has the old order, in which the name
+    # comes first. Its positional arguments are turned into keyword arguments.
     if len(args) > 1 or "methods" in kwargs:
         kwargs = {**dict(zip(SWEEP_PARAMETERS, args, strict=False)), **kwargs}
         args = ()
 
-    has_removed_arguments = "space" in kwargs or "paper_overrides" in kwargs
-    if not has_removed_arguments:
-        if not _may_be_old_sweep_call(args, kwargs):
-            original(self, *args, **kwargs)
-            return
+    # A call is certainly old if it has an argument that no longer exists. A call that is valid in
+    # both releases is treated as an old one too, but with a warning.
+    is_certainly_old = "space" in kwargs or "paper_overrides" in kwargs
+    is_ambiguous = not is_certainly_old and _may_be_old_sweep_call(args, kwargs)
+    if not (is_certainly_old or is_ambiguous):
+        original(self, *args, **kwargs)
+        return
+    if is_ambiguous:
         warn_once(
             "Sweep(name=…, methods=…, overrides=…) applies the overrides at offline scale only; "
             "use offline= for that, or Sweep(METHODS, overrides=…) for every scale"
@@ -413,8 +450,7 @@ def sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 def _may_be_old_sweep_call(args: Sequence[Any], kwargs: Settings) -> bool:
     """Return whether a call of `Sweep` that is valid now could also be from the first release.
 
-    An example is `Sweep(name="a", methods=["dfrost"], overrides={"rounds": 2})`. Such a call is
-    treated as an old one.
+    An example is `Sweep(name="a", methods=["dfrost"], overrides={"rounds": 2})`.
     """
     has_only_old_names = not args and kwargs.keys() <= set(SWEEP_PARAMETERS)
     return has_only_old_names and "name" in kwargs and "overrides" in kwargs
@@ -461,23 +497,29 @@ def load(original: Any, *args: Any, **kwargs: Any) -> Any:
 
     # `where` maps column names to the accepted values. It is `load`'s third positional argument.
     where = kwargs.get("where") or (args[2] if len(args) > 2 else None) or {}
-    # The stored table may lack the columns of SSD-FL's removed settings and of the `server.*` keys
-    # in their old meaning. `Records` derives them, so their filters are applied after loading.
-    deferred = {
+
+    # 1. Set aside the filters on columns that the stored table may lack. These are SSD-FL's removed
+    # settings and the `server.*` keys in their old meaning.
+    derived_filters = {
         key: where[key] for key in (*clusters.REMOVED_KEYS, *settings.REUSED) if key in where
     }
+
+    # 2. Load the table with the other filters, translated if they may have old names or values.
     keys_to_translate = {*settings.RENAMED, *settings.OLD_SELECTORS, *SPELLINGS}
-    if deferred or where.keys() & keys_to_translate:
-        immediate = {key: value for key, value in where.items() if key not in deferred}
-        args = args[:2]  # The translated filter is passed by keyword.
-        kwargs = {**kwargs, "where": _translate_filter(immediate)}
-    table = Records(original(*args, **kwargs))  # a DataFrame that also accepts old column names
-    for key, value in deferred.items():
+    if derived_filters or where.keys() & keys_to_translate:
+        stored_filters = {key: value for key, value in where.items() if key not in derived_filters}
+        args = args[:2]  # The new `where` is passed by keyword instead of by position.
+        kwargs = {**kwargs, "where": _translate_filter(stored_filters)}
+    table = Records(original(*args, **kwargs))
+
+    # 3. Apply the filters from step 1. `Records` is a DataFrame that derives an old column from the
+    # current ones when it is read.
+    for key, value in derived_filters.items():
         column = table[key]
         wanted = _as_list(value)
         # The value "none" also selects the rows in which the column is empty.
         table = table[column.isin(wanted) | (column.isna() & ("none" in wanted))]
-    return table.reset_index(drop=True) if deferred else table
+    return table.reset_index(drop=True) if derived_filters else table
 
 
 def _translate_filter(where: Settings) -> dict[str, Any]:
@@ -497,16 +539,19 @@ def _as_list(value: Any) -> list[Any]:
 def conductance(original: Any, A: Any, order: Any = "auto", method: str = "auto") -> float:
     """Return a graph's conductance, also for calls with the arguments of older releases.
 
-    These pass an adjacency matrix or graph, and a `method` (auto, exact or sweep) instead of a node
-    order.
+    The second argument tells the two forms apart:
+
+    - The current call is `conductance(A, order)`, where `order` is an array of nodes.
+    - An old call is `conductance(A, method)`, where the optional `method` is "auto", "exact" or
+      "sweep", and `A` is an adjacency matrix or a graph.
     """
-    is_current_call = not isinstance(order, str)  # It passes an array of nodes as `order`.
+    is_current_call = not isinstance(order, str)
     if is_current_call:
         return original(A, order)
     from fedscale.regimes.ssdfl import _conductance
     from fedscale.regimes.ssdfl._fiedler import spectrum
 
-    if order != "auto":  # An old call has passed the method as its second positional argument.
+    if order != "auto":  # In conductance(A, "exact"), the method has arrived in `order`.
         method = order
     A = _matrix(A)
     if method not in ("auto", "exact", "sweep"):

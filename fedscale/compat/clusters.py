@@ -1,8 +1,8 @@
 """Translate the clustering settings of the SSD-FL method between older releases and this one.
 
-The old form has the settings `rule`, `accept`, `split` and `order`. The current form replaces the
-first two by `clustering`. For example, rule=sound accept=score is now clustering=paper split=cut
-order=cure.
+SSD-FL forms clusters of clients by repeatedly splitting a cluster. Older releases chose the
+algorithm with two settings, `rule` and `accept`, which the single setting `clustering` has
+replaced. Two further settings, `split` and `order`, exist in both forms.
 
 `to_old_settings` and `to_current_settings` convert between the two forms. The other functions apply
 them wherever the old form still occurs: in overrides, stored settings, run IDs, attributes and
@@ -18,20 +18,21 @@ import pyarrow as pa
 
 from fedscale.part import ConfigError
 
-OLD_SETTINGS = ("rule", "accept", "split", "order")
-CURRENT_SETTINGS = ("clustering", "split", "order")
-"""The old and the current names of SSD-FL's clustering settings."""
+_REMOVED_SETTINGS = ("rule", "accept")
+_KEPT_SETTINGS = ("split", "order")
+OLD_SETTINGS = (*_REMOVED_SETTINGS, *_KEPT_SETTINGS)
+CURRENT_SETTINGS = ("clustering", *_KEPT_SETTINGS)
+
+# All of these settings belong to the communication protocol, which is called the regime. The key of
+# a setting is its name with this prefix.
+_PREFIX = "regime."
 REMOVED_KEYS = ("regime.rule", "regime.accept")
-# SSD-FL forms clusters of clients by repeatedly splitting a cluster. Its current settings are:
+
+# Each entry maps an old (rule, accept) to the current (clustering, split, order). For example, the
+# third one says that rule=sound accept=score is now clustering=paper split=cut order=cure.
 #
-# - `clustering`, the overall algorithm: "planted", "paper" or "cycle";
-# - `split`, how a cluster is divided: "cut" or "maxmin";
-# - `order`, which cluster is divided next: "cure" or "literal".
-#
-# This module only translates these names, and nothing in it depends on what they do. The exception
-# is "by_rule", the default of `accept`, `split` and `order`, which means that no choice is made.
-#
-# Each entry maps an old (rule, accept) to the current (clustering, split, order).
+# "by_rule" is the default of `accept`, `split` and `order`, and means that no explicit choice is
+# made. All other values name variants of the algorithm, and this module treats them as mere labels.
 EQUIVALENTS = {
     ("sound", "by_rule"): ("planted", "by_rule", "by_rule"),
     ("sound", "first"): ("planted", "by_rule", "by_rule"),
@@ -44,9 +45,6 @@ EQUIVALENTS = {
 }
 DEFAULT_CLUSTERING = dict(zip(CURRENT_SETTINGS, EQUIVALENTS["sound", "by_rule"], strict=True))
 """The defaults of the current settings, by name."""
-_REMOVED_SETTINGS = ("rule", "accept")
-_KEPT_SETTINGS = ("split", "order")
-_PREFIX = "regime."
 
 
 def _implied_settings(equivalent: tuple[str, ...]) -> dict[str, str]:
@@ -58,25 +56,37 @@ def _implied_settings(equivalent: tuple[str, ...]) -> dict[str, str]:
     return {name: value for name, value in named if value != "by_rule"}
 
 
-def to_old_settings(now: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert SSD-FL's clustering settings to the old form, which used `rule` and `accept`."""
-    # The table is searched for an entry whose values fit `now`. For example, clustering=paper
-    # split=cut order=cure fits both ("paper", "cut", "cure") and ("paper", "by_rule", "by_rule").
-    # The entries with fewer "by_rule" are more specific, so they are tried first.
-    candidates = sorted(EQUIVALENTS.items(), key=lambda entry: entry[1].count("by_rule"))
-    for (rule, accept), equivalent in candidates:
-        implied = _implied_settings(equivalent)
-        has_all_implied_values = implied.items() <= now.items()
-        if has_all_implied_values:
-            old = {"rule": rule, "accept": accept}
-            for name in _KEPT_SETTINGS:
-                # A value that already follows from `rule` and `accept` is not repeated.
-                old[name] = "by_rule" if name in implied else now[name]
-            return old
+def _best_fitting_pair(now: Mapping[str, Any]) -> tuple[str, str]:
+    """Return the old (rule, accept) that expresses most of the current settings `now`.
+
+    An entry of `EQUIVALENTS` fits if `now` has every choice that the entry makes. For example,
+    clustering=paper split=cut order=cure fits two kinds of entry:
+
+        ("paper", "cut", "cure")            makes three choices
+        ("paper", "by_rule", "by_rule")     makes one choice
+
+    The entry with the most choices wins, and of equal entries the first one in the table.
+    """
+    most_choices_first = sorted(EQUIVALENTS, key=lambda pair: EQUIVALENTS[pair].count("by_rule"))
+    for pair in most_choices_first:
+        implied = _implied_settings(EQUIVALENTS[pair])
+        if all(now.get(name) == value for name, value in implied.items()):
+            return pair
     raise AssertionError(
         f"the SSD-FL clustering settings {now} are missing from the table that maps them to the "
         "settings of older releases; this is a bug in fedscale, so please report it"
     )
+
+
+def to_old_settings(now: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert SSD-FL's clustering settings to the old form, which used `rule` and `accept`."""
+    rule, accept = _best_fitting_pair(now)
+    implied = _implied_settings(EQUIVALENTS[rule, accept])
+    old = {"rule": rule, "accept": accept}
+    for name in _KEPT_SETTINGS:
+        # A value that already follows from `rule` and `accept` is not repeated.
+        old[name] = "by_rule" if name in implied else now[name]
+    return old
 
 
 def to_current_settings(before: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -92,24 +102,31 @@ def to_current_settings(before: Mapping[str, Any]) -> dict[str, Any] | None:
 def translate_overrides(own: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
     """Convert overrides of SSD-FL's removed settings `rule` and `accept` to current settings.
 
-    `own` has the protocol's present values of `clustering`, `split` and `order`, and `settings` has
-    the overrides. For example, if `own` has the defaults, {"rule": "literal"} becomes
+    For example, with the default settings, the override {"rule": "literal"} becomes
     {"clustering": "paper", "split": "by_rule", "order": "by_rule"}. Invalid values are left in
     place so that validation reports them.
+
+    Args:
+        own: the protocol's values of `clustering`, `split` and `order` before the overrides.
+        settings: the overrides, by the setting's name.
     """
     if settings.keys().isdisjoint(_REMOVED_SETTINGS):
         return {**settings}
     old_overrides = {name: settings[name] for name in OLD_SETTINGS if name in settings}
-    # The overrides are applied in the old form, and the result is converted back.
-    translated = to_current_settings(to_old_settings(own) | old_overrides)
+    # A translation needs both `rule` and `accept`, but the user may override only one of them. The
+    # old form of the protocol's own settings supplies whatever is not overridden.
+    complete_old_settings = to_old_settings(own) | old_overrides
+    translated = to_current_settings(complete_old_settings)
     if translated is None:
         return {**settings}
     others = {name: value for name, value in settings.items() if name not in OLD_SETTINGS}
     return others | translated
 
 
-# The functions `build`, `part` and `content` are adapters. The decorator `@backward_compatible`
-# calls each in place of a function in `fedscale.config`, which it passes as `original`.
+# The functions `build`, `part` and `content` are adapters for three functions of `fedscale.config`:
+# those that build a run, rebuild a stored component, and list the content of a run's ID. The
+# decorator `@backward_compatible` calls the adapter instead, and passes that function as
+# `original`.
 
 
 def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
@@ -132,7 +149,9 @@ def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
 
     # The user may override the protocol with an object ("regime") or by name ("regime.name").
     regime = typed.get("regime", values["regime"])
-    protocol_class = find_component_class(Regime, typed.get("regime.name", type(regime)))
+    name_or_class = typed.get("regime.name", type(regime))
+    # `find_component_class` looks up a name, and returns a subclass of `Regime` unchanged.
+    protocol_class = find_component_class(Regime, name_or_class)
     if not issubclass(protocol_class, SSDFL):
         return original(values, typed, spare)
     # A custom subclass may have settings of its own with the removed names.
@@ -198,6 +217,11 @@ def content(original: Any, run: Any) -> dict[str, Any]:
     return result
 
 
+# The remaining functions serve older programs and stored results. `attribute` answers a read of
+# `config.regime.rule`, `columns` translates an old result table, and `column` derives an old column
+# from a current table.
+
+
 def attribute(part: Any, name: str) -> Any:
     """Return the value of SSD-FL's removed setting `rule` or `accept`, as chosen by `name`.
 
@@ -214,22 +238,27 @@ def columns(rows: pa.Table) -> pa.Table:
     if not set(REMOVED_KEYS) <= set(rows.column_names):
         return rows
     for key, values in _translated_columns(rows).items():
-        # Arrow tables are immutable, so the stored column is dropped and its translation appended.
+        # Arrow tables are immutable, so a column is replaced by dropping it and appending another.
         if key in rows.column_names:
             rows = rows.drop_columns(key)
-        is_current_key = key not in REMOVED_KEYS
-        if is_current_key:
+        if key in REMOVED_KEYS:
+            # The translated runs have None for `rule` and `accept`, so these columns normally
+            # disappear. They stay if a custom protocol has its own setting of the same name.
+            if any(value is not None for value in values):
+                rows = rows.append_column(key, pa.array(values))
+        else:
             rows = rows.append_column(key, pa.array(values, pa.string()))
-        elif any(value is not None for value in values):
-            # Translated runs have None for `rule` and `accept`. The column is still needed if
-            # another run has a value, as when a custom protocol has a setting of that name.
-            rows = rows.append_column(key, pa.array(values))
     return rows
 
 
 def _translated_columns(rows: pa.Table) -> dict[str, list[Any]]:
-    """Return the columns of all old and current clustering settings, with each run translated."""
-    keys = [f"regime.{name}" for name in ("clustering", *OLD_SETTINGS)]
+    """Return the columns of all old and current clustering settings, with each run translated.
+
+    For example, a run with rule=sound accept=score gets clustering=paper split=cut order=cure, and
+    None for `rule` and `accept`.
+    """
+    names = ("clustering", *OLD_SETTINGS)
+    keys = [f"regime.{name}" for name in names]
     by_key = {key: rows[key].to_pylist() for key in keys if key in rows.column_names}
     by_key.setdefault("regime.clustering", [None] * len(rows))
     for index, protocol in enumerate(map(str, rows["regime.name"].to_pylist())):
@@ -237,19 +266,18 @@ def _translated_columns(rows: pa.Table) -> dict[str, list[Any]]:
         current = to_current_settings(old)
         if current is None:
             continue  # The run lacks these settings, or they are a custom protocol's own.
-        for key in keys:
-            by_key[key][index] = None
-        # Release a9610d0 stored the settings even for runs that formed no clusters. Such runs keep
-        # None in all five columns.
-        if _may_form_clusters(protocol):
-            for name, value in current.items():
-                by_key[f"regime.{name}"][index] = value
+        # The first release stored the settings even for runs that formed no clusters. Such a run
+        # gets None in all five columns.
+        new_values = current if _may_form_clusters(protocol) else {}
+        for name in names:
+            by_key[f"regime.{name}"][index] = new_values.get(name)
     return by_key
 
 
 def _may_form_clusters(protocol: str) -> bool:
     """Return whether the protocol with this stored name may use the clustering settings."""
     is_custom = ":" in protocol  # A custom protocol is named FILE.py:Class.
+    # TT-HF is a variant of SSD-FL in which a server aggregates the clusters' models.
     return protocol in ("ssdfl", "tthf") or is_custom
 
 
