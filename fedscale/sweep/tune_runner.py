@@ -5,8 +5,9 @@ trains the unfinished runs of the sweep's `Plan`. It does so in up to two stages
 trial per run of the grid. The second is a hyperparameter search, in which each trial trains all
 seeds of one point, that is, of one combination of hyperparameter values.
 
-The methods that return `Stages` are generators. They prepare a `Stage`, yield it to `run_stages`,
-which executes it with Ray Tune, and continue when its trials have ended.
+`TuneRunner` only prepares the stages, and `_run_all` executes them. The methods that return
+`Stages` are generators, in which `yield stage` can be read as "run this stage's trials, and then
+continue". This design lets `--tune` chain the stages of two runners and reuse their workers.
 
 `--tune` uses the subclass `tuning_stage.ValidationRunner`, which runs several searches at once.
 """
@@ -81,10 +82,10 @@ class TuneRunner:
         self.adaptive_seeds = None if until is None else AdaptiveSeeds(plan, until)
         self.remaining_samples = 0
         """The number of search trials, which Ray Tune calls samples, that have no result yet."""
-        # `plan.space` is the search space, or None if the sweep has only a grid. `study.told` holds
-        # the scores of the finished search trials.
-        if plan.space:
-            self.remaining_samples = max(0, plan.request.num_samples - len(plan.study.told))
+        if plan.space:  # This is the search space, or None if the sweep has only a grid.
+            requested_trials = plan.request.num_samples  # `request` has the user's options.
+            finished_trials = len(plan.study.told)  # These have told the Optuna study their score.
+            self.remaining_samples = max(0, requested_trials - finished_trials)
         self.gpus_per_worker = 0.0
         """The GPUs, or the fraction of one, that each worker reserves."""
         self.memory_per_worker = 0
@@ -92,7 +93,11 @@ class TuneRunner:
         self.memory_limit: int | None = None
         """How many runs fit into local memory at once; None if memory is not the limit."""
         self.free_memory: int | None = None
-        """The free bytes of local memory before the sweep's first worker started."""
+        """The free bytes of local memory before the sweep's first worker started.
+
+        It is measured when it is first needed. With `--tune`, the runner of the test runs instead
+        receives the value of the earlier runner, whose workers it reuses.
+        """
         self.unpacked: set[str] = set()
         """IDs of completed runs whose result files have not been compacted yet."""
         request = plan.request
@@ -119,13 +124,12 @@ class TuneRunner:
         plan = self.plan
         if self.adaptive_seeds:
             self._start_adaptive_seeds(self.adaptive_seeds)
-        # `plan.grid` holds the grid's unfinished runs as (configuration, label) pairs.
         if not plan.request.train:  # The user has passed `--no-train`.
             self._leave_unfinished()
-        elif plan.grid or self.remaining_samples:
+        elif plan.grid or self.remaining_samples:  # `plan.grid` lists the unfinished grid runs.
             problems, budget = self._load_and_estimate_memory()
             with self._session():
-                self._admit(budget)
+                self._admit(budget)  # This waits for the cluster and sets the workers' resources.
                 self.stop.check()  # This raises KeyboardInterrupt after a Ctrl-C.
                 self._delete_replaced_results()
                 self.shared = self._broadcast(problems)
@@ -155,8 +159,10 @@ class TuneRunner:
         # Importing Ray Tune is slow, so a thread does it while the data is loaded.
         importing = Thread(target=import_tune)
         importing.start()
-        # `plan.every` has the unfinished grid runs and some examples from the search space.
-        problems = load_problems(self.plan.every, self.stop)
+        # The trials of a search are not known yet. `plan.every` therefore lists examples from the
+        # search space, besides the unfinished grid runs.
+        representative_runs = self.plan.every
+        problems = load_problems(representative_runs, self.stop)
         budget = self._estimate_memory(problems)
         self._print_machine_notes()
         importing.join()
@@ -166,10 +172,11 @@ class TuneRunner:
     def _delete_replaced_results(self) -> None:
         """Delete the planned runs' results that cannot resume; with `--fresh`, delete them all."""
         plan = self.plan
-        plan.clear(self.console)
+        plan.clear(self.console)  # This deletes the stored results, and keeps the plan itself.
         if plan.request.fresh:
-            # Slurm may restart this job with the same `--fresh`. `discarded` saves the time of this
-            # deletion, which keeps the restarted job from deleting the new results too.
+            # Slurm may restart this job with the same `--fresh`, which must not delete the new
+            # results too. `plan.attempt` is the state that survives such a restart, and this call
+            # records in it that the old results have now been discarded.
             plan.attempt.discarded()
 
     def _print_machine_notes(self) -> None:
@@ -198,13 +205,18 @@ class TuneRunner:
     def _search_work(self) -> tuple[int, int]:
         """Return how many runs and training rounds remain in the hyperparameter search."""
         plan = self.plan
-        # `plan.samples` is the number of trials that can really run. It is lower than the requested
-        # number, from which `remaining_samples` counts down, if the search space has fewer points.
-        points = max(0, plan.samples - len(plan.study.told)) if plan.space else 0
-        runs = points * len(plan.request.seeds)
-        # `plan.base` is the first method's configuration without any swept values, and
-        # `total_steps` is a run's number of communication rounds.
-        return runs, runs * plan.base.total_steps
+        if plan.space:
+            # A small search space may allow fewer trials than the user has requested. With 20
+            # requested trials and only 6 distinct points, `plan.samples` is 6.
+            possible_trials = plan.samples
+            finished_trials = len(plan.study.told)
+            trials = max(0, possible_trials - finished_trials)
+        else:
+            trials = 0
+        runs = trials * len(plan.request.seeds)
+        # The estimate uses `plan.base`, the first method's configuration without any swept values.
+        rounds_per_run = plan.base.total_steps
+        return runs, runs * rounds_per_run
 
     def _estimate_memory(self, problems: dict[tuple[Any, ...], Problem]) -> MemoryBudget | None:
         """Estimate the RAM that the sweep's runs need; return None if the estimate fails.
@@ -271,12 +283,13 @@ class TuneRunner:
         On this machine, limit how many runs execute at once. On a cluster, reserve the estimated
         memory for each worker through Ray.
         """
+        # No memory limit is set yet, so this number depends only on the CPUs and GPUs.
         unlimited = self.parallel_runs()
-        # Each of these two methods sets an attribute that may lower the result of `parallel_runs`.
         if self.plan.address == "local":
             self._set_local_memory_limit(budget, unlimited)
         else:
             self._set_memory_per_worker(budget)
+        # `parallel_runs` respects `memory_limit` and `memory_per_worker`, which may now be set.
         limited = self.parallel_runs()
         if limited < unlimited:
             self.console.print(budget.describe())
@@ -284,8 +297,8 @@ class TuneRunner:
 
     def _set_local_memory_limit(self, budget: MemoryBudget, unlimited: int) -> None:
         """Set `memory_limit` if this machine's free memory holds fewer runs than `unlimited`."""
-        # After `--tune`, the test runs reuse the trials' workers, whose memory would not count as
-        # free. `tuning_stage` therefore sets `free_memory` to the value from before the trials.
+        # An earlier measurement is kept, because workers that have started since then occupy memory
+        # that the coming runs will reuse.
         if not self.free_memory:
             self.free_memory = machine.free_memory()
         limit = budget.local_limit(self.free_memory)
@@ -296,7 +309,7 @@ class TuneRunner:
         """Wait until the cluster has enough memory for a run, and set `memory_per_worker`."""
         plan = self.plan
         self.memory_per_worker = capacity.admit_memory(
-            plan.widest,
+            plan.widest,  # This is the run with the most workers.
             plan.address,
             share=self.gpus_per_worker,
             needed=budget.worker_bytes,
@@ -310,7 +323,7 @@ class TuneRunner:
 
     def _fitting_runs(self, nodes: list[capacity.Machine], memory: int = 0) -> int:
         """Return how many runs fit on `nodes` at once if each worker reserves `memory` bytes."""
-        run = self.plan.widest
+        run = self.plan.widest  # Every run reserves as much as the one with the most workers.
         workers = capacity.count_fitting_workers(nodes, run.cpus, self.gpus_per_worker, memory)
         workers_per_run = len(run.blocks())  # Each worker has one block of clients.
         # `memory_limit` is set only if it is lower than the number that the CPUs and GPUs allow.
@@ -328,6 +341,10 @@ class TuneRunner:
         plan = self.plan
         nodes = capacity.max_node_count(plan.address)
         searches_data = plan.space and any(key.startswith("data.") for key in plan.space.axes)
+        # If the search varies data settings, each trial loads its own data. A dataset that the user
+        # has passed as a Python object cannot be loaded from a file, so it is sent to the trials.
+        # `loading.held` is the dict of all such datasets.
+        in_memory_datasets = loading.held if searches_data else {}
         return TrialContext(
             root=plan.request.results,
             sweep=plan.sweep.name,
@@ -335,9 +352,7 @@ class TuneRunner:
             # The penalty is the score that a failed or diverged run reports.
             penalty=math.nan if plan.sweep.penalty is None else plan.sweep.penalty,
             gpus=self.gpus_per_worker,
-            # If the search varies data settings, each trial loads its own data. It then needs the
-            # datasets that the user has passed in memory, which `loading.held` stores.
-            arrays=loading.held if searches_data else {},
+            arrays=in_memory_datasets,
             axes=tuple(plan.sweep.axes),
             labels=plan.labels,
             # Other nodes cannot read this machine's files, so `sent` includes their contents if
@@ -367,13 +382,17 @@ class TuneRunner:
 
         plan = self.plan
         search_runs, search_rounds = self._search_work()
-        # The ledger manages the saved results. `begun` maps each resumed run's ID to its number of
-        # saved rounds, which need not be trained again.
-        resumed = plan.ledger.begun
+        # `plan.ledger` manages the saved results. Its dict `begun` has the number of rounds that
+        # each resumed run has saved, by run ID. These rounds need not be trained again.
+        saved_rounds = plan.ledger.begun
         grid_rounds = sum(config.total_steps for config, _ in plan.grid)
-        rounds = search_rounds + grid_rounds - sum(resumed.values())
-        # `plan.count` is the number of all runs in the sweep, including those that are reused.
-        totals = {"runs": plan.count, "rounds": rounds, "begun": resumed, "since": provenance.now()}
+        rounds = search_rounds + grid_rounds - sum(saved_rounds.values())
+        totals = {
+            "runs": plan.count,  # This counts all runs of the sweep, including the reused ones.
+            "rounds": rounds,
+            "begun": saved_rounds,
+            "since": provenance.now(),
+        }
         files.write_bytes(plan.folder, "_plan.json", json.dumps(totals).encode())
 
         self.progress = Display(
@@ -410,9 +429,10 @@ class TuneRunner:
         from fedscale.sweep.search import StudySearcher
 
         plan = self.plan
-        # A trial that is suggested early cannot learn from later results. `width` is therefore a
-        # callable limit on the trials that are running or waiting. It allows as many as fit now,
-        # and enough waiting ones to make the autoscaler add nodes if the cluster can grow.
+        # Optuna suggests better points if it knows more results, so it should not run far ahead of
+        # the trials. On the other hand, the autoscaler adds nodes only while trials are waiting.
+        # The searcher therefore calls `width()` for the number of trials that may be running or
+        # waiting. That is the number that fits now, plus one, and more if the cluster can grow.
         runs_on_grown_cluster = self._fitting_runs(capacity.possible_nodes(plan.address))
         random_trials = plan.study.startup  # The first trials are random, so they need no results.
         width = _backlog.SearchWidth(self.parallel_runs, runs_on_grown_cluster, random_trials)
@@ -467,17 +487,22 @@ class TuneRunner:
     def _prepare_runs(self, runs: list[RunConfig], assumed: RunConfig) -> list[RunConfig]:
         """Add a search trial's runs to the sweep and return them, ready to start or resume.
 
-        This also corrects the progress bar, whose total assumed that each run has as many rounds as
-        the configuration `assumed`. For example, if that has 100 rounds and the trial's only run
-        resumes after round 30, the total falls by 30.
+        Until now, the progress bar has assumed that each of these runs trains for as many rounds as
+        the configuration `assumed`. This method replaces that estimate by the true number.
         """
         plan = self.plan
-        new = plan._unprepared(runs)  # These are neither complete nor already prepared.
+        # A run needs no training if it is complete, or if another trial has already prepared it.
+        runs_to_train = plan._unprepared(runs)
         plan.prepare_runs(runs)
+
+        # For example, if 100 rounds were assumed and the trial's only run resumes after round 30,
+        # 70 rounds remain, and the bar's total changes by 70 − 100 = −30.
         saved_rounds = plan.ledger.begun  # It has an entry for each resumed run, by run ID.
-        actual_rounds = sum(run.total_steps - saved_rounds.get(run.run_id, 0) for run in new)
+        remaining_rounds = sum(
+            run.total_steps - saved_rounds.get(run.run_id, 0) for run in runs_to_train
+        )
         assumed_rounds = assumed.total_steps * len(runs)
-        self.progress.expect(actual_rounds - assumed_rounds)  # `expect` adds this to the total.
+        self.progress.expect(remaining_rounds - assumed_rounds)  # `expect` adds this to the total.
         return runs
 
     def _next_seeds(self) -> list[RunConfig]:
@@ -504,10 +529,12 @@ class TuneRunner:
         plan = self.plan
         store.set_status(plan.request.results, plan.sweep.name, result["run_id"], "pruned", reason)
         self.tracking.changed([result["run_id"]])
-        plan.run_ids -= {run.run_id for run in runs[1:]}
-        # `reached` is the round at which the first run was stopped.
-        skipped_rounds = sum(run.total_steps for run in runs) - result["reached"]
-        self.progress.pruned(result["title"], runs=len(runs) - 1, rounds=skipped_rounds)
+        skipped_runs = runs[1:]
+        plan.run_ids -= {run.run_id for run in skipped_runs}
+        # The progress display subtracts the skipped runs and rounds from its totals.
+        trained_rounds = result["reached"]  # The first run was stopped after this round.
+        skipped_rounds = sum(run.total_steps for run in runs) - trained_rounds
+        self.progress.pruned(result["title"], runs=len(skipped_runs), rounds=skipped_rounds)
 
 
 @contextmanager

@@ -59,7 +59,10 @@ def _length(value: Any) -> int:
 
 def _are_scalars(values: list[Any]) -> bool:
     """Return whether a list holds single values, to judge by its first entry."""
-    return all(isinstance(value, int | float | str) or not _length(value) for value in values[:1])
+    if not values:
+        return True
+    first = values[0]
+    return isinstance(first, int | float | str) or not _length(first)
 
 
 def _splits_in(key: Any) -> set[str]:
@@ -101,7 +104,10 @@ class _ItemList:
 
 
 def as_dataset(value: Any) -> Any:
-    """Return a client's list of pairs as a dataset, and its [samples, labels] as a tuple."""
+    """Convert one client's data from a list to a form that `objects.read_clients` can read.
+
+    A list of (sample, label) pairs becomes a dataset, and [samples, labels] becomes a tuple.
+    """
     if not isinstance(value, list):
         return value
     return _ItemList(value) if _are_items(value) else tuple(value)
@@ -195,17 +201,23 @@ class ClientFinder:
 
     # Step 1: recognize the data of one client.
 
+    def _may_end_with_labels(self, pair: tuple[Any, ...] | list[Any]) -> bool:
+        """Return whether the second entry of a pair is of a type that can hold labels."""
+        _, second = pair
+        # A dataset, a tuple or a dictionary is a whole set of samples, as in (train, test).
+        if self.is_dataset(second) or isinstance(second, tuple | Mapping):
+            return False
+        # A list holds labels in (x, [0, 1, 1]). It does not in (x, [array, array]), whose entries
+        # are not single values, or in [x, [0, 1, 1]], where the pair itself is not a tuple.
+        if isinstance(second, list):
+            return isinstance(pair, tuple) and _are_scalars(second)
+        return True  # For example, it is a NumPy array or a tensor.
+
     def _is_samples_and_labels(self, pair: tuple[Any, ...] | list[Any]) -> bool:
         """Return whether a pair is (samples, labels), as opposed to (train, test) for example."""
-        samples, labels = pair
-        if self.is_dataset(labels) or isinstance(labels, tuple | Mapping):
+        if not self._may_end_with_labels(pair):
             return False
-        if isinstance(labels, list):
-            # A list counts as labels only in a tuple and if it holds scalars, as in (x, [0, 1, 1]).
-            is_label_list = isinstance(pair, tuple) and _are_scalars(labels)
-            if not is_label_list:
-                return False
-
+        samples, labels = pair
         # The samples may consist of several arrays, each of which needs one row per label.
         if isinstance(samples, Mapping):
             inputs = list(samples.values())
@@ -243,43 +255,56 @@ class ClientFinder:
     # Step 2: recognize a collection of clients, such as [a, b, c] or {"north": a, "south": b}. The
     # data of each client is a "member" of the collection.
 
-    def _candidate_members(self, value: Any) -> dict[Any, Any] | None:
-        """Return a container's entries by key or position, or None if they cannot be clients."""
-        if isinstance(value, Mapping):
-            # Neither {"train": …, "test": …} nor {"x": …, "y": …} holds clients.
-            has_training_key = any(_splits_in(key) & set(TRAINS) for key in value)
-            if has_training_key or _names_arrays(value):
-                return None
-            return dict(value)
-
-        # A tuple of two or three entries holds splits, so only a longer one holds clients.
-        may_hold_clients = isinstance(value, list) or (isinstance(value, tuple) and len(value) > 3)
-        if not may_hold_clients:
+    def _dictionary_members(self, value: Mapping[Any, Any]) -> dict[Any, Any] | None:
+        """Return a dictionary's entries, or None if its keys cannot be the names of clients."""
+        names_splits = any(_splits_in(key) & set(TRAINS) for key in value)
+        if names_splits:  # as in {"train": …, "test": …}
             return None
-        # A long list of samples is ruled out by its first three entries, without testing the rest.
+        if _names_arrays(value):  # as in {"x": …, "y": …}
+            return None
+        return dict(value)
+
+    def _sequence_members(self, value: tuple[Any, ...] | list[Any]) -> dict[Any, Any] | None:
+        """Return a list's or tuple's entries by position, or None if they cannot be clients."""
+        # A short tuple holds splits, as in (train, test) or (train, validation, test).
+        if isinstance(value, tuple) and len(value) <= 3:
+            return None
+        # The value may be a long list of samples. To save time, only its start is tested.
         if not any(self._is_client(entry) for entry in value[:3]):
             return None
         return dict(enumerate(value))
 
-    def _members(self, value: Any) -> dict[Any, Any] | None:
-        """Return a collection's members by client ID, or None if the value is not a collection."""
-        if is_partitioner(value):
-            return _from_partitioner(value)
-        members = self._candidate_members(value)
-        if members is None:
-            return None
+    def _are_clients(self, members: dict[Any, Any]) -> bool:
+        """Return whether there are at least two members, and each is the data of one client.
 
+        Raises:
+            BadDataError: the members are clients, but one of them has no samples.
+        """
         non_clients = {key: entry for key, entry in members.items() if not self._is_client(entry)}
         num_clients = len(members) - len(non_clients)
         if num_clients < 2:
-            return None
+            return False
         if not non_clients:
-            return members
+            return True
         # In [a, b, []], the empty entry was meant to be a client. Any other kind of entry, as in
         # [a, b, 3], shows that the value is not a collection of clients.
         if all(map(_is_empty, non_clients.values())):
             names = join_first([str(key) for key in non_clients])
             raise BadDataError(f"client {names} has no samples; leave it out of the data")
+        return False
+
+    def _members(self, value: Any) -> dict[Any, Any] | None:
+        """Return a collection's members by client ID, or None if the value is not a collection."""
+        if is_partitioner(value):
+            return _from_partitioner(value)
+        if isinstance(value, Mapping):
+            members = self._dictionary_members(value)
+        elif isinstance(value, tuple | list):
+            members = self._sequence_members(value)
+        else:
+            return None
+        if members is not None and self._are_clients(members):
+            return members
         return None
 
     def _add_client(self, clients: Clients, key: Any, member: Any) -> None:
@@ -319,22 +344,30 @@ class ClientFinder:
             self._add_client(clients, key, member)
         return clients
 
-    # Step 3: recognize data that is divided by split first, and by client within each side.
+    # Step 3: recognize data that is divided by split first. In ([a, b, c], test), the outer level
+    # has a training side, [a, b, c], and a test side. Each side may be a collection of clients.
 
     def _list_holds_sides(self, value: list[Any]) -> bool:
-        """Return whether the two or three entries of a list are sides instead of clients."""
+        """Return whether the two or three entries of a list are sides instead of clients.
+
+        A tuple of that length always holds sides, but a list can hold either:
+
+            [a, b, c]                   clients, because the first entry is a single dataset
+            [[a, b, c, d], test]        sides, because the first entry can only be a collection
+            [[a, b], [c, d], [e, f]]    three clients, each of the form [train, test]
+            [[a, b], [c, d]]            an error, because both readings are plausible
+        """
         first = value[0]
-        # [a, b, c] holds clients, because its first entry is not a collection of clients.
-        starts_with_collection = isinstance(first, list | Mapping) and self._members(first)
-        if not starts_with_collection:
+        first_may_be_collection = isinstance(first, list | Mapping) and self._members(first)
+        if not first_may_be_collection:
             return False
-        # [[a, b, c, d], test] holds sides, because its first entry is too long to be one client.
-        if not self._is_client(first):
+        first_may_be_one_client = self._is_client(first)
+        if not first_may_be_one_client:
             return True
-        # [[a, b], [c, d], [e, f]] is read as three clients, each with [train, test].
+        # The first entry, such as [a, b], is either two clients or one client's [train, test]. Only
+        # two sides are supported, so three such entries must be clients.
         if len(value) == 3:
             return False
-        # [[a, b], [c, d]] could be two such clients, or two sides with two clients each.
         raise BadDataError(
             "two lists of two datasets could be clients or splits; pass a dictionary of "
             "(train, test) pairs by client"
@@ -342,25 +375,42 @@ class ClientFinder:
 
     def _sides(self, value: Any) -> _Sides | None:
         """Return the training and the test side, or None if the outer level is not the splits."""
-        if isinstance(value, Mapping):  # as in {"train": …, "test": …}
-            train_key, test_key, note = choose_splits([str(key) for key in value])
-            if not train_key:
-                return None
-            return _Sides(value[train_key], value.get(test_key), note)
-        is_short_sequence = isinstance(value, tuple | list) and len(value) in (2, 3)
-        if not is_short_sequence:
+        if isinstance(value, Mapping):
+            return self._dictionary_sides(value)
+        if isinstance(value, tuple) and len(value) in (2, 3):
+            return self._sequence_sides(value)
+        if isinstance(value, list) and len(value) in (2, 3) and self._list_holds_sides(value):
+            return self._sequence_sides(value)
+        return None
+
+    def _dictionary_sides(self, value: Mapping[Any, Any]) -> _Sides | None:
+        """Return the sides of {"train": …, "test": …}, or None if no key names a training set."""
+        train_key, test_key, note = choose_splits([str(key) for key in value])
+        if not train_key:
             return None
-        if isinstance(value, list) and not self._list_holds_sides(value):
-            return None
-        if len(value) == 2:
-            return _Sides(train=value[0], test=value[1])
-        # Three collections of clients would be (train, validation, test).
-        if all(self._members(entry) for entry in value):
+        return _Sides(value[train_key], value.get(test_key), note)
+
+    def _sequence_sides(self, splits: tuple[Any, ...] | list[Any]) -> _Sides | None:
+        """Return the sides of (train, test), or None for (train, validation, test).
+
+        Raises:
+            BadDataError: there are three splits, and all of them are divided among clients.
+        """
+        if len(splits) == 2:
+            return _Sides(train=splits[0], test=splits[1])
+        if all(self._members(split) for split in splits):
             raise BadDataError(
                 "three splits were passed for the clients, but only two are supported; pass "
                 "data=(train, test), and set data.validation if you need a validation set"
             )
         return None
+
+    def _test_sets(self, members: Mapping[Any, Any]) -> tuple[dict[Any, Any], bool]:
+        """Return the test side's datasets by client, and whether any client has a pair of them."""
+        # `_from_members` stores a client's only dataset in `train`, whatever its purpose. It uses
+        # `test` only for the second dataset of a pair.
+        parsed = self._from_members(members)
+        return parsed.train, bool(parsed.test)
 
     def _from_sides(self, sides: _Sides) -> Clients | None:
         """Return the clients within the two sides, or None if the sides do not hold clients."""
@@ -377,11 +427,9 @@ class ClientFinder:
             clients.shared = sides.test
             return clients
 
-        # `_from_members` does not know that these members are test sets. It puts an undivided
-        # member into `train`, and fills `test` only if a member is itself a (train, test) pair.
-        test_side = self._from_members(test_members)
-        test_sets = test_side.train
-        has_pairs_within_a_side = clients.test or test_side.test
+        test_sets, test_side_has_pairs = self._test_sets(test_members)
+        # A member of a side is already one split, so it must not be a (train, test) pair itself.
+        has_pairs_within_a_side = clients.test or test_side_has_pairs
         # Two lists are matched by position, so they must be equally long.
         are_lists = isinstance(sides.train, list) and isinstance(sides.test, list)
         are_unequal_lists = are_lists and len(train_members) != len(test_members)
@@ -393,6 +441,18 @@ class ClientFinder:
             )
         clients.test = test_sets
         return clients
+
+    # The last two methods combine the steps for the value that the user has passed.
+
+    def _is_train_test_list(self, value: Any) -> bool:
+        """Return whether the user's value is [train, test], which is not divided among clients.
+
+        Step 2 would take such a list for two clients. That is right only if its entries have splits
+        of their own, as in [(a_train, a_test), (b_train, b_test)].
+        """
+        # A partitioner holds clients even if its class derives from `list`.
+        is_plain_list = isinstance(value, list) and not is_partitioner(value)
+        return is_plain_list and len(value) == 2 and not self._is_client_with_splits(value[0])
 
     def find(self, value: Any) -> Clients | None:
         """Return the clients' data, or None if the value is not divided among clients.
@@ -406,11 +466,7 @@ class ClientFinder:
         sides = self._sides(value)
         if sides is not None:
             return self._from_sides(sides)
-
-        # At the outer level, [a, b] is a training and a test set. In contrast, the list
-        # [(a_train, a_test), (b_train, b_test)] holds two clients.
-        is_list_of_two = isinstance(value, list) and not is_partitioner(value) and len(value) == 2
-        if is_list_of_two and not self._is_client_with_splits(value[0]):
+        if self._is_train_test_list(value):
             return None
 
         # The clients are the outer level, as in {client: (train, test)}.
