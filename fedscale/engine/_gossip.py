@@ -72,47 +72,63 @@ class GossipStages(Stages[None]):
     def aggregate(self, updates: None) -> list[Future]:
         """Aggregate every client's neighbourhood, and return the tensors that all clients adopt.
 
-        Each worker handles one group of receivers at a time, so it holds only the models that this
-        group needs.
-
-        The result is a list of one item, which the inherited method `finish` stores on every
-        worker. It is the future of a common final model if the run ends with one, and otherwise {}.
+        The orchestrator passes the result to the inherited method `finish`. That method expects a
+        list, and stores its first item on every worker as the model that all clients share. That
+        item is {}, unless the run ends here with a common final model.
         """
+        final_model = self._start_final_model()
+        # Each worker handles one group of receivers at a time, so it holds only the models that
+        # this group needs. `workers.layout` has the range of client IDs that each worker stores.
+        group_size = self._group_size()
+        groups_by_worker = [scheduling.chunks(owned, group_size) for owned in self.workers.layout]
+        for groups in zip_longest(*groups_by_worker):
+            self._mix_groups(groups)
+        return [final_model]
+
+    def _start_final_model(self) -> Future:
+        """Return the future of a common final model if this step builds one, and otherwise {}."""
         workers = self.workers
         step = self.step
         run = workers.run
-        final_model = {}
         # `run.serves` means that a component builds a final model from all clients' trained models,
         # for example by distillation. It does so at the very end of the run. A round may exchange
         # messages several times, and `_position.is_last` marks the last exchange of a round.
         if run.serves and step.round == run.total_steps and step._position.is_last:
-            # Every worker's `snapshot` returns its trained models, and worker 0 combines them.
-            final_model = workers.pool.call(0, "finalize", *workers.call_all("snapshot"))
+            # The strings name methods of `ClientWorker`. Every worker's `snapshot` returns its
+            # trained models, and `finalize` combines them on worker 0.
+            return workers.pool.call(0, "finalize", *workers.call_all("snapshot"))
+        return {}
 
-        everyone = range(run.data.clients)
-        if workers.dense:  # Custom components need all clients at once.
-            group_size = len(everyone)
-        else:
-            # A worker trains `workers.chunk` clients at a time. If the graph allows it, the groups
-            # are made so small that the senders of one group fill at most two such chunks.
-            group_size = scheduling.receivers_at_once(step.mixing, everyone, workers.chunk)
-        # `workers.layout` has the range of client IDs that each worker stores.
-        groups_by_worker = [scheduling.chunks(owned, group_size) for owned in workers.layout]
-        # Each pass takes the next group of every worker, or None from a worker that has none left.
-        for groups in zip_longest(*groups_by_worker):
-            # A worker runs its calls in order. All `send` calls are queued before any `mix` call,
-            # so that no worker has to wait for a message while its sender is busy mixing.
-            mix_calls = []
-            for index, receivers in enumerate(groups):
-                if receivers is not None:
-                    # A neighbourhood consists of the receivers and all clients that send to them.
-                    senders = step.mixing.neighbourhood(everyone if workers.dense else receivers)
-                    # This calls `send` on the other workers that store some of the senders.
-                    messages = workers.fetch(send, senders, recipient=index)
-                    mix_calls.append((index, receivers, senders, messages))
-            for index, receivers, senders, messages in mix_calls:
-                self.reports.append(workers.pool.call(index, mix, receivers, senders, *messages))
-        return [final_model]
+    def _group_size(self) -> int:
+        """Return the most receivers that a worker aggregates at a time."""
+        workers = self.workers
+        everyone = range(workers.run.data.clients)
+        if workers.dense:  # This flag means that a custom component needs all clients at once.
+            return len(everyone)
+        # `workers.chunk` is the number of clients that a worker trains at a time. If the graph
+        # allows it, a group is made so small that it has at most twice that many senders.
+        return scheduling.receivers_at_once(self.step.mixing, everyone, workers.chunk)
+
+    def _mix_groups(self, groups: tuple[range | None, ...]) -> None:
+        """Start `send` and `mix` for one group of receivers on each worker.
+
+        `groups[index]` has the receivers of the worker `index`, or None if it has no group left.
+        """
+        workers = self.workers
+        everyone = range(workers.run.data.clients)
+        # A worker runs its calls in order. All `send` calls are queued before any `mix` call, so
+        # that no worker has to wait for a message while its sender is busy mixing.
+        mix_calls = []
+        for index, receivers in enumerate(groups):
+            if receivers is not None:
+                # A neighbourhood consists of the receivers and all clients that send to them.
+                senders = self.step.mixing.neighbourhood(everyone if workers.dense else receivers)
+                # `fetch` starts `send(worker, ids)` on each other worker that stores some of the
+                # senders, with the IDs of those senders. It returns the futures of these calls.
+                messages = workers.fetch(send, senders, recipient=index)
+                mix_calls.append((index, receivers, senders, messages))
+        for index, receivers, senders, messages in mix_calls:
+            self.reports.append(workers.pool.call(index, mix, receivers, senders, *messages))
 
 
 def _avoids_copies(worker: ClientWorker, step: Step) -> bool:
@@ -124,7 +140,6 @@ def _avoids_copies(worker: ClientWorker, step: Step) -> bool:
 
 def train_all(worker: ClientWorker, step: Step, clients: np.ndarray) -> StageReport:
     """Train a worker's active clients, and store what all its clients will send in its outbox."""
-    run = worker.context.run
     state = worker.state
     trainer = worker.trainer(step)
     worker.step = step  # `mix` reads the step from here.
@@ -139,53 +154,71 @@ def train_all(worker: ClientWorker, step: Step, clients: np.ndarray) -> StageRep
         names of the tensors that the clients send.
         """
         changed = blocks.arrays(result.changed)  # This converts tensors to NumPy arrays.
-
-        # `worker.sent` maps each name in a message to the outbox entry from which `send` takes it.
-        # This is normally the entry of the same name, but a transform (a privacy, compression or
-        # attack component) may substitute another. For example, compression maps the name of each
-        # parameter to the entry that holds the neighbours' estimate of that parameter.
-        message_names = [*result.sent, blocks.LOSS]  # A message also has the training loss.
-        worker.sent = {name: name for name in message_names}
-        for transform in transforms(run):
-            worker.sent |= transform._stand_ins(run, step, result.sent)
-
+        # `send` looks up in `worker.sent` which of the outbox's entries form a message.
+        worker.sent = _message_sources(worker, step, tensor_names=result.sent)
         if step.order == "combine":
-            # The trained models go to `state`. `as_rows` pairs each array with the client IDs.
-            state.write(as_rows(changed, ids))
-            # The outbox gets the models from before training, and so no training loss. Only two
-            # kinds of entries get their new values: those that a transform has substituted, and
-            # what an algorithm uploads besides its model (`UPLOADS`).
-            entries_with_new_values = {
-                entry
-                for message_name, entry in worker.sent.items()
-                if entry != message_name or message_name.startswith(UPLOADS)
-            }
-            block |= {
-                entry: value for entry, value in changed.items() if entry in entries_with_new_values
-            }
-            worker.outbox.write(as_rows(block, ids))
+            _store_for_combine(worker, ids, block, changed)
             return
 
-        # In the order "adapt", the outbox gets the trained models. It copies their arrays, except
-        # for those named in `adoptable_names`, which it may keep. These are the trainable
-        # parameters (`blocks.trained`) for which training has allocated new memory.
-        adoptable_names = []
-        if uses_views:
-            adoptable_names = [
-                name
-                for name, value in blocks.trained(changed).items()
-                if name in block and not np.may_share_memory(value, block[name])
-            ]
+        # In the order "adapt", the outbox gets the trained models.
+        uncopied_names = _newly_allocated(changed, block) if uses_views else []
         block |= changed
         if step.train:  # It is False in a round that only aggregates.
             block[blocks.LOSS] = result.loss
-        worker.outbox.write(as_rows(block, ids), adoptable_names)
+        # `as_rows` pairs each array with the client IDs. `write` copies the arrays, except for
+        # those named in its second argument, whose memory it may take over.
+        worker.outbox.write(as_rows(block, ids), uncopied_names)
 
     # The trainer divides the clients into groups that fit in memory, given the size of one client's
     # state (`row_bytes`). For each group, it calls `read`, trains the clients and calls `store`.
     read = partial(state.read, copy=not uses_views)
     trainer.train(clients, state.row_bytes, read, store)
     return trainer.report
+
+
+def _message_sources(worker: ClientWorker, step: Step, tensor_names: list[str]) -> dict[str, str]:
+    """Map each name in a client's message to the outbox entry that holds its value.
+
+    A message has the tensors `tensor_names` and the training loss. Each value is normally in the
+    entry of the same name, so the result has items such as "fc.weight": "fc.weight".
+    """
+    run = worker.context.run
+    sources = {name: name for name in [*tensor_names, blocks.LOSS]}
+    # A transform, which is a privacy, compression or attack component, may substitute another
+    # entry. For example, compression sends the neighbours' estimate of each parameter, and so its
+    # `_stand_ins` returns {"fc.weight": "kept.compression.estimate.fc.weight", …}.
+    for transform in transforms(run):
+        sources |= transform._stand_ins(run, step, tensor_names)
+    return sources
+
+
+def _store_for_combine(worker: ClientWorker, ids: np.ndarray, block: Block, changed: Block) -> None:
+    """Store the trained models in `worker.state`, and those from before training in the outbox.
+
+    `block` has the entries from before training, and `changed` has their new values.
+    """
+    worker.state.write(as_rows(changed, ids))
+    # The rest of a message must be up to date, although its model is from before training. This
+    # concerns the entries that a transform has substituted, such as compression's estimates, and
+    # what an algorithm uploads besides its model, whose names start with `UPLOADS`.
+    substituted = {entry for name, entry in worker.sent.items() if entry != name}
+    uploads = {entry for name, entry in worker.sent.items() if name.startswith(UPLOADS)}
+    up_to_date = substituted | uploads
+    block |= {entry: value for entry, value in changed.items() if entry in up_to_date}
+    worker.outbox.write(as_rows(block, ids))
+
+
+def _newly_allocated(changed: Block, before: Block) -> list[str]:
+    """Return the names of the trainable parameters for which training has allocated new memory.
+
+    Nothing else uses these arrays, so a store can keep them without a copy. In contrast, a
+    parameter that shares memory with its value in `before` may be a view of `worker.state`.
+    """
+    return [
+        name
+        for name, value in blocks.trained(changed).items()
+        if name in before and not np.may_share_memory(value, before[name])
+    ]
 
 
 def send(worker: ClientWorker, ids: np.ndarray, copy: bool = True) -> Rows:
@@ -211,31 +244,45 @@ def mix(worker: ClientWorker, receivers: range, senders: np.ndarray, *others: Ro
     report = StageReport()
     with error_context(f"round {step.round}, aggregation", ids), report.merging():
         uses_views = _avoids_copies(worker, step)
-        # These are the receivers' own models before and after local training.
-        before = worker.state.read(ids, copy=not uses_views)
-        after = worker.outbox.read(ids, copy=not uses_views)
-        if step.order == "combine":  # `train_all` has put the older models into the outbox.
-            before, after = after, before
+        before, after = _own_models(worker, ids, copy=not uses_views)
         after.pop(blocks.LOSS, None)  # The training loss is part of the message, not of the state.
 
-        # Selecting some rows of the outbox copies them, whereas reading all rows gives a view.
-        # Where possible, all of the worker's clients therefore count as senders. The result stays
-        # the same, because the additional senders have the mixing weight 0.
-        all_senders_are_local = not others
-        if uses_views and all_senders_are_local and _can_read_whole_outbox(worker, step):
-            senders = worker.context.ids  # the IDs of all clients of this worker
+        read_ids = _senders_to_read(worker, senders, others, uses_views)
         # `assemble` joins the messages from all workers into one array per tensor, with one row per
         # sender. Its first argument is for default values, of which there are none here.
-        received = assemble({}, senders, [send(worker, senders, copy=not uses_views), *others])
-        exchange = Exchange(receivers, senders, before, after, received)
+        received = assemble({}, read_ids, [send(worker, read_ids, copy=not uses_views), *others])
+        exchange = Exchange(receivers, read_ids, before, after, received)
         merged = worker.aggregate(step, exchange, report)
 
         # The aggregated entries (`merged`) replace the receivers' own, and all other entries keep
         # their values from after training. As in `train_all`, the store may keep new parameter
         # arrays instead of copying them.
-        adoptable_names = blocks.trained(merged) if uses_views else ()
-        worker.state.write(as_rows(after | merged, ids), adoptable_names)
+        uncopied_names = blocks.trained(merged) if uses_views else ()
+        worker.state.write(as_rows(after | merged, ids), uncopied_names)
     return report
+
+
+def _own_models(worker: ClientWorker, ids: np.ndarray, copy: bool) -> tuple[Block, Block]:
+    """Return the models of the worker's clients `ids` from before and after local training."""
+    stored = worker.state.read(ids, copy=copy)
+    in_outbox = worker.outbox.read(ids, copy=copy)
+    if worker.step.order == "combine":  # The clients send their models from before training.
+        return in_outbox, stored
+    return stored, in_outbox  # The clients send their trained models.
+
+
+def _senders_to_read(
+    worker: ClientWorker, senders: np.ndarray, others: tuple[Rows, ...], uses_views: bool
+) -> np.ndarray:
+    """Return the IDs whose messages `mix` reads: `senders`, or all clients of the worker.
+
+    Selecting some rows of the outbox copies them, whereas reading all rows gives a view. Reading
+    too many messages does not change the result, because the extra ones have the mixing weight 0.
+    """
+    all_senders_are_local = not others
+    if uses_views and all_senders_are_local and _can_read_whole_outbox(worker, worker.step):
+        return worker.context.ids
+    return senders
 
 
 def _can_read_whole_outbox(worker: ClientWorker, step: Step) -> bool:

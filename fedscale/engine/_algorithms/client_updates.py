@@ -8,6 +8,9 @@ possible, so that they pass through the rest of the round together.
 The clients' state is stored as a block: a dict of named arrays, called entries, each with one row
 per client or a single row that all share. There is an entry for each of the model's tensors. The
 imported constants in capitals, such as `CLIENT`, name the entries that hold other values.
+
+Nothing is sent from here. The engine afterwards applies any privacy, attack or compression to the
+results, counts their traffic, and passes the entries to the aggregation.
 """
 
 from __future__ import annotations
@@ -58,7 +61,8 @@ class _ClientCall:
 
     Attributes:
         place: the client's position in the chunk.
-        block: its stored state, with one row per entry.
+        block: its stored state, with one row per entry. It has the model tensors only if the client
+            trains.
         result: what the engine gets back. The dict `result.changed` has the entries with new
             values. The other fields have the client's loss, traffic and computation.
         written: the model tensors that its update contains, by entry name. They have been written
@@ -85,7 +89,8 @@ class _ClientCall:
             result.withheld,  # the model tensors that the client does not send
             result.not_downloaded,  # the model tensors that it does not receive
             result.has_loss,
-            result.download is None,  # whether its message is simply the global model
+            # `download` has the size of a custom message in bytes, or is None for the global model.
+            result.download is None,
         )
 
 
@@ -137,8 +142,10 @@ class ClientUpdates:
         The slices stop before the end of the chunk if the results exceed `MAX_ENCODED_BYTES`.
         """
         is_active = self.step.cohort.at(self.ids).tolist()  # whether each client takes part
-        # The model tensors are left out, because only a client that trains needs them.
-        state = {name: rows for name, rows in self.block.items() if name not in self._stored_models}
+        # Only a client that trains needs its model tensors, so `_train` fetches them itself.
+        other_entries = {
+            name: rows for name, rows in self.block.items() if name not in self._stored_models
+        }
         calls = []
         encoded_bytes = 0
         # The session counts the hooks' optimizer steps, and afterwards restores the global random
@@ -146,7 +153,7 @@ class ClientUpdates:
         with self.hooks.session():
             for place, client_id in enumerate(self.ids.tolist()):
                 result = LocalResult(changed={}, loss=np.full(1, np.nan, np.float32))
-                call = _ClientCall(client_id, place, _client_row(state, place), result)
+                call = _ClientCall(client_id, place, _client_row(other_entries, place), result)
                 calls.append(call)
                 try:
                     self._update_or_rest(call, is_active[place])
@@ -196,16 +203,19 @@ class ClientUpdates:
             self._rest(call, is_active, has_data)
             return
         self._train(call)
+        self._record_sent_tensors(call)
 
-        # `result.withheld` names the model tensors that the client does not send, which are those
-        # that its update lacks. Under differential privacy (`protects_whole_message`), the set
-        # stays empty, because the client's choice of tensors could reveal its data.
+    def _record_sent_tensors(self, call: _ClientCall) -> None:
+        """Record which model tensors a client sends after training, such as the body in FedPer."""
+        # The tensors named in `result.withheld` do not count as traffic. They are those that the
+        # update lacks. Under differential privacy (`protects_whole_message`), the set stays empty,
+        # because the client's choice of tensors could reveal its data.
         result = call.result
         names = self.models.names
         if not self.runner.protects_whole_message:
             result.withheld = set(names) - call.written.keys()
-        # The entry MASK remembers this choice for the steps in which the client does not train. It
-        # has one number per model tensor, which is 1 if the client sends it.
+        # The entry MASK has one number per model tensor, which is 1 if the client sends it. The
+        # aggregation reads it, and it stays stored for the steps in which the client is idle.
         is_sent = [name not in result.withheld for name in names]
         result.changed[MASK] = np.array([is_sent], np.float32)
 
@@ -213,33 +223,44 @@ class ClientUpdates:
 
     def _rest(self, call: _ClientCall, is_active: bool, has_data: bool) -> None:
         """Decide what a client sends and receives if it does not train in this step."""
-        runner = self.runner
-        result = call.result
-        # A custom `aggregate` reads only updates, so a model has to be sent to it as an update.
-        if runner.has_custom_aggregate and self._only_exchanges_model(is_active, has_data):
+        if not self.runner.has_custom_aggregate:
+            self._rest_with_default_aggregation(call)
+        elif self._only_exchanges_model(is_active, has_data):
             self._resend_model(call)
-            return
+        elif self.runner.protects_whole_message:
+            self._rest_with_privacy(call, is_active)
+        else:
+            self._rest_without_update(call)
 
-        if runner.has_custom_broadcast:
-            result.download = np.zeros(1)  # The client receives a message of 0 bytes.
+    def _rest_with_default_aggregation(self, call: _ClientCall) -> None:
+        """Offer the default aggregation the same model tensors as in the client's last update."""
+        self._record_empty_download(call)
+        call.result.withheld = self._unsent_names(self._last_sent(call))
 
-        if not runner.has_custom_aggregate:
-            # The default aggregation gets the same model tensors as in the client's last update.
-            result.withheld = self._unsent_names(self._last_sent(call))
-            return
-        if not runner.protects_whole_message:
-            # Without privacy, a custom `aggregate` gets no update from this client.
-            result.withheld = set(self.models.names)
-            return
+    def _rest_without_update(self, call: _ClientCall) -> None:
+        """Send nothing, so that a custom `aggregate` gets no update from this client."""
+        self._record_empty_download(call)
+        call.result.withheld = set(self.models.names)
 
-        # Under privacy, nothing is withheld. If the client was meant to train, it has no data, and
-        # a missing update would reveal that. It therefore sends its whole, unchanged model.
+    def _rest_with_privacy(self, call: _ClientCall, is_active: bool) -> None:
+        """Keep a custom `aggregate` from noticing that a sampled client has no data.
+
+        A missing update would reveal that, so such a client sends its whole, unchanged model. A
+        client that was not meant to train creates no update.
+        """
+        self._record_empty_download(call)
         was_meant_to_train = self.step.train and is_active
         if was_meant_to_train:
-            # The entry UPDATE holds what an update has besides the model's tensors, and
-            # `model_only_update` is its value for an update that has nothing else.
-            result.changed[UPDATE] = runner.model_only_update
-            result.changed[MASK] = np.ones_like(call.block[MASK])
+            # The entry UPDATE holds the encoded dict of an update, without the model's tensors. A
+            # custom `aggregate` gets an update only from the clients that have set this entry.
+            # `model_only_update` is the encoding of {"model": {}}, an update with no other items.
+            call.result.changed[UPDATE] = self.runner.model_only_update
+            call.result.changed[MASK] = np.ones_like(call.block[MASK])
+
+    def _record_empty_download(self, call: _ClientCall) -> None:
+        """Record that a custom `broadcast`, if there is one, has sent the client 0 bytes."""
+        if self.runner.has_custom_broadcast:
+            call.result.download = np.zeros(1)
 
     def _only_exchanges_model(self, is_active: bool, has_data: bool) -> bool:
         """Return whether a client takes part in a step that has messages but no training."""
@@ -262,7 +283,10 @@ class ClientUpdates:
         return {name for name, flag in zip(self.models.names, is_sent, strict=True) if not flag}
 
     def _resend_model(self, call: _ClientCall) -> None:
-        """Create an update without training, from the same model tensors as in the last one."""
+        """Create an update without training, from the same model tensors as in the last one.
+
+        A custom `aggregate` reads only updates, so this is how it gets the client's model.
+        """
         result = call.result
         is_sent = self._last_sent(call)
         # An algorithm declares the keys of its updates in `uploads`. Only "model" can be resent.
@@ -277,7 +301,8 @@ class ClientUpdates:
         # whole model only lists their keys, as in {"model": {"encoder.weight": None}}, and the
         # receiver fills in its own copies.
         frozen_keys = dict.fromkeys(self.models.frozen) if is_sent.all() else {}
-        result.changed[UPDATE], _ = self.hooks.encode("client_update", {"model": frozen_keys}, "")
+        update = {"model": frozen_keys}
+        result.changed[UPDATE], _ = self.hooks.encode("client_update", update, name="")
         result.changed[MASK] = is_sent.astype(np.float32)[None]
         result.withheld = self._unsent_names(is_sent)
 
@@ -287,12 +312,16 @@ class ClientUpdates:
         """Call `client_update`, and store the client's update, state and costs in `call`."""
         runner = self.runner
         result = call.result
-        result.start = _client_row(self._start_models, call.place)  # the model before training
-        call.block |= result.start  # This adds the model tensors that `results` has left out.
+
+        # 1. Fetch the client's stored model, both as entries and as a state dict. If all clients
+        # have the same model, they reuse one state dict.
+        result.start = _client_row(self._start_models, call.place)
+        call.block |= result.start
         stored_weights = self._shared_weights or self.models.state_dict(result.start)
 
-        # 1. Create the hook's arguments, `client` and `message`. The message is the result of a
-        # custom `broadcast` if there is one, and otherwise contains the stored weights.
+        # 2. Create the hook's arguments, `client` and `message`. The client gets its `client.state`
+        # and any saved optimizer states from `block`. The message is the decoded result of a custom
+        # `broadcast` if there is one, and otherwise {"model": stored_weights}.
         custom_message = self._receive_message(call) if runner.has_custom_broadcast else None
         # `received_weights` is the state dict that is loaded into the client's model. It may be
         # partial or empty if it comes from a custom message.
@@ -304,32 +333,28 @@ class ClientUpdates:
             weights=stored_weights,
             encoded=custom_message,
         )
-        if runner.has_private_layers:
+        if runner.has_private_layers:  # Some layers stay on the clients, as FedPer's head does.
             result.not_downloaded = self._private_entries(client, received_weights)
 
-        # 2. Call the hook.
+        # 3. Call the hook, and store its update. `sent_weights` is the update's state dict.
         update = self._call_hook(call, client, message)
-
-        # 3. Store the update, and warn if the client has trained the wrong weights.
         sent_weights = self._store_update(call, client, update, stored_weights)
+        # The client's change counts from `result.start`. That stays the stored model, unless the
+        # algorithm itself decides both what is sent and how the updates are combined.
         if runner.has_custom_broadcast and runner.has_custom_aggregate:
             self._measure_change_from(call, received_weights)
-        if sent_weights and self._has_missed_model(client, received_weights):
-            runner.context.warnings.add(advice.MISSED_MODEL)
-        # This warns if a loss has used new parameters that no optimizer has trained.
-        runner.context.warnings.update(untrained_module_warnings(client, custom_message))
 
-        # 4. Store what stays on the client, and its loss and costs.
+        # 4. Warn about likely mistakes in the hook. The run reports the set `context.warnings`.
+        if sent_weights:
+            self._warn_if_model_was_missed(client, received_weights)
+        self._warn_of_untrained_parameters(client, custom_message)
+
+        # 5. Store what stays on the client, and its loss and costs.
         self._store_state(call, client, received_weights)
         self._store_measurements(result, client)
 
-        # 5. Check that the training is not lost. It can take effect through the model, or through
-        # other values, such as a gradient. `has_values` finds arrays, and ignores single numbers.
-        other_values = _values_besides_model(call, client, update)
-        self._check_change(call, client, keeps_values=has_values(other_values))
-        # If these records show discarded training, the user gets a warning when the run ends.
-        is_kept = self._keeps_whole_model(call)
-        runner.outcomes.record_update(client, received_weights, sent_weights, other_values, is_kept)
+        # 6. Check that the training takes effect.
+        self._check_training_is_used(call, client, update, received_weights, sent_weights)
 
     def _receive_message(self, call: _ClientCall) -> np.ndarray:
         """Return the encoded message of a custom `broadcast`, and count it as a download."""
@@ -370,7 +395,8 @@ class ClientUpdates:
 
     def _private_entries(self, client: Client, received: Mapping[str, Tensor]) -> set[str]:
         """Return the entry names of the layers that need no download, such as FedPer's head."""
-        keys = self.runner.algorithm._not_downloaded(client)  # These are keys of a state dict.
+        # An algorithm declares these layers in its method `_not_downloaded`, as state dict keys.
+        keys = self.runner.algorithm._not_downloaded(client)
         private = {key: received[key] for key in keys if key in received}
         return set(self.models.factory.to_entries(private))  # This renames keys to entry names.
 
@@ -435,14 +461,26 @@ class ClientUpdates:
                 "started from other weights; send server.model, or use regime.name=server",
             )
 
-    def _has_missed_model(self, client: Client, received: Mapping[str, Tensor]) -> bool:
-        """Return whether a client had only the initial weights in a later exchange of the round."""
-        is_later_exchange = self.step._position.exchange > 1  # Exchanges are numbered from 1.
+    def _warn_if_model_was_missed(self, client: Client, received: Mapping[str, Tensor]) -> None:
+        """Warn if a client has started a later exchange of the round from the initial weights.
+
+        This happens if a custom `broadcast` has sent it no model in any exchange so far.
+        """
+        # `step._position` says that this step is exchange number `exchange` of `exchanges`, from 1.
+        is_later_exchange = self.step._position.exchange > 1
         if received or not is_later_exchange:
-            return False
+            return
         # `client._stored` is the encoded `client.state` from before the call. Unless it is empty,
         # the client may have kept a model there.
-        return is_empty(client._stored)
+        if is_empty(client._stored):
+            self.runner.context.warnings.add(advice.MISSED_MODEL)
+
+    def _warn_of_untrained_parameters(self, client: Client, message: np.ndarray | None) -> None:
+        """Warn if a loss has used new parameters, such as a projection head, that nothing trained.
+
+        Parameters that came with the encoded custom `message`, such as a teacher's, are not new.
+        """
+        self.runner.context.warnings.update(untrained_module_warnings(client, message))
 
     def _store_state(
         self, call: _ClientCall, client: Client, received: Mapping[str, Tensor]
@@ -481,17 +519,14 @@ class ClientUpdates:
         """Return the states (moments) of a client's optimizers, or None if none need storing."""
         optimizers = client._activity.optimizers  # those that the hook has created, in that order
         current = {key: optimizer.state_dict()["state"] for key, optimizer in optimizers.items()}
-        # If a round is a single step, the order of creation identifies each optimizer.
+        # `is_split` is true if a round has several exchanges, or one exchange per mini-batch.
         round_has_several_steps = self.step._position.is_split
-        if not round_has_several_steps:
-            return list(current.values())
-        # Otherwise, the steps may train different parameters, and an optimizer's key describes its
-        # parameters. If one step trains the head and the next the body, for example, the second
-        # must keep the head's state. The earlier states are thus merged with the current ones.
-        earlier = client._moments
-        merged = {key: state for key, state in {**earlier, **current}.items() if state}
-        # An empty result still has to be stored if it replaces earlier states.
-        return merged if merged or earlier else None
+        if round_has_several_steps:
+            # `client._moments` has the states that earlier calls have stored.
+            return _merge_optimizer_states(client._moments, current)
+        # In the next round, the first optimizer that the hook creates gets the first state of this
+        # list, and so on.
+        return list(current.values())
 
     def _store_measurements(self, result: LocalResult, client: Client) -> None:
         """Store a client's loss, logs and costs."""
@@ -512,13 +547,13 @@ class ClientUpdates:
         if activity.sent or activity.received:  # bytes that the hook has counted itself
             result.counted = (activity.sent, activity.received)
         if self.run.devices is not None:  # The run simulates the time that devices take.
-            result.fits = self._training_loops(client)  # The simulated clock reads this.
+            # The simulated clock multiplies the duration of an ordinary local update by `fits`.
+            result.fits = self._training_loops(client)
 
     def _stored_logs(self, client_id: int) -> dict[str, float]:
         """Return the values that a client logged when it last trained."""
         rows = self.block.get(LOGS, EMPTY)  # `EMPTY` is a single row that decodes to {}.
-        rows_after_first = rows[1:]
-        has_row_per_client = rows_after_first.size > 0  # A single row is shared by all clients.
+        has_row_per_client = len(rows) > 1  # A single row is shared by all clients.
         if has_row_per_client:
             rows = rows[self.ids == client_id]
         logs: dict[str, float] = self.hooks.decode(rows)
@@ -545,6 +580,26 @@ class ClientUpdates:
         ordinary_work = step_samples(self.run.local, self.step, [client.id], sizes)[0]
         return float(work / ordinary_work)
 
+    def _check_training_is_used(
+        self,
+        call: _ClientCall,
+        client: Client,
+        update: Mapping[Any, Any],
+        received: Mapping[str, Tensor],
+        sent: Mapping[str, Tensor],
+    ) -> None:
+        """Check that a client's training takes effect, in its model or in values such as gradients.
+
+        `received` is the state dict with which the client has started, and `sent` is the update's.
+        """
+        other_values = _values_besides_model(call, client, update)
+        # `has_values` looks for arrays. Single numbers, such as a loss, cannot carry any training.
+        self._check_change(call, client, keeps_values=has_values(other_values))
+        # `record_update` notes whether the hook has trained parameters that it has neither sent nor
+        # stored in any form. If so, the user gets a warning when the run ends.
+        is_kept = self._keeps_whole_model(call)
+        self.runner.outcomes.record_update(client, received, sent, other_values, is_kept)
+
     def _check_change(self, call: _ClientCall, client: Client, keeps_values: bool) -> None:
         """Warn about a suspect update, such as an unchanged model.
 
@@ -553,8 +608,9 @@ class ClientUpdates:
         runner = self.runner
         parameters = blocks.trained(call.written)  # the sent parameters, without the buffers
         has_same_parameters = _equals_start(parameters, call.result.start)
-        # Unchanged parameters are no mistake if the gradient step is deferred to another hook call,
-        # as when the client only sends a gradient, which `aggregate` applies.
+        # Unchanged parameters are no mistake if the gradient step is deferred to a later hook.
+        # `defers_step` assumes so if the client keeps other arrays, which may be a gradient, or if
+        # it has run no backward pass and a custom `aggregate` may train instead.
         is_deferred = has_same_parameters and runner.defers_step(client, keeps_values)
         sends_model = bool(call.written)
         is_unchanged = (
@@ -563,19 +619,39 @@ class ClientUpdates:
             and not is_deferred
             and _equals_start(call.written, call.result.start)  # This includes the buffers.
         )
+        # `update_warnings` returns the warnings about this call, which are normally none.
         runner.context.warnings.update(advice.update_warnings(client, sends_model, is_unchanged))
-
-        # An attack or compression acts on the change of the model, which is zero if the step is
-        # deferred. The method would then falsely appear robust. `unreached.record` refuses such a
-        # run. It needs the transformed update, so the engine calls it later, as `on_transformed`.
         if runner.has_custom_aggregate and runner.has_transforms and parameters:
-            record = partial(runner.unreached.record, self.step, call.id, is_deferred)
-            call.result.on_transformed = record
+            self._schedule_transform_check(call, is_deferred)
+
+    def _schedule_transform_check(self, call: _ClientCall, is_deferred: bool) -> None:
+        """Have the engine check later that an attack or compression had something to act on.
+
+        These transforms act on the change of the model, which is zero if the gradient step is
+        deferred. The method would then falsely appear robust.
+        """
+        # The engine calls `on_transformed` with the transformed update, which becomes the last
+        # argument of `record`. That method raises an error if the transforms keep having no effect.
+        record = self.runner.unreached.record
+        call.result.on_transformed = partial(record, self.step, call.id, is_deferred)
 
     def _keeps_whole_model(self, call: _ClientCall) -> bool:
         """Return whether the client's whole model is sent, or is stored for the next exchange."""
         sends_whole_model = len(call.written) == len(self.models.names)
         return WEIGHTS in call.result.changed or sends_whole_model
+
+
+def _merge_optimizer_states(
+    earlier: Mapping[Any, Any], current: Mapping[Any, Any]
+) -> dict[Any, Any] | None:
+    """Return the optimizer states to keep between the steps of a round; None if there are none.
+
+    The steps may train different parameters, so each key describes an optimizer's parameters. If
+    one step trains the head and the next the body, the result of the second has both states.
+    """
+    merged = {key: state for key, state in {**earlier, **current}.items() if state}
+    # An empty result still has to be stored if it replaces earlier states.
+    return merged if merged or earlier else None
 
 
 def _values_besides_model(
@@ -625,7 +701,9 @@ def _concatenate(results: list[LocalResult]) -> LocalResult:
         notes=notes,
         fits=np.array([result.fits for result in results]),
         steps=sum(result.steps for result in results),
-        start={},  # The engine then takes the starting models from the stored block.
+        # Only the transforms read `start` from here on, and a run with transforms joins no results,
+        # because its chunks have a single client.
+        start={},
         extra_bytes=np.array([result.extra_bytes for result in results]),
         download=np.concatenate(downloads) if downloads else None,
     )
