@@ -33,7 +33,11 @@ from fedscale.identity.code import Reference
 from fedscale.identity.values import Description, Name, UnhashableValueError
 
 Variable = tuple[int, str]
-"""A variable, identified by the `id` of its owner and its name."""
+"""A variable, identified by the `id` of its owner and its name.
+
+The owner is the object in which the name was looked up, such as a dict of globals, a module or a
+class. The pair is never hashed. It only lets a later walk recognize the same variable.
+"""
 
 _NAMESPACES = types.ModuleType | Namespace | types.SimpleNamespace
 """Namespace types of which only the accessed attributes are hashed."""
@@ -53,7 +57,9 @@ _unhashable: dict[int, Any] = {}
 hashes_before_runs: dict[Variable, dict[bytes, bytes]] = {}
 """For each variable that a run modified, a map from its hash after the run to its hash before.
 
-The module `fingerprint` fills it, so that running custom code does not change that code's hash.
+Running custom code must not change that code's hash. If a run raises a global counter from 0 to 5,
+the module `fingerprint` therefore stores {hash of 5: hash of 0} for that variable. From then on,
+`_hash_node` treats the counter's value 5 as if it were 0.
 """
 _UNDEFINED = Name("nothing")
 """Stands for a variable that has no value. A `Name` is a string hashed in place of an object."""
@@ -75,7 +81,7 @@ class Node:
     folder: str
     """Directory of the code that refers to the object; paths are hashed relative to it."""
     reader: str
-    """Where the object is used, such as "TABLE of my_loss", for warnings."""
+    """The object's location for warnings, such as "TABLE of my_loss" if `my_loss` reads TABLE."""
     words: bytes = b""
     """The object's label, such as its type and its scalar properties, encoded as UTF-8."""
     parts: list[int | bytes] = field(default_factory=list)
@@ -114,25 +120,29 @@ class Walk:
 
     def hash(self, value: Any) -> str:
         """Return a hash of `value` and of all functions, classes and values that it refers to."""
-        self._node_index(value, folder="", reader="")  # This adds the root, `nodes[0]`.
+        self._node_index(value, folder="", location="")  # This adds the root, `nodes[0]`.
         for node in self.nodes:  # `_add_children` appends new nodes, which the loop then visits.
             # A `Description` has a label (`words`) and (name, value) pairs of children (`parts`).
             try:
                 description = self._describe_node(node)
             except UnhashableValueError as error:
-                self._record_unhashable(node.reader, error)
-                _unhashable[id(node.value)] = node.value
-                # This label matches no other object or process, so the run is never reused.
-                description = Description(f"only here {PROCESS} {id(node.value)}")
+                description = self._describe_unhashable(node, error)
             label = description.words
             node.words = label.encode("utf-8", "surrogatepass")
             node.ordered = description.ordered
             self._add_children(node, description.parts)
-        return _hash_graph(self.nodes, self.seen)  # This also fills `seen`.
+        # `_hash_graph` also records the hash of each variable in `seen`.
+        return _hash_graph(self.nodes, self.seen)
+
+    def _describe_unhashable(self, node: Node, error: UnhashableValueError) -> Description:
+        """Give an object a label that no other object or process has, so that no run is reused."""
+        self._record_unhashable(location=node.reader, error=error)
+        _unhashable[id(node.value)] = node.value
+        return Description(f"only here {PROCESS} {id(node.value)}")
 
     def _record_unhashable(self, location: str, error: UnhashableValueError) -> None:
         """Record why the value at a location, such as "TABLE of my_loss", cannot be hashed."""
-        self.strange.setdefault(location, str(error))
+        self.strange.setdefault(location, str(error))  # The caller turns these into warnings.
 
     def _add_children(self, node: Node, parts: Sequence[tuple[str, Any]]) -> None:
         """Add the (name, value) pairs in `parts` as children of `node` in the graph being hashed.
@@ -152,16 +162,16 @@ class Walk:
         parent_location = parent.__qualname__ if is_code else node.reader
 
         for name, part in parts:
-            # 1. Record the variable that holds the child. A run may later modify that variable, and
-            # `_hash_node` must then ignore the change.
+            # 1. Record in `node.places` the variable that holds the child, because a run may later
+            # modify that variable (see `hashes_before_runs`).
             variable: Variable | None
-            if type(part) is _Global:  # The wrapper says which namespace holds the child.
+            if type(part) is _Global:  # For example, `my_loss` reads the global variable TABLE.
                 child = part.value
                 variable = (part.owner, name)
-            elif is_code:  # The child is an attribute of a class, or belongs to a function.
+            elif is_code:  # For example, the child is a class attribute or a closure's variable.
                 child = part
                 variable = (id(parent), name)
-            else:  # The child is a part of another value, such as an item of a list.
+            else:  # For example, the child is an item of TABLE, which is no variable of its own.
                 child = part
                 variable = None
             node.places.append(variable)
@@ -182,13 +192,14 @@ class Walk:
             # Some children, such as the implementations of a `singledispatch` function, have the
             # name "", which is left out of their location.
             location = f"{name} of {parent_location}" if is_code and name else parent_location
-            node.parts.append(self._node_index(child, folder, reader=location))
+            node.parts.append(self._node_index(child, folder, location))
 
-    def _node_index(self, value: Any, folder: str, reader: str) -> int:
+    def _node_index(self, value: Any, folder: str, location: str) -> int:
         """Return the index of the node of `value`, which is added to the graph if it is new."""
         if id(value) not in self._index_by_id:
             self._index_by_id[id(value)] = len(self.nodes)
-            self.nodes.append(Node(value, folder, reader))  # keeps the value and its id alive
+            # The node keeps the value alive, so that no other object can get the same `id`.
+            self.nodes.append(Node(value, folder, location))
         return self._index_by_id[id(value)]
 
     def _describe_node(self, node: Node) -> Description:
@@ -222,6 +233,7 @@ class Walk:
         return Description(f"module {names}", parts)
 
     def _record_access(self, module: types.ModuleType, name: str) -> None:
+        """Record for the caller that the code reads the attribute `name` of a user's module."""
         self.used[module.__name__] = module
         self.read.setdefault(module.__name__, set()).add(name)
 
@@ -247,7 +259,8 @@ class Walk:
         parts += [(name, _cell_content(cell)) for name, cell in cells]
         parts += sorted(vars(function).items())
         if is_user_code:  # The global variables of installed code are not followed.
-            self.homes.add(str(namespace.get("__name__")))
+            defining_module = str(namespace.get("__name__"))
+            self.homes.add(defining_module)
             parts += [self._resolve_reference(reference, namespace) for reference in body.reads]
         return Description(f"function {[name for name, _ in parts]} {body.text}", parts)
 
@@ -263,6 +276,7 @@ class Walk:
         value = self._resolve_root(read, namespace)
         owner = id(namespace)
         name = read.name
+        # The loop follows the attributes for as long as they lead through namespaces of the user.
         for attribute in read.attributes:
             if not isinstance(value, _NAMESPACES):
                 break
@@ -281,12 +295,19 @@ class Walk:
         is_global_variable = read.level < 0
         if is_global_variable:
             return _global_variable(read.name, namespace)
+        return self._imported_module(read, namespace)
+
+    def _imported_module(self, read: Reference, namespace: Mapping[str, Any]) -> Any:
+        """Return the user module that a function imports in its body, or a `Name` for any other."""
+        # `resolve_import` imports only the user's own modules. For an installed or missing module,
+        # it returns just the name.
         module = modules.resolve_import(read.name, read.level, namespace)
-        if isinstance(module, str):  # the name of an installed or missing module
+        if isinstance(module, str):
             return Name(module)
+        # If the module is `a.b`, this stores both `a` and `a.b` in the dict `self.late`.
         self._record_import(module, namespace)
-        # The statement `import a.b` gives the function the package `a`, whereas `from a.b import c`
-        # starts at the module `a.b`. `_record_import` has just stored both in `late`, by name.
+        # After `import a.b`, the function reads attributes of the package `a`. After
+        # `from a.b import c`, it reads an attribute of the module `a.b`.
         binds_top_level_package = read.top
         if binds_top_level_package:
             top_level_name = module.__name__.partition(".")[0]
@@ -295,18 +316,15 @@ class Walk:
 
     def _record_import(self, module: types.ModuleType, namespace: Mapping[str, Any]) -> None:
         """Record a user module that a function with the globals `namespace` imports in its body."""
-        # If fedscale loaded the function's file from a path, it keeps the modules from the same
-        # folder in this dict instead of in `sys.modules`.
-        siblings = namespace.get(modules.SIBLINGS) or {}
-        # Importing `a.b.c` involves the modules `a`, `a.b` and `a.b.c`. It also accesses the
-        # attribute `b` of `a`, and the attribute `c` of `a.b`.
+        # Importing `a.b.c` involves the modules `a`, `a.b` and `a.b.c`, which all go into `late`.
+        # It also accesses the attribute `b` of `a`, and the attribute `c` of `a.b`.
         segments = module.__name__.split(".")
         for count in range(1, len(segments) + 1):
             name = ".".join(segments[:count])
-            registered = siblings.get(name) or sys.modules.get(name)
-            # The imported module stands in for a name that is registered in neither place.
-            self.late[name] = registered or module
-            if count < len(segments):
+            # If no module is loaded under this name, the imported one is recorded in its place.
+            self.late[name] = _loaded_module(name, namespace) or module
+            is_parent_package = count < len(segments)
+            if is_parent_package:
                 self._record_access(self.late[name], segments[count])
         # The module counts as used even if the function reads none of its attributes.
         self._record_access(module, "__name__")
@@ -315,20 +333,36 @@ class Walk:
         """Describe a class by its name if it is installed, or else by its bases and members."""
         if _is_importable_from_package(kind):
             return Description(f"installed {stable_name(kind.__module__, kind.__qualname__)}")
-        self.homes.add(kind.__module__)
+        defining_module = kind.__module__
+        self.homes.add(defining_module)
         parts: list[tuple[str, Any]] = [("a base", base) for base in kind.__bases__]
         # If the user passes a function or module as the model, fedscale generates a class around
-        # it, with the marker `__made__`. Only the wrapped object in `source` is the user's code.
+        # it. Such a class has the marker attribute `__made__`, and keeps the user's object in its
+        # attribute `source`. That object is hashed instead of the class's members.
         is_generated_wrapper = "__made__" in vars(kind)
         if is_generated_wrapper:
             return Description("made", [*parts, ("", vars(kind)["source"])])
-        # The metaclass of `fs.Algorithm` must not affect run IDs. Its attribute `_hashed_as` names
-        # pydantic's metaclass, which is hashed in its place. Any other metaclass stands for itself.
-        metaclass = vars(type(kind)).get("_hashed_as", type(kind))
-        parts += [("its metaclass", metaclass), *_pydantic_fields(kind)]
+        parts += [("its metaclass", _hashed_metaclass(kind)), *_pydantic_fields(kind)]
         members = _hashed_members(kind)
         parts += sorted(members.items())
         return Description(f"class {kind.__name__} {sorted(members)}", parts)
+
+
+def _loaded_module(name: str, namespace: Mapping[str, Any]) -> types.ModuleType | None:
+    """Return the loaded module `name`, as a function with the globals `namespace` would find it."""
+    # If fedscale has loaded the function's file from a path, the modules from the same folder are
+    # not in `sys.modules`. They are in a dict that fedscale has added to the file's globals.
+    same_folder = namespace.get(modules.SIBLINGS) or {}
+    return same_folder.get(name) or sys.modules.get(name)
+
+
+def _hashed_metaclass(kind: type) -> Any:
+    """Return the metaclass of `kind`, or the substitute that it names in `_hashed_as`.
+
+    The metaclass of `fs.Algorithm` must not affect run IDs, so it names pydantic's metaclass.
+    """
+    metaclass = type(kind)
+    return vars(metaclass).get("_hashed_as", metaclass)
 
 
 def _hashed_members(kind: type) -> dict[str, Any]:
@@ -408,15 +442,7 @@ def _hash_graph(nodes: list[Node], seen: dict[Variable, bytes]) -> str:
         return acyclic[0].hex()
     cyclic = [index for index in range(len(nodes)) if index not in acyclic]
     before, after = _refine_hashes(nodes, cyclic, acyclic, seen)
-
-    # The root's hash alone is not enough. After two iterations, for example, it depends on the
-    # root's children, but not yet on a function that is five calls away. The result therefore
-    # includes the last two hashes of every node in `cyclic`. Together, these pairs also record how
-    # the nodes are connected, because each `after` hash is computed from the children's `before`
-    # hashes. The pairs are sorted, so that the numbering of the nodes does not matter.
-    hash_pairs = sorted({before[index] + after[index] for index in cyclic})
-    root_hash = after[0]
-    return hashlib.sha256(b"".join([root_hash, *hash_pairs])).hexdigest()
+    return _combine_hashes(cyclic, before, after)
 
 
 def _refine_hashes(
@@ -440,6 +466,22 @@ def _refine_hashes(
             return before, after
         before = after
         distinct_before = distinct_after
+
+
+def _combine_hashes(cyclic: list[int], before: dict[int, bytes], after: dict[int, bytes]) -> str:
+    """Return one hash for the whole graph from the last two iterations of `_refine_hashes`.
+
+    The root's hash alone is not enough, because each iteration looks only one edge further. If the
+    root f calls g, g calls h, and h calls f, then after two iterations the hash of f does not yet
+    depend on h. The result therefore covers all nodes in `cyclic`.
+
+    The result must also cover the edges. The `after` hash of f was computed from the `before` hash
+    of g. Pairing each node's two hashes records which node that `before` hash belongs to.
+    """
+    # The pairs are sorted, so that the numbering of the nodes does not matter.
+    hash_pairs = sorted({before[index] + after[index] for index in cyclic})
+    root_hash = after[0]
+    return hashlib.sha256(b"".join([root_hash, *hash_pairs])).hexdigest()
 
 
 def _hash_acyclic_nodes(nodes: list[Node], seen: dict[Variable, bytes]) -> dict[int, bytes]:
@@ -467,14 +509,15 @@ def _hash_acyclic_nodes(nodes: list[Node], seen: dict[Variable, bytes]) -> dict[
 def _hash_node(node: Node, hashes: Mapping[int, bytes], seen: dict[Variable, bytes]) -> bytes:
     """Hash a node's label and children, and record the hash of each variable in `seen`."""
     child_hashes = []
-    for part, variable in zip(node.parts, node.places, strict=True):
+    children = node.parts
+    holding_variables = node.places
+    for part, variable in zip(children, holding_variables, strict=True):
         # A scalar's encoding serves as its hash. Any other child is given by its node's index.
         child_hash = part if isinstance(part, bytes) else hashes[part]
         if variable:
             # `fingerprint` compares `seen` before and after a run, to find the modified variables.
             seen[variable] = child_hash
-            # If a run has raised a global counter from 0 to 5, for example, `original_hashes` maps
-            # the hash of 5 to that of 0. The counter is then hashed as if it were still 0.
+            # If a run has modified the variable, its hash from before that run is used.
             original_hashes = hashes_before_runs.get(variable, {})
             child_hash = original_hashes.get(child_hash, child_hash)
         child_hashes.append(child_hash)

@@ -101,8 +101,11 @@ divided: set[str] = set()
 """The names of the in-memory datasets that were passed client by client. Selecting one of them
 implies `data.partition=natural`."""
 
-# Registration stores a single reading of a dataset. The next three dicts map its hash to a function
-# that adds another reading to `held`, and returns the hash of that reading.
+# Registration converts a dataset only once, without any settings. This is its first reading. The
+# keys of the following five dicts are all hashes of first readings.
+#
+# A loader converts the same data again as a setting asks, adds this further reading to `held`, and
+# returns its hash. For example, `_regression_loaders[sha]()` reads the labels 0, 1, 2 as numbers.
 _regression_loaders: dict[str, Callable[[], str]] = {}
 """The functions that read a dataset's labels as regression targets."""
 _mask_loaders: dict[str, Callable[[MaskEncoding], str]] = {}
@@ -110,8 +113,8 @@ _mask_loaders: dict[str, Callable[[MaskEncoding], str]] = {}
 _client_loaders: dict[str, Callable[[str], str]] = {}
 """The functions that read a dataset with the client IDs from a given column."""
 
-# The default reading may fail with an error that a run's settings can still resolve. The next two
-# dicts keep the message of such an error by the dataset's hash, until the settings are known.
+# Some data is valid only with suitable settings. Its error message waits here until a run's
+# settings are known.
 _classification_errors: dict[str, str] = {}
 """For labels that are invalid as classes, the error to raise unless the task is regression."""
 _mask_errors: dict[str, str] = {}
@@ -130,29 +133,9 @@ def register_dataset(value: Any) -> str:
     """
     # This is each client's data if `value` is divided among clients, and otherwise None.
     clients = objects.find_clients(value)
-    # Both readers return the pair (training split, test split or None).
-    sha = _register_splits(
-        *(objects.read_clients(clients) if clients else objects.read_object(value))
-    )
-
-    @cache
-    def with_client(client: str) -> str:
-        """Register the data again with the column `client` as the client IDs; return its hash."""
-        train, test = (
-            objects.read_clients(clients) if clients else objects.read_object(value, client)
-        )
-        # The reader records in `train.client` the column from which it took the client IDs.
-        has_client_column = bool(train.client)
-        # The value `NO_CLIENTS` asks for no clients, so it needs no column if the data has none.
-        has_no_clients_as_asked = client == NO_CLIENTS and train.clients is None
-        if not (has_client_column or has_no_clients_as_asked):
-            raise BadDataError(
-                f"data.client={client}: the data is not a table with such a column; remove the "
-                "setting"
-            )
-        return _register_splits(train, test)
-
-    _client_loaders[sha] = with_client
+    sha = _register_splits(*_parse_objects(value, clients))
+    # A run may later name a client column in `data.client`. Each column is read at most once.
+    _client_loaders[sha] = cache(partial(_register_with_clients, value, clients))
     name = f"{ARRAYS_PREFIX}{sha[:12]}"
     if clients:
         divided.add(name)
@@ -161,8 +144,34 @@ def register_dataset(value: Any) -> str:
     return name
 
 
+def _parse_objects(
+    value: Any, clients: objects.Clients | None, client_column: str = ""
+) -> tuple[RawSplit, RawSplit | None]:
+    """Return the training split and the test split, if any, of a dataset from Python."""
+    if clients:  # The data was passed client by client, so no column has to name the clients.
+        return objects.read_clients(clients)
+    return objects.read_object(value, client_column)
+
+
+def _register_with_clients(value: Any, clients: objects.Clients | None, column: str) -> str:
+    """Register a dataset again with the client IDs from `column`; return the new hash.
+
+    Other clients make it another dataset, so it gets a first reading and loaders of its own.
+    """
+    train, test = _parse_objects(value, clients, column)
+    # The reader records in `train.client` the column from which it took the client IDs.
+    has_client_column = bool(train.client)
+    # The setting `data.client=none` names no column, but asks for data without clients.
+    has_no_clients_as_asked = column == NO_CLIENTS and train.clients is None
+    if not (has_client_column or has_no_clients_as_asked):
+        raise BadDataError(
+            f"data.client={column}: the data is not a table with such a column; remove the setting"
+        )
+    return _register_splits(train, test)
+
+
 def _register_splits(train: RawSplit, test: RawSplit | None) -> str:
-    """Register parsed data, with the other ways in which settings may read it; return its hash."""
+    """Register the first reading of parsed data and the loaders of the others; return its hash."""
 
     @cache
     def as_regression() -> str:
@@ -171,30 +180,44 @@ def _register_splits(train: RawSplit, test: RawSplit | None) -> str:
     @cache
     def as_masks(encoding: MaskEncoding) -> str:
         data, _ = convert_splits(train, test, _keep_in_memory, encoding=encoding)
-        return _register(data, np.array(encoding))
+        return _register(data, np.array(encoding))  # The hash also covers the encoding.
 
-    # The dataset is named after the hash of its default reading. If that reading fails, the hash
-    # of a reading that succeeds is used instead, and the error is deferred.
-    try:
-        sha = _register(_convert(train, test))
-    except AmbiguousMasksError as error:  # The settings may still explain the pixel values.
-        sha = _register_ambiguous_masks(train, test)
-        _mask_errors[sha] = str(error)
-    except BadDataError as error:  # Labels that are invalid as classes may still suit regression.
-        try:
-            sha = as_regression()
-        except BadDataError:
-            raise error from None
-        _classification_errors[sha] = str(error)
+    sha = _register_first_reading(train, test, as_regression)
     _regression_loaders[sha] = as_regression
     if are_masks(train.labels):
         _mask_loaders[sha] = as_masks
     return sha
 
 
+def _register_first_reading(
+    train: RawSplit, test: RawSplit | None, as_regression: Callable[[], str]
+) -> str:
+    """Convert parsed data without any settings, add it to `held`, and return its hash.
+
+    The dataset is named after this hash, so it needs one even if it is valid only with settings
+    that are not known yet. In the two such cases, a substitute is registered and the error is kept.
+    """
+    try:
+        return _register(_convert(train, test))
+    except AmbiguousMasksError as error:
+        # `data.mask_classes` or `data.mask_ignore` may still explain the masks' pixel values.
+        sha = _register_ambiguous_masks(train, test)
+        _mask_errors[sha] = str(error)
+        return sha
+    except BadDataError as error:
+        # Labels that are invalid as classes may still suit regression.
+        try:
+            sha = as_regression()
+        except BadDataError:  # No setting can help, so the user gets the original error now.
+            raise error from None
+        _classification_errors[sha] = str(error)
+        return sha
+
+
 def _convert(train: RawSplit, test: RawSplit | None, is_regression: bool = False) -> UserData:
     """Validate and encode parsed splits. With `is_regression`, integer labels are not classes."""
-    # The second result of `convert_splits` is a flag that matters only for cached files.
+    # `convert_splits` calls regression targets `amounts`. Its second result is a flag that matters
+    # only for cached files.
     data, _ = convert_splits(train, test, _keep_in_memory, amounts=is_regression)
     return data
 
@@ -247,8 +270,8 @@ def _in_memory(sha: str, options: ReadOptions) -> UserData:
 def _select_reading(sha: str, options: ReadOptions) -> str:
     """Return the hash of the reading that `options` ask for, adding it to `held` if necessary.
 
-    The client column, regression targets and mask values are applied in this order. Each starts
-    from the reading that the previous one has selected.
+    The client column, the label type and the mask values are applied in turn. Each step takes the
+    hash from the step before. It returns that hash unchanged, or calls a loader to get a new one.
     """
     sha_with_clients = _with_client_column(sha, options.client)
     _reject_file_options(options)
@@ -329,6 +352,8 @@ def _resized(data: UserData, sha: str, options: ReadOptions) -> UserData:
 
 def _inspect_in_memory(name: str, options: ReadOptions) -> DatasetMetadata:
     """Return the metadata of a dataset that `register_dataset` has named, and log its notes."""
+    # The name ends with the first 12 digits of the hash. The key of a resized copy starts with the
+    # same digits, but the original was added to `held` earlier, and so is found first.
     sha = next((sha for sha in held if name == f"{ARRAYS_PREFIX}{sha[:12]}"), None)
     if sha is None:
         raise BadDataError(
@@ -357,11 +382,13 @@ class _Source(NamedTuple):
 
     Attributes:
         seconds: the duration of a complete check for changes.
-        sha256: the hash of all of the dataset's content.
+        sha256: the hash of all of the dataset's content, by which the dataset is looked up in the
+            disk cache.
         read: parses the training and test splits.
         unchanged: a quick check for changes.
-        hash_read: takes the paths of the files that `read` has used, and returns their hash. Runs
-            record this hash, so that an unread file, such as a README, does not affect run IDs.
+        hash_read: takes the paths of the files that `read` has used, and returns the hash of only
+            those files. This becomes the `metadata.sha256` that runs record, so an unread file,
+            such as a README, does not affect run IDs. With None, all files count as used.
     """
 
     seconds: float
@@ -421,13 +448,7 @@ def inspect_dataset(
         if is_up_to_date and cached_metadata(metadata.sha256, options):
             return metadata
 
-    is_path = os.path.isabs(path)
-    if is_path:
-        source = _open_files(path, options, natural=natural)
-    elif is_on_hub:
-        source = _open_hub(path, options)
-    else:
-        source = _open_named(path, options)
+    source = _open_source(path, options, natural)
     try:
         # This calls `source.read` and decodes the data only if the disk cache does not have it.
         metadata = cached.ensure_cached(
@@ -438,13 +459,22 @@ def inspect_dataset(
     # The next complete check is due after 20 times its duration, so it takes about 5 % of the time.
     expiry = time.monotonic() + 20 * source.seconds
     _checked[path, options, natural] = _Inspection(expiry, source.unchanged, metadata)
-    if metadata.earlier_sha256:
+    if metadata.earlier_sha256:  # Earlier releases recorded this hash instead of `metadata.sha256`.
         _earlier_hashes[metadata.earlier_sha256] = metadata.sha256
     notes = []
-    if name in _named.NAMED and is_path:
+    if name in _named.NAMED and os.path.isabs(path):
         notes.append(f"{path} is read instead of the built-in dataset of this name")
     report_once(name, metadata, *notes, *metadata.notes)
     return metadata
+
+
+def _open_source(path: str, options: ReadOptions, natural: bool) -> _Source:
+    """Hash the dataset that an absolute path, a Hugging Face ID or a built-in name refers to."""
+    if os.path.isabs(path):
+        return _open_files(path, options, natural=natural)
+    if path.startswith(HUB_PREFIX):
+        return _open_hub(path, options)
+    return _open_named(path, options)
 
 
 def _open_files(
@@ -542,8 +572,8 @@ def with_earlier_hashes(settings: Mapping[str, Any]) -> list[dict[str, Any]]:
     A run has up to two data hashes: those of its dataset and of its public dataset. If both have an
     earlier value, there are three other forms, with the first, the second or both replaced.
     """
-    # The list starts with the current form, which is not returned. Each replacement is applied to
-    # all forms so far, which produces the combinations.
+    # Each replacement is applied to all forms so far. If the hashes A and B were earlier a and b,
+    # the list grows from [AB] to [AB, aB] and then to [AB, aB, Ab, ab]. AB is not returned.
     forms = [dict(settings)]
     for earlier, current in _earlier_hashes.items():
         keys = [
@@ -594,7 +624,8 @@ def cached_metadata(sha: str, options: ReadOptions = DEFAULT_OPTIONS) -> Dataset
         metadata = cached.read_metadata(cached.entry_path(sha, options))
     except (OSError, ValueError):
         return None
-    # `_hashes` has the dataset's current hash and, if it differs, that of earlier releases.
+    # A run may have recorded either `metadata.sha256` or the hash that an earlier release gave the
+    # same dataset. `_hashes` has both.
     return metadata if sha in metadata._hashes else None
 
 
