@@ -84,15 +84,20 @@ def find(benchmark: Any) -> Benchmark:
             f"{', '.join(names())}, or your own fs.Benchmark as FILE.py:NAME"
         )
     # A scale, such as "offline" or "paper", selects a method's preset data and model. Runs record
-    # their benchmark's name in the same field as a scale, so the names must differ. `SCALES` lists
-    # the scales by family of methods, and the prompt tuning methods support every scale.
-    all_scales = SCALES["prompts"]
-    if not benchmark._is_built_in and benchmark.name in (*names(), *all_scales):
+    # their benchmark's name in the same field as a scale, so the names must differ.
+    if not benchmark._is_built_in and benchmark.name in (*names(), *_scale_names()):
         raise ConfigError(
             f"benchmark={benchmark.name}: a built-in benchmark or scale has this name, so their "
             "results would be confused; give your benchmark another name"
         )
     return benchmark
+
+
+def _scale_names() -> list[str]:
+    """Return the names of all scales."""
+    # `SCALES` maps each family of methods to the scales that it supports. The family of the prompt
+    # tuning methods supports every scale.
+    return list(SCALES["prompts"])
 
 
 def choose(scale: str, benchmark: Any) -> Benchmark | None:
@@ -152,7 +157,10 @@ def starting_values(
     if algorithm:
         _add_custom_algorithm(values, algorithm, changes)
     else:
-        _add_built_in_method(values, METHODS[name].parts, changes)
+        # A built-in method's `parts` map fields of `RunConfig` to its components or values.
+        parts = METHODS[name].parts
+        _check_one_shot_rounds(values, parts, changes)
+        _add_built_in_method(values, parts, changes)
     _add_hyperparameters(values, benchmark, name, algorithm)
     return values
 
@@ -186,16 +194,11 @@ def _benchmark_values(
     user_replaces_dataset = changes.get("data.name", dataset) != dataset
     if benchmark._is_built_in and user_replaces_dataset:
         del settings["data.name"]  # Applying it would download a dataset that the run does not use.
-    # "overridden" will list the keys in which the run departs from its benchmark.
+    # A run stores the name of its benchmark in the field "scale". The field "overridden" will list
+    # the keys in which the run departs from that benchmark.
     values: dict[str, Any] = {**_NEUTRAL, "method": name, "scale": benchmark.name, "overridden": ""}
     try:
-        if task := requested_task(settings):  # The task determines how labels are parsed.
-            target_type = task._target_type
-            is_regression = target_type == "continuous"
-            is_segmentation = target_type == "masks"
-            # `reading` returns a copy of the data settings that reads integer labels as regression
-            # targets (first flag), or a folder of masks as the labels (second flag).
-            values["data"] = values["data"].reading(is_regression, is_segmentation)
+        _read_labels_for_task(values, settings)
         _apply(values, settings)
     except ConfigError as error:
         raise ConfigError(f"benchmark={benchmark.name}: {error}") from None
@@ -205,6 +208,17 @@ def _benchmark_values(
             "regime.name=gossip to its settings, or remove the graph"
         )
     return values
+
+
+def _read_labels_for_task(values: dict[str, Any], settings: Mapping[str, Any]) -> None:
+    """Make the data component parse its labels for the task that `settings` select, if any."""
+    if task := requested_task(settings):
+        target_type = task._target_type
+        # `reading` returns a copy of the data component. With `amounts`, it reads integer labels as
+        # regression targets. With `masks`, it reads a folder of segmentation masks as the labels.
+        values["data"] = values["data"].reading(
+            amounts=target_type == "continuous", masks=target_type == "masks"
+        )
 
 
 def _apply(values: dict[str, Any], settings: Mapping[str, Any]) -> None:
@@ -217,6 +231,7 @@ def _apply(values: dict[str, Any], settings: Mapping[str, Any]) -> None:
     settings_by_slot: dict[str, dict[str, Any]] = {}
     for key, value in settings.items():
         if key in BASES:
+            # `resolve_component` builds the component that a value such as "mean" selects.
             values[key] = resolve_component(key, values.get(key, DEFAULTS[key]), value)
             continue
         check_key(key, value)
@@ -226,6 +241,7 @@ def _apply(values: dict[str, Any], settings: Mapping[str, Any]) -> None:
         else:
             values[key] = value
     # A component's settings are applied together, because one of them may select another class.
+    # `apply_overrides` returns a copy of the slot's current component with these settings.
     for slot, slot_settings in settings_by_slot.items():
         values[slot] = apply_overrides(values.get(slot, DEFAULTS[slot]), BASES[slot], slot_settings)
 
@@ -235,26 +251,35 @@ def _belongs_to_method(key: str) -> bool:
     return not is_condition(key) and key not in _LEARNING_RATES
 
 
-def _add_built_in_method(
+def _check_one_shot_rounds(
     values: dict[str, Any], parts: Mapping[str, Any], changes: Mapping[str, Any]
 ) -> None:
-    """Add a built-in method, whose `parts` map fields of `RunConfig` to components or values."""
+    """Raise ConfigError if a method that communicates only once would run for several rounds."""
     name = values["method"]
-    benchmark = values["scale"]
+    benchmark_name = values["scale"]
     is_one_shot = parts.get("rounds") == 1
     # An override from the command line is still a string, so the rounds are compared as text.
     if is_one_shot and str(changes.get("rounds", values["rounds"])) != "1":
         raise ConfigError(
-            f"method={name}: this method communicates only once, but the benchmark {benchmark} "
-            f"has {values['rounds']} rounds; add rounds=1, or choose another method"
+            f"method={name}: this method communicates only once, but the benchmark "
+            f"{benchmark_name} has {values['rounds']} rounds; add rounds=1, or choose another "
+            "method"
         )
-    # A built-in method is either one `Algorithm` instance or a set of components.
-    if algorithm := parts.get("algorithm"):
-        protocol = declarations.protocol(type(algorithm))
-        values["algorithm"] = algorithm
-        _add_preset(values, dict(algorithm.preset), protocol, changes)
-    else:
+
+
+def _add_built_in_method(
+    values: dict[str, Any], parts: Mapping[str, Any], changes: Mapping[str, Any]
+) -> None:
+    """Add a built-in method, which is either a set of components or one `Algorithm` instance."""
+    algorithm = parts.get("algorithm")
+    if not algorithm:
         _add_components(values, parts, changes)
+        return
+    # An algorithm's class states what it needs from the rest of the run in two attributes, as in
+    # `protocol = "gossip"` and `preset = {"regime.mix_after": "batch"}`.
+    protocol = declarations.protocol(type(algorithm))  # It is "" if the class declares none.
+    values["algorithm"] = algorithm
+    _add_preset(values, dict(algorithm.preset), protocol, changes)
 
 
 def _add_custom_algorithm(
@@ -262,7 +287,9 @@ def _add_custom_algorithm(
 ) -> None:
     """Add the protocol and the preset of a user's class, if it declares a protocol.
 
-    The class itself is not added, because the caller of `starting_values` selects it later.
+    A class without a protocol runs with the benchmark's components as they are. Its preset is not
+    applied, here or outside benchmarks. The class itself is not added in either case, because the
+    caller of `starting_values` selects it later.
     """
     if protocol := declarations.protocol(algorithm):
         _add_preset(values, dict(algorithm.preset), protocol, changes)
@@ -279,10 +306,14 @@ def _add_preset(
         protocol: The name of its communication protocol, such as "gossip", or "" for none.
         changes: The user's overrides.
     """
+    # 1. Select the protocol by its name. A name in the preset takes priority over `protocol`.
     if regime_name := preset.get("regime.name", protocol):
         # `resolve_component` builds the protocol of this name as a replacement for a plain server.
         _set_protocol(values, resolve_component("regime", Server(), regime_name), changes)
+    # 2. Add the preset's component objects. If one of them is a protocol, it is reconciled with the
+    # result of step 1, to which it normally just adds its settings.
     _add_components(values, preset, changes)
+    # 3. Apply the preset's dotted keys, except for those that the benchmark decides.
     single_settings = {
         key: value for key, value in preset.items() if "." in key and _belongs_to_method(key)
     }
@@ -297,19 +328,25 @@ def _add_components(
         # A whole slot, such as "data" or "backbone", can be a condition that the benchmark decides.
         if not isinstance(part, Part) or is_condition(slot):
             continue
-        # A component is a pydantic model, whose `model_fields_set` names its explicit settings.
-        method_settings = {
-            setting: vars(part)[setting]
-            for setting in part.model_fields_set
-            if _belongs_to_method(f"{slot}.{setting}")
-        }
+        method_settings = _method_settings(slot, part)
         differs_from_fedavg = bool(method_settings) or type(part) is not type(_NEUTRAL.get(slot))
+        # `make_component(cls, settings)` instantiates a component class with only these settings.
         if slot == "regime":
             _set_protocol(values, make_component(type(part), method_settings), changes)
         elif differs_from_fedavg:  # Otherwise, the benchmark's component stays as it is.
-            # `combine` returns the method's component, completed with the settings that it has in
-            # common with the benchmark's component, such as `local.lr`.
+            # `combine(old, new)` returns `new`, completed with the settings of `old` that it has
+            # too. For example, FedProx keeps its `local.mu` and gets the benchmark's `local.lr`.
             values[slot] = combine(values.get(slot), make_component(type(part), method_settings))
+
+
+def _method_settings(slot: str, part: Part) -> dict[str, Any]:
+    """Return the settings of a method's component that the method keeps on a benchmark."""
+    # A component is a pydantic model, whose `model_fields_set` names its explicit settings.
+    return {
+        setting: vars(part)[setting]
+        for setting in part.model_fields_set
+        if _belongs_to_method(f"{slot}.{setting}")
+    }
 
 
 def _set_protocol(values: dict[str, Any], needed: Any, changes: Mapping[str, Any]) -> None:
@@ -324,16 +361,21 @@ def _set_protocol(values: dict[str, Any], needed: Any, changes: Mapping[str, Any
         ConfigError: The protocols differ, and the user has not chosen one.
     """
     prescribed = values["regime"]
-    if type(needed) is type(prescribed):  # The method only adds its own settings.
+    if type(needed) is type(prescribed):  # The two agree, so the method only adds its settings.
         values["regime"] = combine(prescribed, needed)
     elif _is_custom_variant(prescribed, needed):
-        # The benchmark's protocol stays, and takes those of the method's settings that it has too.
-        common = needed.model_fields_set & type(prescribed).model_fields.keys()
-        _apply(values, {f"regime.{setting}": getattr(needed, setting) for setting in common})
+        _apply_common_settings(values, needed)
     elif needed.key == "centralized":  # Centralized training is allowed on every benchmark.
         values["regime"] = needed
-    else:
+    else:  # For example, the method needs gossip, but the benchmark has a server.
         _resolve_protocol_conflict(values, needed, changes)
+
+
+def _apply_common_settings(values: dict[str, Any], needed: Any) -> None:
+    """Keep the benchmark's protocol, and give it those settings of `needed` that it has too."""
+    prescribed = values["regime"]
+    common = needed.model_fields_set & type(prescribed).model_fields.keys()
+    _apply(values, {f"regime.{setting}": getattr(needed, setting) for setting in common})
 
 
 def _is_custom_variant(prescribed: Any, needed: Any) -> bool:
@@ -353,12 +395,13 @@ def _resolve_protocol_conflict(
     user_choice = changes.get("regime.name", changes.get("regime"))
     if user_choice is None:
         prescribed = values["regime"]
+        benchmark_name = values["scale"]
         raise ConfigError(
             f"method={values['method']}: this method uses {needed.as_setting}, but the benchmark "
-            f"{values['scale']} has {prescribed.as_setting}; choose another method or benchmark, "
+            f"{benchmark_name} has {prescribed.as_setting}; choose another method or benchmark, "
             "or set regime.name"
         )
-    # The method's protocol is installed here, so that it keeps the method's settings. Any other
-    # choice is applied later, together with the user's other overrides.
+    # If the user has chosen the method's protocol, it is installed here, so that it keeps the
+    # method's settings. Any other choice is applied later, with the user's other overrides.
     if user_choice == needed.key:
         values |= {"regime": needed, "overridden": "regime.name"}

@@ -63,11 +63,12 @@ class Winners:
             selections = tuning.read(folder)
         except files.StoreError as error:
             raise ConfigError(f"--from {files.display_path(folder)}: {error}") from None
-        # A selection is the result of one search. The complete configuration of its winner is
-        # stored, as JSON, with each of the winner's test runs. These differ only in their seeds, so
-        # any one of them will do.
+        # A selection is the result of one search. It lacks the untuned settings. The complete
+        # configuration of its winner is stored, as JSON, with each of the winner's test runs. These
+        # differ only in their seeds, so any one of them will do.
         selection_of_run = selections_by_run_id(selections, runs)
-        config_of_selection: dict[int, str] = {}  # A selection is not hashable, but its `id` is.
+        # A selection cannot be the key of a dict, because it is not hashable. Its `id` is used.
+        config_of_selection: dict[int, str] = {}
         for run_id, config_json in zip(runs["run_id"], runs["config"], strict=True):
             if run_id in selection_of_run:
                 config_of_selection[id(selection_of_run[run_id])] = config_json
@@ -150,48 +151,48 @@ class Winners:
             ConfigError: No winner or several match, or a custom component is missing.
         """
         # Passing a custom method counts as the user's choice of the component "algorithm".
-        user_overrides = {**_algorithm_overrides(method), **changes}
+        user_choices = {**_algorithm_overrides(method), **changes}
         method_classes = _algorithm_classes(method)
+
+        # 1. Find the winner at the grid point that the user's overrides select.
         winner = self._winner_at(self.candidates(method, label), changes, swept)
 
-        # Start from everything that distinguishes the winner from the preset, and then remove the
-        # settings that must not be inherited.
+        # 2. Collect everything that distinguishes the winner from the preset, such as
+        # {"local.lr": 0.03, "merge.name": "median"}.
         preset = _preset_settings(winner, build)
         inherited = _differences(winner, preset, changes)
-        self._omit_components(inherited, winner, user_overrides, preset)
-        for key in _ablated_keys(method_classes, winner):
-            inherited.pop(key, None)
+
+        # 3. Do not inherit a component that the user has replaced, or one that is custom code. A
+        # configuration has one component in each slot, such as the aggregation rule in the slot
+        # "merge". `BASES` maps each slot to the base class of its components.
+        for slot, base_class in BASES.items():
+            selector = selector_key(slot)  # This key, such as "merge.name", names the class.
+            if chosen_keys := _keys_chosen_by_user(slot, user_choices):
+                _remove_keys(inherited, chosen_keys)
+            elif selector in inherited and _is_custom(base_class, winner.settings):
+                self._omit_custom_component(inherited, selector, preset)
+
+        # 4. Remove the settings that the user's subclass of the tuned algorithm has changed.
+        _remove_keys(inherited, _ablated_keys(method_classes, winner))
         return inherited
 
-    def _omit_components(
-        self,
-        inherited: dict[str, Any],
-        winner: Winner,
-        user_overrides: Mapping[str, Any],
-        preset: Mapping[str, Any],
+    def _omit_custom_component(
+        self, inherited: dict[str, Any], selector: str, preset: Mapping[str, Any]
     ) -> None:
-        """Remove from `inherited` the components that the user has chosen, and the custom ones.
+        """Remove the choice of a custom component, such as merge.name=rule.py:Rule.
 
-        A custom component is never inherited, because a name that is read from results must not
-        load code. Raise ConfigError unless the user or the preset supplies that component.
+        A name that is read from results must never load code. The new sweep can thus have the
+        component only if its preset already does, as a user's benchmark may. Otherwise, this method
+        raises ConfigError.
         """
-        # A configuration has one component in each slot. For example, the slot "merge" holds the
-        # aggregation rule, and its selector, the key "merge.name", names the rule's class. `BASES`
-        # maps each slot to the base class of its components.
-        for slot, base_class in BASES.items():
-            selector = selector_key(slot)
-            if user_keys := _keys_chosen_by_user(slot, user_overrides):
-                for key in user_keys:
-                    inherited.pop(key, None)
-            elif selector in inherited and _is_custom(base_class, winner.settings):
-                name = inherited[selector]
-                preset_has_component = name == preset.get(selector)  # A benchmark can supply it.
-                if not preset_has_component:
-                    raise ConfigError(
-                        f"{self.option}: results do not store the code of {selector}={name}; "
-                        f"pass it again as {selector}=FILE.py:NAME"
-                    )
-                del inherited[selector]
+        name = inherited[selector]
+        preset_has_component = name == preset.get(selector)
+        if not preset_has_component:
+            raise ConfigError(
+                f"{self.option}: results do not store the code of {selector}={name}; "
+                f"pass it again as {selector}=FILE.py:NAME"
+            )
+        del inherited[selector]
 
     def candidates(self, method: Any, label: str) -> list[Winner]:
         """Return a method's winners, one for each tuned condition, or raise ConfigError.
@@ -232,9 +233,10 @@ class Winners:
 
         if len(matching) == 1:
             return matching[0]
-        # Several winners match if `changes` has no value for a key of the tuned grid. If the new
-        # sweep varies that key too, this call only builds the method's base configuration, and any
-        # winner will do. Each actual run has a value for the key, and gets its own winner.
+        # Besides its runs, a sweep builds one base configuration per method, without grid values.
+        # If the old and the new sweep both vary `data.alpha`, that configuration matches the
+        # winners at all values of it. Any of them will do, because each actual run has its own
+        # value of `data.alpha`, and so gets its own winner.
         if matching and _sweeps_open_key(grid_keys, changes, swept):
             return matching[0]
         listed = candidates[:_LISTED_CONDITIONS]
@@ -243,6 +245,12 @@ class Winners:
             f"{self.option}: {candidates[0].selection.name} has a separate winner for each of "
             f"{conditions}; choose among these values, one or several, as settings of this sweep"
         )
+
+
+def _remove_keys(settings: dict[str, Any], keys: Sequence[str]) -> None:
+    """Remove from `settings` those of the `keys` that it has."""
+    for key in keys:
+        settings.pop(key, None)
 
 
 def _grid_keys(winners: Sequence[Winner]) -> set[str]:
@@ -293,7 +301,11 @@ def _as_settings(changes: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _preset_settings(winner: Winner, build: Callable[[], RunConfig]) -> Mapping[str, Any]:
-    """Return the settings of the preset that `build` returns, or {} if it cannot be built."""
+    """Return the settings of the preset that `build` returns, or {} if it cannot be built.
+
+    A setting in which the winner equals the preset needs no override. With {}, no setting is equal,
+    so the new sweep gets overrides for all settings that can be inherited.
+    """
     # On a benchmark, the stored entry "overridden" lists the keys that the user changed.
     overridden = winner.settings.get("overridden", "").split()
     if "data.name" in overridden:  # The preset would download a dataset that the winner replaced.
@@ -363,10 +375,14 @@ def _differences(
     winner_settings = _with_absent_components(winner.settings)
     preset_settings = _with_absent_components(preset) if preset else {}
 
+    # An override such as local.name=fedprox builds a new component, which may lose settings of the
+    # preset's component. All settings of such a slot are therefore inherited, even equal ones.
     replaced_slots = _replaced_slots(winner_settings, preset_settings)
-    # The selector of the slot "data" names the partition, so the dataset needs its own comparison.
+    # The same holds for the slot "data" if the winner's dataset replaces the preset's. This needs
+    # its own comparison, because the selector of that slot names the partition, not the dataset.
     has_other_dataset = winner_settings["data.name"] != preset_settings.get("data.name")
-    if has_other_dataset and "data.name" not in changes:
+    user_chooses_dataset = "data.name" in changes
+    if has_other_dataset and not user_chooses_dataset:
         replaced_slots.add("data")
 
     differences = {}
@@ -394,10 +410,7 @@ def _with_absent_components(settings: Mapping[str, Any]) -> dict[str, Any]:
 def _replaced_slots(
     winner_settings: Mapping[str, Any], preset_settings: Mapping[str, Any]
 ) -> set[str]:
-    """Return the slots in which the winner has a custom component, or another one than the preset.
-
-    All settings of such a slot are inherited, even those that equal the preset's.
-    """
+    """Return the slots in which the winner's class is custom, or differs from the preset's."""
     slots = set()
     for slot, base_class in BASES.items():
         selector = selector_key(slot)
@@ -421,8 +434,9 @@ def _has_code_hash(slot: str, settings: Mapping[str, Any]) -> bool:
     if not code:
         return False
     # A built-in class has this key too if a bug fix has changed its results. The value is then not
-    # a hash, but the label of that fix, which starts with `CORRECTION_PREFIX`.
-    return not code.startswith(CORRECTION_PREFIX)
+    # a hash, but the label of that fix.
+    is_label_of_fix = code.startswith(CORRECTION_PREFIX)
+    return not is_label_of_fix
 
 
 def _is_path_to_code(name: Any, base_class: type[Part]) -> bool:

@@ -37,9 +37,13 @@ if TYPE_CHECKING:
 class ValidationRunner(TuneRunner):
     """Runs the validation trials of `--tune`, and keeps their workers for the test runs.
 
-    The inherited generator `_stages` does the work. It loads the data, connects to Ray with
-    `_session`, sizes the progress display with `_search_work`, and yields the stage that
-    `_search_stage` returns. This class overrides those three methods.
+    The inherited generator `_stages` does the work, and calls three methods that this class
+    overrides. After it has loaded the data, it proceeds as follows:
+
+    1. It enters the context that `_session` returns, in which Ray is connected.
+    2. It creates a progress display for the amount of work that `_search_work` returns.
+    3. It yields the stage that `_search_stage` returns, and waits until the trials have ended.
+    4. It exits the context of step 1.
     """
 
     plan: TuningPlan
@@ -55,8 +59,10 @@ class ValidationRunner(TuneRunner):
 
     def _session(self) -> AbstractContextManager[None]:
         """Connect to Ray for as long as `stack` is open, which includes the test runs."""
-        self.stack.enter_context(super()._session())
-        # The base class exits the returned context after the trials, which must not disconnect.
+        # Exiting the base class's context disconnects from Ray. `_stages` would do that right after
+        # the trials, so the context is handed to `stack`, and `_stages` gets one that does nothing.
+        ray_connection = super()._session()
+        self.stack.enter_context(ray_connection)
         return nullcontext()
 
     def _search_work(self) -> tuple[int, int]:
@@ -97,17 +103,19 @@ class ValidationRunner(TuneRunner):
         """Return the runs of a search's trial `number`, or [] if its values are invalid."""
         # A search's `study` wraps Optuna, and lists each trial's suggested values in `points`.
         hyperparameters = search.study.points[number]
-        untuned = search.space.base
-        if error := search.space.error(hyperparameters):
-            self.console.print(f"{search.title}: trial {number + 1} counts as failed: {error}")
-            # `self.progress` is the progress display. Its method `expect` adds to the total numbers
-            # of rounds and runs, so negative numbers remove this trial from them.
-            num_runs = len(search.seeds)
-            self.progress.expect(-num_runs * untuned.total_steps, runs=-num_runs)
-        runs = search.runs(hyperparameters)  # The list is empty after an error.
+        if error := search.space.error(hyperparameters):  # It says why the values are invalid.
+            self._report_invalid_trial(search, number, error)
+        runs = search.runs(hyperparameters)  # There is one run per seed, or none if it is invalid.
         # `_prepare_runs` adds the runs to the plan and returns them. It also corrects the display's
         # total, which assumed that each run has as many rounds as the untuned configuration.
-        return self._prepare_runs(runs, assumed=untuned)
+        return self._prepare_runs(runs, assumed=search.space.base)
+
+    def _report_invalid_trial(self, search: Search, number: int, error: str) -> None:
+        """Print why a trial cannot run, and remove its work from the progress display."""
+        self.console.print(f"{search.title}: trial {number + 1} counts as failed: {error}")
+        num_runs = len(search.seeds)
+        num_rounds = num_runs * search.space.base.total_steps
+        self.progress.expect(-num_rounds, runs=-num_runs)  # `expect` adds these to the totals.
 
     def _on_trial_pruned(self, trial: tuple[Search, int], result: dict[str, Any]) -> None:
         """Save that the scheduler stopped a trial early; `result` is the trial's last report."""
@@ -143,20 +151,19 @@ def tune(
         test: A generator function that trains the test runs. It receives a runner for `final`, and
             yields that runner's stages. If it is None, the test runs are only planned.
     """
+    # `stages` sets this flag, because `_run_all` does not pass on a generator's return value.
     has_winners = False
 
     def stages() -> Stages:
         """Yield the stage of the validation trials, and then the stages of the test runs."""
         nonlocal has_winners
+        # 1. This line pauses until Ray Tune has run all validation trials.
         validation_runner = yield from _validate(plan, final, console, stop, stack)
-        # Ray Tune is now done with the validation trials, so their scores are known.
+        # 2. The trials' scores are now known, so the test runs can be planned.
         has_winners = _plan_tests(plan, final, console, stop)
+        # 3. The caller's function `test` yields the stages in which the test runs are trained.
         if has_winners and test:
-            test_runner = TuneRunner(final, console, stop)
-            # The free memory was measured before the trials. A new measurement would be too low,
-            # because the workers that the test runs will reuse already occupy memory.
-            test_runner.free_memory = validation_runner.free_memory
-            yield from test(test_runner)
+            yield from test(_test_runner(final, validation_runner))
 
     # `_run_all` takes a stage from the generator, runs its trials with Ray Tune, and only then
     # takes the next. After an error, it closes the generator, whose `finally` blocks then run.
@@ -164,14 +171,20 @@ def tune(
     return has_winners
 
 
+def _test_runner(final: Plan, validation_runner: ValidationRunner) -> TuneRunner:
+    """Return the runner of the test runs in `final`, which reuse the workers of the trials."""
+    runner = TuneRunner(final, validation_runner.console, validation_runner.stop)
+    # The free memory was measured before the trials. A new measurement would be too low, because
+    # the workers that the test runs will reuse already occupy memory.
+    runner.free_memory = validation_runner.free_memory
+    return runner
+
+
 def _validate(
     plan: TuningPlan, final: Plan, console: Console, stop: StopHandler, stack: ExitStack
 ) -> Generator[Stage, None, ValidationRunner]:
     """Yield the stage of the remaining trials, if there are any, and return their runner."""
-    # Print the searches, and the datasets and weights that must be downloaded for them. The trials
-    # are not known yet, so `plan.every` lists the searches' untuned runs in their place.
-    for line in (*plan.describe(), *downloads.pending(plan.every)):
-        console.print(line, highlight=False)
+    _print_searches(plan, console)
     import_tune()
     # `only_writer` locks the results folder. The lock stays held while this generator is paused.
     with plan.only_writer():
@@ -179,20 +192,35 @@ def _validate(
         plan.ledger.pack(console)
         _resume_searches(plan, console)
         runner = ValidationRunner(plan, console, stop, stack)
+        _check_test_data(plan, final, runner.remaining_samples, stop)
         total_trials = plan.samples
-        remaining_trials = runner.remaining_samples
-        will_train = remaining_trials and plan.request.train  # `--no-train` only reports results.
-        if will_train:
-            # `load_problems` loads and checks the data of the test runs. Doing so now reveals an
-            # unusable test set before hours of trials.
-            load_problems(final.every, stop)
-        if reused_trials := total_trials - remaining_trials:
+        if reused_trials := total_trials - runner.remaining_samples:
             console.print(f"{reused_trials} of {total_trials} trials are complete and are reused")
         try:
+            # `_stages` yields nothing if no trial remains, or if the user has passed `--no-train`.
             yield from runner._stages()
         finally:
             plan.ledger.pack(console)
     return runner
+
+
+def _print_searches(plan: TuningPlan, console: Console) -> None:
+    """Print the searches, and the datasets and weights that must be downloaded for them."""
+    # `every` lists runs that represent a plan's remaining work. The trials are not known yet, so
+    # these are the searches' runs with untuned hyperparameters.
+    for line in (*plan.describe(), *downloads.pending(plan.every)):
+        console.print(line, highlight=False)
+
+
+def _check_test_data(
+    plan: TuningPlan, final: Plan, remaining_trials: int, stop: StopHandler
+) -> None:
+    """Raise an error for unusable test data now, rather than after hours of trials."""
+    will_train = remaining_trials and plan.request.train  # `--no-train` only reports results.
+    if will_train:
+        # The test runs are still untuned here. `load_problems` loads and checks their data.
+        untuned_test_runs = final.every
+        load_problems(untuned_test_runs, stop)
 
 
 def _resume_searches(plan: TuningPlan, console: Console) -> None:
@@ -227,7 +255,7 @@ def _plan_tests(plan: TuningPlan, final: Plan, console: Console, stop: StopHandl
     # `findings` holds lines for the sweep's final summary. These warnings name the settings whose
     # values made no difference to the trials.
     final.findings += _no_effect.warnings(plan.folder, plan.run_ids)
-    has_test_runs = bool(final.grid)  # A plan's `grid` lists the runs that it has yet to train.
+    has_test_runs = bool(final.grid)  # `adopt_winners` has stored the test runs in this list.
     if has_test_runs:
         seeds = ", ".join(map(str, final.request.seeds))
         console.print(f"testing the best values with seeds {seeds}")
