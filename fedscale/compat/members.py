@@ -37,9 +37,6 @@ from fedscale.compat.decorators import (
 )
 from fedscale.records.keys import ALWAYS_OMITTED, LATER, OPTIONAL_SLOTS
 
-_COMMON_WORDS = {"finalize", "split", "target_type"}
-"""Hook names that a class written for an older release may well use for a helper."""
-
 _MISSING = object()
 
 
@@ -50,9 +47,11 @@ def legacy_members(cls: Definition) -> Definition:
     with a built-in member is kept separate from it (see `CustomField`).
     """
     base: Any = cls
-    # For each renamed member that a built-in class defines, `link_builtin_component` adds the
-    # earlier name as an alias. It also wraps the current name in a `RenamedMember` descriptor,
-    # which returns a subclass's override of the earlier name if there is one.
+    # `link_builtin_component` gives each renamed member of a built-in class both of its names. For
+    # example, the method `ignored_settings` was once called `idle`:
+    # - `idle` is added to the class as an alias of the built-in method.
+    # - `ignored_settings` becomes a `RenamedMember`. Reading this descriptor returns a subclass's
+    #   `idle` if there is one, and the built-in method otherwise.
     link_builtin_component(base)
     existing_hook = vars(base).get("__pydantic_init_subclass__")
 
@@ -69,8 +68,8 @@ def legacy_members(cls: Definition) -> Definition:
     base.__pydantic_init_subclass__ = classmethod(on_subclass)
     is_component = hasattr(base, "slot")  # This decorator is also used on `RunConfig`.
     if is_component:
-        # Unknown attributes now go to the function `part_attribute` in `compat/calls.py` first. It
-        # supplies those that only older releases had, such as `config.regime.rule`.
+        # This wraps `__getattr__`, so that it also returns the attributes that only older releases
+        # had, such as `config.regime.rule`. Any other name reaches the original `__getattr__`.
         base.__getattr__ = backward_compatible("calls.part_attribute")(base.__getattr__)
     return cls
 
@@ -81,28 +80,23 @@ def is_builtin_class(kind: type) -> bool:
 
 
 def _link_overrides(cls: Any) -> None:
-    """Make a custom class's overrides of renamed members work under either name.
-
-    Most members are like `ignored_settings`, which was once `idle`. fedscale calls the current
-    name, and its `RenamedMember` finds an override of `idle`. Such an override needs only a warning
-    that the earlier name is deprecated.
-
-    The hooks in `UNRESERVED` are like `finalize`, which was once `serve`. An older custom class may
-    have an unrelated helper named `finalize`, which fedscale must not call. fedscale therefore
-    still calls `serve`, and this function copies a real override of `finalize` to `serve`.
-    """
+    """Make a custom class's overrides of renamed members work under either name."""
     for name, earlier in earlier_names(cls):  # the current and earlier name of each renamed member
-        if name not in UNRESERVED:
+        # fedscale calls most members by their current name, such as `ignored_settings`. An
+        # override of the earlier name, `idle`, already works, and needs only a deprecation warning.
+        is_called_by_current_name = name not in UNRESERVED
+        if is_called_by_current_name:
             if earlier in vars(cls):
                 warn_once(f"{cls.__name__}.{earlier} is now called {name}")
             continue
 
+        # The hooks in `UNRESERVED` have current names that an older custom class may use for
+        # something else. fedscale therefore still calls them by their earlier names, such as
+        # `serve` for `finalize`. An override of `finalize` has to be copied to `serve`.
         override = _override_of_current_name(cls, name, earlier)
         if override is _MISSING:
             continue
-        # A hook is called by fedscale. A method that the class calls itself is taken as a helper.
-        is_helper = name in _COMMON_WORDS and _reads_own_attribute(cls, name)
-        if is_helper:
+        if _is_helper(cls, name):
             warn_once(
                 f"{cls.__name__} uses self.{name} itself, so fedscale treats it as a helper; "
                 f"rename it, or call it {earlier} if it should override the base class's"
@@ -114,15 +108,28 @@ def _link_overrides(cls: Any) -> None:
 
 
 def _override_of_current_name(cls: Any, name: str, earlier: str) -> Any:
-    """Return the member that overrides a hook only under its current `name`, or `_MISSING`."""
-    # `owner` is the most derived class that defines either name. If it has the earlier one, as all
-    # built-in classes do, fedscale already calls the right member.
+    """Return the member that overrides a hook only under its current `name`, or `_MISSING`.
+
+    For example, the result is a custom class's `finalize`, unless that class also defines `serve`.
+    """
+    # `owner` is the most derived class that defines either name. If it has the earlier name, there
+    # is nothing to copy. This includes a built-in `owner`, which has that name as an alias.
     owner = next(base for base in cls.__mro__ if name in vars(base) or earlier in vars(base))
     if earlier in vars(owner):
         return _MISSING
     if name in cls.model_fields:  # The class uses the name for a setting, not for the hook.
         return _MISSING
     return vars(owner)[name]
+
+
+def _is_helper(cls: type, name: str) -> bool:
+    """Return whether a custom class's member only happens to have the name of a hook.
+
+    A hook is called by fedscale. If the name is a common word and the class uses the member itself,
+    as in `self.split(data)`, the member is taken for an unrelated helper.
+    """
+    is_common_word = name in ("finalize", "split", "target_type")
+    return is_common_word and _reads_own_attribute(cls, name)
 
 
 def _reads_own_attribute(cls: type, name: str) -> bool:
@@ -152,18 +159,21 @@ class CustomField:
         self.name = name
 
     def __get__(self, instance: Any, cls: Any) -> Any:
-        is_read_by_fedscale = package_of(sys._getframe(1)) == PACKAGE  # Frame 1 is the caller.
-        if not is_read_by_fedscale:
+        is_read_by_user = package_of(sys._getframe(1)) != PACKAGE  # Frame 1 is the caller.
+        if is_read_by_user:  # Any code outside fedscale gets the field's value.
             if instance is None or self.name not in vars(instance):
-                # A value on the class itself would become the field's default in pydantic.
+                # The class itself must appear to lack the attribute, because pydantic would take
+                # it for the field's default.
                 raise AttributeError(self.name)
             return vars(instance)[self.name]
 
+        # fedscale gets what it would get without the user's field. If the name is that of a
+        # built-in method, property or class attribute, that member is returned.
         member = _builtin_member(cls, self.name)
         if member is not _MISSING:
             return bind(member, instance, cls)  # This binds a method, or evaluates a property.
-        # The clash is with a built-in setting. `LATER` maps each setting that was added after the
-        # first release to the value with which fedscale behaves as it did without that setting.
+        # Otherwise, the name is that of a built-in setting that a later release has added. `LATER`
+        # has the value that turns such a setting off, such as 0 for "local.warmup_rounds".
         return LATER[f"{cls.slot}.{self.name}"]
 
     def __set__(self, instance: Any, value: Any) -> None:
@@ -178,8 +188,8 @@ def _builtin_member(cls: type, name: str) -> Any:
     member = next(members, _MISSING)
     if not isinstance(member, RenamedMember):
         return member
-    # The engine calls an `UNRESERVED` hook by its earlier name, such as `serve`. A user's field may
-    # thus have the current name, `finalize`, as if there were no such member.
+    # fedscale calls a hook in `UNRESERVED` by its earlier name, such as `serve`. A user's field
+    # with the current name, `finalize`, therefore clashes with nothing.
     if name in UNRESERVED:
         return _MISSING
     return member.value  # This is the method or attribute that the descriptor wraps.
@@ -222,10 +232,10 @@ def _collides_with_added_setting(cls: Any, name: str) -> bool:
     is_added_setting = key in LATER and any(name in inspect.get_annotations(base) for base in bases)
     if not is_added_setting:
         return False
-    # `ALWAYS_OMITTED` has the earliest additions, such as `optimizer.weight_decay`. Reading one of
-    # them does not give it a meaning of its own.
-    has_own_meaning = key not in ALWAYS_OMITTED and name in names_used(cls)
-    if has_own_meaning:
+    # The oldest additions, such as `optimizer.weight_decay`, are listed in `ALWAYS_OMITTED`. They
+    # remain the built-in setting even if the class's methods read them.
+    is_recent_addition = key not in ALWAYS_OMITTED
+    if is_recent_addition and name in names_used(cls):
         return True
     # A field of another type, such as a string in place of a number, cannot be the same setting.
     return not _has_type_of(cls.model_fields[name], LATER[key])
@@ -246,15 +256,15 @@ def names_used(cls: type) -> set[str]:
 def is_neutral_addition(model: Any, name: str) -> bool:
     """Return whether the setting `name` can be left out of the run ID to keep old IDs valid.
 
-    This holds for a built-in setting that was added after the first release (ad9028a) and has the
-    value that reproduces that release's behaviour. It never holds for a field that a user's class
-    declares. `model` is a component or a `RunConfig`.
+    This holds for a built-in setting that was added after release 0.1c and has the value that
+    reproduces that release's behaviour, as `local.warmup_rounds=0` does. It never holds for a field
+    that a user's class declares. `model` is a component or a `RunConfig`.
     """
     slot = getattr(type(model), "slot", "")
     key = f"{slot}.{name}" if slot else name
     value = vars(model)[name]
-    # The few settings in `ALWAYS_OMITTED` follow an older rule, which `RunConfig` applies itself
-    # when it computes a run ID. This function covers only the other additions.
+    # The settings in `ALWAYS_OMITTED` already existed in release 0.1c. `RunConfig` itself leaves
+    # them out of the run ID at their neutral values, even if a user's class declares them.
     if key in ALWAYS_OMITTED:
         return False
     # The additions are the settings in `LATER` and some fields of `RunConfig`: its optional

@@ -1,4 +1,4 @@
-"""Read results written by the first release (a9610d0), and migrate them to the current format.
+"""Read results written by the first release, 0.1a, and migrate them to the current format.
 
 Reading leaves the files untouched. A sweep that resumes in such a folder migrates one run at a
 time, and writes the new copy before deleting the old one.
@@ -47,12 +47,19 @@ if TYPE_CHECKING:
 
 def runs(original: Any, *args: Any) -> tuple[pa.Table, set[str]]:
     """Read the table of stored runs, updating column and method names written by older releases."""
-    # `original` is `records.reading._runs`. Its second result is passed on unchanged.
+    # `original` is `records.reading._runs`. Its second result is passed on unchanged. The table has
+    # one column per setting, which is named after the setting's key, such as `local.lr`.
     rows, packed_run_ids = original(*args)
-    if _has_retired_columns(rows) and "config" in rows.column_names:
+    if not _has_retired_columns(rows):
+        # This is the usual case, in which nothing has to be translated. The `REUSED` keys,
+        # `server.name` and `server.lr`, are both old and current keys, so their columns must stay.
+        obsolete_keys = [key for key in _old_columns(rows) if key not in settings.REUSED]
+        rows = _drop_old_columns(rows, obsolete_keys)
+    elif "config" in rows.column_names:
         rows = _translate_first_release(rows)
     else:
-        rows = _discard_old_values(rows)
+        # Only the column "config" shows which release wrote a row, so no row can be translated.
+        rows = _drop_old_columns(rows, _old_columns(rows))
     # SSD-FL's settings `regime.rule` and `regime.accept` have become `regime.clustering`.
     # `clusters.columns` returns the table with these columns translated.
     return clusters.columns(rows), packed_run_ids
@@ -75,32 +82,39 @@ def _old_columns(rows: pa.Table) -> list[str]:
 
 def _translate_first_release(rows: pa.Table) -> pa.Table:
     """Give the first release's rows the current method names and setting columns."""
-    # `server.name` and `server.lr` configured distillation in the first release, and configure the
-    # server optimizer now. The loop below drops these columns, so they are set aside for newer
-    # rows.
-    server_columns = {key: rows[key] for key in settings.REUSED if key in rows.column_names}
-    old_columns = _old_columns(rows)
+    old_keys = _old_columns(rows)
     # Rows of several releases may be mixed. The "config" column, a JSON text, tells them apart.
     is_first_release = pa.array(
         [settings.is_first_release(settings.parse_config(t.as_py())) for t in rows["config"]]
     )
     rows = _rename_methods(rows, is_first_release)
-    for old_key in old_columns:
+    # The first loop drops every old column, including `server.name` and `server.lr`. Newer runs use
+    # these two keys for their server optimizer, so the second loop puts their values back.
+    server_columns = _server_optimizer_columns(rows, is_first_release)
+    for old_key in old_keys:
         rows = _merge_old_column(rows, old_key, is_first_release)
-    return _restore_server_columns(rows, server_columns, is_first_release)
-
-
-def _discard_old_values(rows: pa.Table) -> pa.Table:
-    """Remove the old columns from a table in which no row is known to be of the first release."""
-    old_columns = _old_columns(rows)
-    if not _has_retired_columns(rows):
-        # `server.name` and `server.lr` then have only their current meaning, so they stay.
-        old_columns = [key for key in old_columns if key not in settings.REUSED]
-    for old_key in old_columns:
-        # With a mask that selects no row, this drops the old column without moving any value. It
-        # still adds the current column, filled with nulls, if the table lacks that.
-        rows = _merge_old_column(rows, old_key, is_first_release=pa.scalar(value=False))
+    for key, values in server_columns.items():
+        rows = rows.append_column(key, values)
     return rows
+
+
+def _server_optimizer_columns(rows: pa.Table, is_first_release: Any) -> dict[str, Any]:
+    """Return the columns `server.name` and `server.lr` with only the server optimizers' values.
+
+    In the first release, these keys configured distillation instead, so its rows get nulls. The
+    result is {} if no run has a server optimizer.
+    """
+    has_server = pa.array(
+        ["server" in settings.parse_config(text.as_py()) for text in rows["config"]]
+    )
+    has_server_optimizer = pc.and_not(has_server, is_first_release)
+    if not pc.any(has_server_optimizer).as_py():
+        return {}
+    return {
+        key: pc.if_else(has_server_optimizer, rows[key], None)
+        for key in settings.REUSED
+        if key in rows.column_names
+    }
 
 
 def _rename_methods(rows: pa.Table, is_first_release: Any) -> pa.Table:
@@ -136,17 +150,15 @@ def _merge_old_column(rows: pa.Table, old_key: str, is_first_release: Any) -> pa
     return _set_column(rows.drop_columns(old_key), new_key, values)
 
 
-def _restore_server_columns(
-    rows: pa.Table, server_columns: Mapping[str, Any], is_first_release: Any
-) -> pa.Table:
-    """Append the `server.*` columns again for the runs in which they set a server optimizer."""
-    has_server = pa.array(
-        ["server" in settings.parse_config(text.as_py()) for text in rows["config"]]
-    )
-    has_server_optimizer = pc.and_not(has_server, is_first_release)
-    if pc.any(has_server_optimizer).as_py():
-        for key, values in server_columns.items():
-            rows = rows.append_column(key, pc.if_else(has_server_optimizer, values, None))
+def _drop_old_columns(rows: pa.Table, old_keys: list[str]) -> pa.Table:
+    """Drop the columns `old_keys`, and make sure that the table has their current columns.
+
+    For example, `local.devices` is dropped. Its current column, `optimizer.name`, keeps its values,
+    or is added with nulls if the table lacks it.
+    """
+    no_rows = pa.scalar(value=False)  # With this mask, `_merge_old_column` moves no value.
+    for old_key in old_keys:
+        rows = _merge_old_column(rows, old_key, is_first_release=no_rows)
     return rows
 
 
@@ -215,14 +227,17 @@ def _upgrade_runs(root: str, sweep: str) -> None:
     # `packs.members` returns the set of run IDs in each pack.
     packed_ids = set[str]().union(*packs.members(listing).values()) if old_files else set()
     for file in old_files:
+        # A run's ID is a hash of its settings. The old files have the ID `old_id`, whereas the same
+        # settings in the current format give `run.run_id`, which another run may already have.
         old_id = file.run_id
         (row,) = read_file(system, "runs", file).to_pylist()
         with suppress(ConfigError):  # A run whose settings are no longer valid is skipped.
             run = upgrade_configuration(settings.parse_config(row["config"]))
             if _is_superseded(system, run, row, live_files, packed_ids):
                 continue
-            # An interrupted migration may have written the copy already.
-            if run.run_id not in live_files:
+            # Any files that have the current ID are a copy from an interrupted migration.
+            is_already_copied = run.run_id in live_files
+            if not is_already_copied:
                 _move_checkpoint(root, sweep, old_id, run)
                 _write_rows(listing, old_id, row, run)
             for table in packs.ORDER:  # These are the names of all tables.
@@ -244,10 +259,11 @@ def _is_superseded(
     # A component's `correction` names a bug fix that has changed its results.
     if any(part.correction for part in run.parts):
         return True
-    if run.run_id in packed_ids:
+    if run.run_id in packed_ids:  # A pack already holds a run with the current ID.
         return True
     if run.run_id in live_files:
-        # A live run with the same start time is not newer, but the copy from an earlier migration.
+        # The files with the current ID are a copy of the old run if they have the same start time.
+        # Otherwise, they belong to a newer run.
         is_copy = row["start"] == _start_time(system, live_files[run.run_id])
         return not is_copy
     return False
@@ -290,9 +306,10 @@ ENTRIES = {
     "kept.moment.0.": "kept.moments.0.{}.",
     "kept.moment.1.": "kept.moments.0.v.",
 }
-"""The current prefix for each old prefix of a checkpoint's entries, which are its named tensors.
+"""Maps old prefixes of the tensor names in a checkpoint to the current prefixes.
 
-`{}` stands for the name of the optimizer's first moment buffer.
+`{}` stands for the name of the optimizer's first moment buffer. With Adam, for example, the tensor
+"kept.moment.0.prompts" becomes "kept.moments.0.m.prompts".
 """
 
 

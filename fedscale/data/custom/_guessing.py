@@ -64,6 +64,8 @@ _RECORDING = re.compile(
 """Matches names that are unlikely to be classes, such as clip_3 or patient07."""
 _LIST = re.compile(r"(.+)_(train|test)\.txt")
 """Matches files such as DomainNet's clipart_train.txt, which list a domain's images in a split."""
+_STARTS_WITH_SPLIT = f"{SPLIT}*"
+"""The pattern of a table whose file name starts with its split, as train.csv and test-0.csv do."""
 
 
 def guess_tables(files: Sequence[File]) -> Assignment:
@@ -76,8 +78,7 @@ def guess_tables(files: Sequence[File]) -> Assignment:
     """
     entries = [_locate_table(file) for file in files]
     # A single file is the training set, unless its name starts with a split, as test-0.csv does.
-    # `_locate_table` gives exactly such files a pattern that ends with {split}*.
-    if len(entries) == 1 and not entries[0].pattern.endswith(f"{SPLIT}*"):
+    if len(entries) == 1 and not entries[0].pattern.endswith(_STARTS_WITH_SPLIT):
         pattern = literal(files[0].name)  # This pattern matches the file's own name.
         # `TRAINS` lists the names of the training split, and `TRAINS[0]` is "train".
         return Assignment([Entry(files[0], TRAINS[0], client="", label="", pattern=pattern)])
@@ -102,7 +103,11 @@ def guess_tables(files: Sequence[File]) -> Assignment:
 
 
 def without_clients(guess: Assignment) -> Assignment:
-    """Return a guess whose pattern says that the file names do not define the clients."""
+    """Return a guess in whose patterns {client} is replaced by *, so {client}.csv becomes *.csv.
+
+    The user is shown these patterns, which must not suggest clients if the paths define none. The
+    entries' other fields stay as they are.
+    """
     entries = [
         entry._replace(pattern=entry.pattern.replace(CLIENT, "*")) for entry in guess.entries
     ]
@@ -127,7 +132,7 @@ def _locate_table(file: File) -> Entry:
     split = ""
     if words and words[0].is_prefix:  # train.csv, train-0.csv
         split = words[0].split
-        pattern_parts.append(f"{SPLIT}*")
+        pattern_parts.append(_STARTS_WITH_SPLIT)
     elif words and words[-1].is_suffix:  # CLIENT_train.csv, where `before` is "CLIENT_"
         split = words[-1].split
         separator = words[-1].before[-1]
@@ -256,9 +261,10 @@ def enclosing_pattern(files: Sequence[File], inside: Sequence[File]) -> str:
 
 # These are the values of `_Reading.client_level`.
 _NO_LEVEL = 0
-"""Neither OUTER nor INNER is chosen as the client. The outer folders are then the classes.
+"""Neither the outer nor the inner folders are chosen as the clients.
 
-The layout clients/CLIENT/CLASS/FILE also needs no choice, because it marks its clients itself.
+The outer folders are then the classes, as in cat/1.png. A path such as clients/north/cat/1.png
+still has a client, because the folder clients/ marks it without any choice of a level.
 """
 _OUTER = 1
 """The outer folders are the clients, as in north/cat/1.png. This is `data.client=1`."""
@@ -303,20 +309,17 @@ def guess_samples(
     """
     inside = strip_enclosing_folders(samples)
     prefix = enclosing_pattern(samples, inside)
-    # Some datasets list the samples of each split in text files. Only the listed samples are then
-    # used, and the lists determine their splits.
+    # Some datasets list the samples of each split in text files. For any other dataset, both of
+    # these results are empty.
     split_by_name, list_paths = listed_splits(inside, files)
-    located = [
-        (file, _parse(file)) for file in inside if not split_by_name or file.name in split_by_name
-    ]
-    if split_by_name:
-        located = [(file, path._replace(split=split_by_name[file.name])) for file, path in located]
+    located = _locate_samples(inside, split_by_name)
     # This counts the training files of each path. `TESTS` names the test and validation splits.
     training = Counter(path for _, path in located if path.split not in TESTS)
     is_valid_for_folders = client in ("", *LEVELS, NO_CLIENTS)
     if not training or not is_valid_for_folders:  # There is nothing to guess from.
         return Assignment(_plain_entries(inside, prefix, texts)), True
 
+    # First, decide which folders are the clients.
     if client in LEVELS:
         reading = _Reading(client_level=int(client))
     elif client == NO_CLIENTS:
@@ -326,39 +329,62 @@ def guess_samples(
     else:
         reading = _choose_reading(located, training, natural)
 
+    # Then give each file its roles under that reading.
     level = reading.client_level
     is_plain = level == _NO_LEVEL and not _have_inner_splits({path for _, path in located})
     if is_plain:
         guess = Assignment(_plain_entries(inside, prefix, texts))
     else:
         guess = Assignment(
-            _site_entries(located, prefix, level, texts),
+            _nested_entries(located, prefix, level, texts),
             revision=_revision(reading),
             level="" if level == _NO_LEVEL else str(level),  # the matching value of `data.client`
             numeric_clients=True,  # Clients that are named by numbers are sorted as numbers.
             lists=list_paths,
         )
-    if not client:  # The user has not chosen the reading, so it may be wrong.
-        warning, error = _doubts(training, reading)
-        guess = replace(
-            guess,
-            doubt=warning,  # It becomes a part of the note on how the files were read.
-            unclear=error,  # It is raised later, unless the run asks for natural clients.
-            two_readings=reading.two_readings,  # The dataset cache then keeps both readings apart.
-        )
-    return guess, is_plain
+    if client:  # The user has chosen the reading, so it is not in doubt.
+        return guess, is_plain
+    return _with_doubts(guess, training, reading), is_plain
+
+
+def _locate_samples(samples: Sequence[File], split_by_name: dict[str, str]) -> list[_Located]:
+    """Parse the samples' paths, given the splits from the dataset's lists, if it has any.
+
+    With lists, only the listed samples are used, and each gets the split of its list.
+    """
+    if not split_by_name:
+        return [(file, _parse(file)) for file in samples]
+    return [
+        (file, _parse(file)._replace(split=split_by_name[file.name]))
+        for file in samples
+        if file.name in split_by_name
+    ]
+
+
+def _with_doubts(guess: Assignment, training: Counter[_Path], reading: _Reading) -> Assignment:
+    """Return `guess` with the reasons why its reading, which the user did not choose, may be wrong.
+
+    `training` counts the training files of each path.
+    """
+    warning, error = _doubts(training, reading)
+    return replace(
+        guess,
+        doubt=warning,  # It becomes a part of the note on how the files were read.
+        unclear=error,  # It is raised later, unless the run asks for natural clients.
+        two_readings=reading.two_readings,  # The dataset cache then keeps both readings apart.
+    )
 
 
 def _revision(reading: _Reading) -> int:
     """Return the number that enters the dataset's hash if the layout is not plain.
 
-    Earlier releases misread such layouts. The number keeps their stored runs from being reused.
+    A stored run is reused only if its dataset has the same hash. Earlier releases misread these
+    layouts, so the number changes the hash and keeps their runs from being reused.
     """
-    if reading.two_readings and reading.client_level == _NO_LEVEL:
-        # Some releases read these outer folders only as clients, and stored those runs under
-        # `LAYOUT_REVISION`. Reading them as classes therefore needs another number.
-        return LAYOUT_REVISION + 1
-    return LAYOUT_REVISION
+    # If the same files can be read in two ways, each reading needs a hash of its own. The reading
+    # with clients has `LAYOUT_REVISION`, and the one without clients has the next number.
+    is_ambiguous_without_clients = reading.two_readings and reading.client_level == _NO_LEVEL
+    return LAYOUT_REVISION + 1 if is_ambiguous_without_clients else LAYOUT_REVISION
 
 
 def folder_clients(files: Sequence[File], level: int) -> np.ndarray:
@@ -406,7 +432,7 @@ def _choose_reading(
 ) -> _Reading:
     """Decide whether the outer folders are sites. `training` counts the files of each path."""
     if all(path.in_clients for path in training):
-        if _are_plain_clients(located):  # `_plain_entries` finds these clients itself.
+        if _are_plain_clients(located):  # The folder clients/ suffices, so no level is needed.
             return _Reading(client_level=_NO_LEVEL)
         return _Reading(client_level=_OUTER)  # The outer folders below clients/ are the clients.
 
@@ -539,10 +565,10 @@ def _plain_entries(files: Sequence[File], prefix: str, texts: bool) -> list[Entr
     """
     # `split_files` returns the training files, and the test files or None. If there are split
     # folders, it removes them from the names, so that train/cat/1.png becomes cat/1.png. The
-    # renamed files are then no longer equal to those in `files`.
+    # patterns must still include those folders.
     train, test = split_files(files)
-    has_split_folders = train and train[0] not in files
-    if has_split_folders:
+    were_names_shortened = train and train[0] not in files
+    if were_names_shortened:
         prefix += f"{SPLIT}/"
     # Among images, clients/ is an ordinary class folder unless it holds all training files.
     may_have_clients = texts or all(file.name.startswith(CLIENTS_FOLDER) for file in train)
@@ -572,8 +598,14 @@ def _plain_entries(files: Sequence[File], prefix: str, texts: bool) -> list[Entr
     return entries
 
 
-def _site_entries(located: Sequence[_Located], prefix: str, level: int, texts: bool) -> list[Entry]:
-    """Assign the files of a layout with clients at `level`, or with splits inside its classes."""
+def _nested_entries(
+    located: Sequence[_Located], prefix: str, level: int, texts: bool
+) -> list[Entry]:
+    """Assign the files of a layout that is not plain.
+
+    Examples are north/cat/1.png at the `level` `_OUTER`, cat/north/1.png at `_INNER`, and
+    cat/train/1.png at `_NO_LEVEL`, which has no clients but has its splits inside the classes.
+    """
     # If texts have no folders that could be clients, their names are the clients: CLIENT.txt.
     if texts and level == _OUTER and not any(path.folders for _, path in located):
         located = [(file, _named_after(file, path)) for file, path in located]
@@ -620,6 +652,7 @@ def _assign_paths(
         _INNER: (*label_roles, CLIENT),
     }
     all_roles = roles_by_level[client_level]
+    # A test set may lack the clients' folders, as test/cat/1.png does. Its paths have only a class.
     shared_splits = _shared_test_splits(paths, num_class_folders=len(label_roles))
     assigned: dict[_Path, tuple[str, str, str, str] | None] = {}
     for path in paths:
@@ -641,15 +674,13 @@ def _shared_test_splits(paths: set[_Path], num_class_folders: int) -> set[str]:
     For example, all clients share test/cat/1.png, although they train on north/train/cat/2.png.
     `num_class_folders` is 1, or 0 for texts without classes.
     """
-    shared = set(TESTS)
+    divided = set[str]()  # the splits that are divided among the clients
     for path in paths:
-        # A single path such as test/north/cat/, north/test/ or clients/north/test/ shows that its
-        # split is divided among the clients.
-        has_only_class = len(path.folders) == num_class_folders
-        has_folder_above_split = path.split_depth > 0
+        has_only_class = len(path.folders) == num_class_folders  # test/north/cat/ has more.
+        has_folder_above_split = path.split_depth > 0  # as in north/test/
         if not has_only_class or has_folder_above_split or path.in_clients:
-            shared.discard(path.split)
-    return shared
+            divided.add(path.split)
+    return set(TESTS) - divided
 
 
 @lru_cache(maxsize=256)
