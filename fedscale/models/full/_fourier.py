@@ -42,16 +42,16 @@ class _Transforms(NamedTuple):
     The image has H × W pixels and the output H' × W'. There are F frequencies along an image row
     and G along an image column.
 
-    A complex number is stored as two real ones, so an axis of n complex numbers has 2n entries. The
-    shapes below write this in two ways. In "n · 2", the real and imaginary parts alternate. In
-    "2 · n", all real parts come first. Each matrix uses the order in which the previous step of
-    `conv2d` leaves its result, so that no data has to be rearranged between the steps.
+    Complex numbers are stored along an axis called `part`, which has length 2: index 0 is the real
+    part, and index 1 the imaginary part. In a shape, "a · b" is the axes a and b flattened into
+    one, as by `reshape`. For example, flattening the shape (F, part, W) gives (F · part, W). The
+    order of the axes in each matrix is chosen so that `conv2d` rearranges no data between steps.
 
     Attributes:
-        rows: (F · 2, W), the transform along each image row.
-        rows_back: (W', F · 2), the inverse transform along each row.
-        columns: (G · 2, 2 · H), the transform along each image column.
-        columns_back: (2 · H', G · 2), the inverse transform along each column.
+        rows: (F · part, W), the transform along each image row.
+        rows_back: (W', F · part), the inverse transform along each row.
+        columns: (G · part, part · H), the transform along each image column.
+        columns_back: (part · H', G · part), the inverse transform along each column.
         columns_times_i: `columns`, followed by a multiplication with the imaginary unit.
         kernel_real, kernel_imaginary: (F · G, taps), which map a flattened kernel to the real and
             the imaginary part of its spectrum.
@@ -82,18 +82,18 @@ def min_batch(image: torch.Size, weight: torch.Size, padding: Pair) -> float:
     spectrum_values = 2 * frequencies * inputs * outputs  # real numbers in the transformed weight
 
     # Count the multiplications per sample. Applying a matrix to a vector takes one multiplication
-    # per matrix element, so each count is the number of vectors times the size of the matrix.
-    # Each input channel has H rows. Their transforms form F columns, to each of which two matrices
-    # are applied: `columns` and `columns_times_i`.
-    along_rows = height * (2 * row_frequencies) * width
-    along_columns = 2 * row_frequencies * (2 * column_frequencies) * (2 * height)
-    transform = inputs * (along_rows + along_columns)
+    # per matrix element, so these are the numbers of elements of the matrices in `_Transforms`.
+    rows_size = (row_frequencies * 2) * width
+    columns_size = (column_frequencies * 2) * (2 * height)
+    columns_back_size = (2 * out_height) * (column_frequencies * 2)
+    rows_back_size = out_width * (row_frequencies * 2)
+    # In each input channel, `rows` is applied to the H rows. That leaves F columns, to which two
+    # matrices of equal size are applied: `columns` and `columns_times_i`.
+    transform = inputs * (height * rows_size + 2 * row_frequencies * columns_size)
     # Each number of the transformed weight multiplies a real and an imaginary part of the input.
     product = 2 * spectrum_values
-    # Each output channel has F columns to transform back, and then H' rows.
-    back_along_columns = row_frequencies * (2 * out_height) * (2 * column_frequencies)
-    back_along_rows = out_height * out_width * (2 * row_frequencies)
-    inverse = outputs * (back_along_columns + back_along_rows)
+    # In each output channel, the F columns are transformed back, and then the H' rows.
+    inverse = outputs * (row_frequencies * columns_back_size + out_height * rows_back_size)
     direct = out_height * out_width * taps * inputs * outputs
     # Only the saving beyond the required factor `MIN_SAVING` counts.
     saved = direct / MIN_SAVING - (transform + product + inverse)
@@ -107,39 +107,48 @@ def min_batch(image: torch.Size, weight: torch.Size, padding: Pair) -> float:
 def conv2d(images: Tensor, weight: Tensor, bias: Tensor | None, padding: Pair) -> Tensor:
     """Return PyTorch's `conv2d` with stride 1, up to rounding, in the channels-last layout."""
     # The shapes below are written as in `_Transforms`. Each step overwrites `x` or `y`, which frees
-    # the previous step's tensor.
+    # the previous step's tensor. A `view` keeps the order of the axes, and only regroups them so
+    # that the next matrix product sums over the right ones.
     batch, inputs, height, width = images.shape
     outputs, _, kernel_height, kernel_width = weight.shape
     matrices = _transforms((height, width), (kernel_height, kernel_width), padding)
 
-    # Transform along the image rows: (W, H · batch · inputs) becomes (F · 2, H · batch · inputs).
+    # 1. Transform along the image rows, which replaces the axis W by F · part.
+    #        before: (W, H · batch · inputs)
+    #        after:  (F · part, H · batch · inputs)
     x = matrices.rows @ images.permute(3, 2, 0, 1).reshape(width, -1)
-    # In memory, the axes are now (F, 2, H, batch, inputs). The view only groups them differently.
-    x = x.view(-1, 2 * height, batch * inputs)  # (F, 2 · H, batch · inputs)
+    x = x.view(-1, 2 * height, batch * inputs)  # (F, part · H, batch · inputs)
     row_frequencies = len(x)
-    flat_kernel = weight.permute(2, 3, 1, 0).reshape(-1, inputs * outputs)  # The taps come first.
+    # Step 3 needs the kernel with the shape (taps, inputs · outputs).
+    flat_kernel = weight.permute(2, 3, 1, 0).reshape(-1, inputs * outputs)
 
-    # Transform along the image columns, which gives the images' spectrum x. A second matrix gives
-    # i · x. Each product has the shape (F, G · 2, batch · inputs), so its axes in memory are
-    # (F, G, 2, batch, inputs). The view groups them as (F · G, 2 · batch, inputs). Each frequency
-    # then has one matrix, whose rows are the samples' real parts and then their imaginary parts.
+    # 2. Transform along the image columns, which replaces part · H by G · part. The first matrix
+    #    gives the images' spectrum x, and the second gives i · x.
+    #        before:  (F, part · H, batch · inputs)
+    #        after:   (F, G · part, batch · inputs)
+    #        as view: (F · G, part · batch, inputs)
     x, x_times_i = (
         torch.bmm(matrix.expand(row_frequencies, -1, -1), x).view(-1, 2 * batch, inputs)
         for matrix in (matrices.columns, matrices.columns_times_i)
     )
 
-    # The kernel's spectrum is `real` + i · `imaginary`, each of shape (F · G, inputs, outputs).
-    # Multiplying by it takes two real products, which also sum over the input channels:
-    #     y = x @ (real + i · imaginary) = x @ real + (i · x) @ imaginary
+    # 3. Multiply by the kernel's spectrum, `real` + i · `imaginary`, and sum over the input
+    #    channels. For each of the F · G frequencies, this takes two real matrix products:
+    #        y = x @ (real + i · imaginary) = x @ real + (i · x) @ imaginary
+    #    `real` and `imaginary` have the shape (F · G, inputs, outputs).
     real = (matrices.kernel_real @ flat_kernel).view(-1, inputs, outputs)
     imaginary = (matrices.kernel_imaginary @ flat_kernel).view(-1, inputs, outputs)
-    y = torch.bmm(x, real).baddbmm_(x_times_i, imaginary)  # (F · G, 2 · batch, outputs)
+    y = torch.bmm(x, real).baddbmm_(x_times_i, imaginary)  # (F · G, part · batch, outputs)
 
-    # Transform back along the image columns, which gives (F, 2 · H', batch · outputs).
-    y = y.view(row_frequencies, -1, batch * outputs)  # (F, G · 2, batch · outputs)
+    # 4. Transform back along the image columns, which replaces G · part by part · H'.
+    #        before: (F, G · part, batch · outputs)
+    #        after:  (F, part · H', batch · outputs)
+    y = y.view(row_frequencies, -1, batch * outputs)
     y = torch.bmm(matrices.columns_back.expand(row_frequencies, -1, -1), y)
-    # Regroup that as (F · 2, H' · batch · outputs), and transform back along the image rows, which
-    # gives (W', H' · batch · outputs).
+
+    # 5. Transform back along the image rows, which replaces F · part by W'.
+    #        before: (F · part, H' · batch · outputs)
+    #        after:  (W', H' · batch · outputs)
     y = matrices.rows_back @ y.view(2 * row_frequencies, -1)
     y = y.view(len(y), -1, batch, outputs).permute(2, 3, 1, 0)  # (batch, outputs, H', W')
     y = y.clone(memory_format=torch.channels_last)
@@ -200,7 +209,7 @@ def _transforms(image: Pair, kernel: Pair, padding: Pair) -> _Transforms:
     # period 6, the frequencies 0 to 3 are kept, and 1 and 2 also stand for 5 and 4.
     period = len(rows)
     kept = np.arange(period // 2 + 1)
-    has_partner = 2 * kept % period != 0  # The frequencies 0 and period / 2 have none.
+    has_partner = (kept != 0) & (2 * kept != period)  # The frequencies 0 and period / 2 have none.
     rows_back = rows_back[:, kept] * np.where(has_partner, 2, 1)  # (W', F)
 
     # The kernel's two-dimensional transform is the outer product of those along its two axes.
@@ -220,7 +229,7 @@ def _transforms(image: Pair, kernel: Pair, padding: Pair) -> _Transforms:
 
 
 def _real_rows(matrix: np.ndarray) -> np.ndarray:
-    """Convert the complex transform (F, W) along the rows to a real matrix (F · 2, W)."""
+    """Convert the complex transform (F, W) along the rows to a real matrix (F · part, W)."""
     width = matrix.shape[1]
     blocks = _as_real(matrix)  # (F, output part, input part, W)
     # The images have no imaginary part, so only the input part 0 is needed.
@@ -228,7 +237,7 @@ def _real_rows(matrix: np.ndarray) -> np.ndarray:
 
 
 def _real_rows_back(matrix: np.ndarray) -> np.ndarray:
-    """Convert the complex inverse (W', F) along the rows to a real matrix (W', F · 2)."""
+    """Convert the complex inverse (W', F) along the rows to a real matrix (W', F · part)."""
     out_width = len(matrix)
     blocks = _as_real(matrix)  # (W', output part, input part, F)
     # The convolution's result is real, so only the output part 0 is needed.
@@ -237,14 +246,14 @@ def _real_rows_back(matrix: np.ndarray) -> np.ndarray:
 
 
 def _real_columns(matrix: np.ndarray) -> np.ndarray:
-    """Convert the complex transform (G, H) along the columns to a real matrix (G · 2, 2 · H)."""
+    """Convert the complex column transform (G, H) to a real matrix (G · part, part · H)."""
     height = matrix.shape[1]
     blocks = _as_real(matrix)  # (G, output part, input part, H)
     return blocks.reshape(-1, 2 * height)
 
 
 def _real_columns_back(matrix: np.ndarray) -> np.ndarray:
-    """Convert the complex inverse (H', G) along the columns to a real matrix (2 · H', G · 2)."""
+    """Convert the complex column inverse (H', G) to a real matrix (part · H', G · part)."""
     out_height = len(matrix)
     blocks = _as_real(matrix)  # (H', output part, input part, G)
     reordered = blocks.transpose(1, 0, 3, 2)  # (output part, H', G, input part)

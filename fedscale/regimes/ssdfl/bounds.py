@@ -107,11 +107,12 @@ def _theorem_constants(
 ) -> dict[str, Any]:
     """Return the constants of the paper's theorems, given the training rounds per cycle."""
     # `bound_constants` takes the constants from the run's settings, or estimates them from
-    # measurements on the clients. Two of its entries serve only to form the clusters.
+    # measurements on the clients. The bounds in this file need neither the number of gossip rounds
+    # (`tau_r`) nor the clients' initial gradients, which serve to form the clusters.
     constants = formation.bound_constants(run, client_stats)
     del constants["tau_r"], constants["gradients"]
-    # In the theorems, τ_a is the number of training rounds per cycle. That is normally the setting
-    # `regime.tau_a`, but `local.steps` times as many if every mini-batch is a round of its own.
+    # The theorems' τ_a counts the training rounds of a cycle, which can exceed `regime.tau_a`. If
+    # every mini-batch is a round, `regime.tau_a=3` and `local.steps=5` give 15 training rounds.
     constants["tau_a"] = training_rounds
     return constants
 
@@ -164,6 +165,10 @@ class Bounds:
         self.gap = 0.0  # the gap of all clients after the latest training round
         self.factor = 0.0
 
+    # The engine uses the three public members below in every round. It asks `surveys` whether to
+    # measure the clients' losses first, has a worker run the function `watch` on the models, and
+    # passes both measurements to `columns`.
+
     @property
     def watch(self) -> Any:
         """Return the function that workers call to measure disagreement between client models.
@@ -215,14 +220,16 @@ class Bounds:
         if self._starts_cycle(step):
             assert client_stats is not None
             self._begin_training_phase(watched, client_stats["loss"])
-        self.instances += 1
-        self.gap = watched["gap"]
+        self.instances += 1  # This counts the training rounds of the current phase.
+        self.gap = watched["gap"]  # The next gossip phase starts from this gap.
+        # Each cluster's `total` sums its squared gradient norms over the phase.
         self.total = self.total + watched["squares"]
         row |= {
             "cluster_gap": float(watched["cluster_gaps"].mean()),
             "stationarity": float(self.total.mean()),
         }
-        if self.fixed:
+        has_fixed_links = self.fixed
+        if has_fixed_links:
             row |= self._cluster_bounds()
         return row
 
@@ -233,9 +240,10 @@ class Bounds:
         left as its bound. Each further round multiplies the bound by `rho`. Successive gossip
         rounds thus have the bounds gap, rho · gap, rho² · gap and so on.
         """
-        follows_training_round = self.instances > 0
-        if follows_training_round:
-            self.instances = 0  # The training phase is over.
+        # The first gossip round resets the count of training rounds, so the later ones find 0.
+        is_first_gossip_round = self.instances > 0
+        if is_first_gossip_round:
+            self.instances = 0
             self.factor = 1.0
         else:
             self.factor = self.factor * rho
@@ -243,53 +251,62 @@ class Bounds:
 
     def _cluster_bounds(self) -> dict[str, float | None]:
         """Return the columns with the bounds of a training round, averaged over the clusters."""
+        subgraphs = self.parts  # one per cluster
         gap_bounds = [
-            self._cluster_gap_bound(part, start)
-            for part, start in zip(self.parts, self.start, strict=True)
+            self._cluster_gap_bound(subgraph, start_gap)
+            for subgraph, start_gap in zip(subgraphs, self.start, strict=True)
         ]
         bounds = {"cluster_gap_bound": _finite_mean(gap_bounds)}
         if self.local_steps == 1:  # Eq. 28 assumes one gradient step per round.
+            # `stationarity_bound` evaluates Eq. 28 for one cluster. It bounds the sum of the
+            # squared gradient norms in the phase so far, given the loss at the phase's start.
+            constants = self.problem
+            rounds_so_far = self.instances
             stationarity_bounds = [
-                stationarity_bound(self.problem, self.partitions, part, loss, self.instances)
-                for part, loss in zip(self.parts, self.losses, strict=True)
+                stationarity_bound(constants, self.partitions, subgraph, start_loss, rounds_so_far)
+                for subgraph, start_loss in zip(subgraphs, self.losses, strict=True)
             ]
             bounds["stationarity_bound"] = _finite_mean(stationarity_bounds)
         return bounds
 
-    def _cluster_gap_bound(self, part: Subgraph, start: float) -> float:
+    def _cluster_gap_bound(self, subgraph: Subgraph, start_gap: float) -> float:
         """Bound the disagreement between a cluster's models by Eq. 31 of the SSD-FL paper.
 
-        `start` is the disagreement when the training phase began. The result is inf unless the
+        `start_gap` is the disagreement when the training phase began. The result is inf unless the
         learning rate is below the spectral gap of the cluster's mixing matrix, 1 − radius.
         """
-        eta = self.problem.eta
+        eta = self.problem.eta  # the learning rate
         q = self.instances  # the training rounds so far in this phase
-        size = len(part.devices)  # the cluster's number of clients
+        size = len(subgraph.devices)  # the cluster's number of clients
         # `radius` is the second largest absolute eigenvalue of the cluster's mixing matrix. Unlike
         # the paper, this code allows for negative eigenvalues, which Metropolis matrices can have.
-        radius = max(part.lambda2, -part.lambda_min) if size > 1 else 0.0
+        radius = max(subgraph.lambda2, -subgraph.lambda_min) if size > 1 else 0.0
         if eta >= 1 - radius:
             return math.inf
+        # `B` bounds the gradient norms. With one step per round, `_effective_steps` returns q.
         drift = 2 * eta * self._effective_steps() * self.problem.B * math.sqrt(size)
         # Mixing shrinks the initial gap (first term), while training adds to it (second term).
-        return (radius + eta) ** (q - 1) * float(start) + drift / (1 - eta - radius)
+        return (radius + eta) ** (q - 1) * float(start_gap) + drift / (1 - eta - radius)
 
     def _effective_steps(self) -> float:
         """Return the factor that extends Eq. 31 to several local steps per round, with momentum.
 
-        The paper takes one step per round, and gives its gradient the factor q, the number of
-        training rounds so far. Here, each of a round's `local_steps` gradients gets that factor,
-        or the weight that momentum has given it if that is larger.
-
-        With five steps per round and a momentum of 0.9, the result is 5 · max(1, 5) = 25 for q = 1,
-        and 5 · max(20, 10) = 100 for q = 20. With one step per round, it is always the paper's q.
+        The paper has one gradient per round, and multiplies it by q, the number of training rounds
+        so far. With one step per round, this method returns q too.
         """
         q = self.instances
         steps_so_far = q * self.local_steps
-        # Each step adds at most 1 to a gradient's total weight, which never exceeds `kept`.
+        # Momentum applies a gradient again in every later step. The gradient's total weight grows
+        # by at most 1 per step, and never exceeds `kept`, which is 10 for a momentum of 0.9.
         momentum_weight = min(steps_so_far, self.kept)
-        steps: float = self.local_steps * max(q, momentum_weight)
-        return steps
+        # Each of a round's gradients gets the larger of this weight and the paper's q. With five
+        # steps per round and a momentum of 0.9, for example:
+        #
+        #      q   steps_so_far   momentum_weight   gradient_weight   result
+        #      1              5                 5                 5       25
+        #     20            100                10                20      100
+        gradient_weight: float = max(q, momentum_weight)
+        return self.local_steps * gradient_weight
 
 
 def _finite_mean(values: Sequence[float]) -> float | None:

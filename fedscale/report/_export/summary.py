@@ -3,9 +3,12 @@
 This is the table of `fedscale.compare`. An `Arrangement` (the grid) has already sorted the runs
 into rows and columns by their settings, and gives the printed names of those settings.
 
-The user asks for one or more quantities, such as the accuracy. The class `Value` describes a
-quantity. `Summary` computes each quantity for every cell of the grid, which gives a `Sample` with
-one number per seed. The printed table repeats the grid's columns once per quantity.
+The user asks for one or more quantities, such as the accuracy. `Summary` computes each quantity for
+every cell of the grid, which gives a `Sample` with one number per seed. The printed table repeats
+the grid's columns once per quantity.
+
+The option that chooses a quantity is called `value`, so an object of the class `Value` describes a
+quantity, and not a number.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from collections import Counter
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pandas as pd
 
@@ -52,11 +55,22 @@ _SETUP = {
 
 
 class _Column(NamedTuple):
-    """A column of the printed table: the quantity `value` in the grid's column at `position`."""
+    """A column of the printed table, which shows one quantity for one column of the grid.
+
+    Attributes:
+        value: the quantity, such as the accuracy.
+        position: the grid's column, such as (0.1,) for α = 0.1.
+        by_row: the column's cells.
+    """
 
     value: Value
     position: Position
     by_row: dict[Position, Sample]
+
+
+def _run_id(run: Run) -> Any:
+    """Return a run's ID. `run.row` is its record in the stored results, not a row of the grid."""
+    return run.row["run_id"]
 
 
 def _why_missing(quantity: Value, runs: Sequence[Run], num_values: int) -> str:
@@ -65,16 +79,18 @@ def _why_missing(quantity: Value, runs: Sequence[Run], num_values: int) -> str:
     A cell with a reason is never ranked as the best, because its mean would be too favourable.
     """
     for run in runs:
-        status = run.row["status"]  # `run.row` is the run's stored record, not a row of the grid.
+        status = run.row["status"]
         if status in ("diverged", "failed"):
             return status
-    if num_values == sum(run.is_completed for run in runs):
+    num_completed = sum(run.is_completed for run in runs)
+    if num_values == num_completed:  # Every completed run has a value.
         return ""
-    if num_values > 0:  # Some runs lack a value, for no known reason.
+    if num_values > 0:  # Only some have one. The cause is unknown, so the reason is a dash.
         return "–"
-    if quantity.column in values.TO_TARGET:  # No run has reached the target score.
-        return "not reached"
-    return ""  # The method does not record this quantity, which is normal.
+    # No run has a value. For a quantity such as the rounds to a target score, this means that no
+    # run has reached the target. Any other quantity is simply not recorded by this method.
+    needs_target = quantity.column in values.TO_TARGET
+    return "not reached" if needs_target else ""
 
 
 def _is_named(row: Position, name: str, mark: str) -> bool:
@@ -111,7 +127,8 @@ def _style(quantity: Value, unit: float) -> Style:
 
 def _overridden(runs: Sequence[Run], shown: Sequence[str]) -> list[str]:
     """Return the untuned settings, other than `shown`, in which runs deviate from a benchmark."""
-    # "overridden" lists the keys that a run changed, and `selection.chosen` has the tuned ones.
+    # A run on a benchmark has the setting "overridden", a text with the keys in which it departs
+    # from the benchmark, such as "local.lr rounds". `selection.chosen` has the tuned keys.
     changed = {
         key
         for run in runs
@@ -128,8 +145,8 @@ def _is_set_alike(runs: Sequence[Run], key: str) -> bool:
 
 def _common_benchmark(runs: Sequence[Run]) -> str:
     """Return the name of the benchmark to which all runs belong, or "" if there is none."""
-    # Every run has a name under "benchmark", but it may be merely that of a preset size of
-    # experiment. The runs of a real benchmark are those that also have the key "overridden".
+    # Only a run on a benchmark has the setting "overridden", which is "" if it has changed nothing.
+    # The key "benchmark" cannot tell, because other runs store their preset size under it.
     are_all_on_benchmarks = all("overridden" in run.settings for run in runs)
     if not are_all_on_benchmarks:
         return ""
@@ -144,7 +161,7 @@ class Summary:
     # `grid.cells` maps each (row, column) to the runs of one configuration, and `grid.sweeps` holds
     # the loaded results. `grid.row_keys` and `grid.column_keys` name the settings in a `Position`.
     grid: Arrangement
-    values: Sequence[Value]
+    values: Sequence[Value]  # the quantities, of which the first is compared with the baseline
     last: int = 1  # A run's final value is the mean of this many last evaluations.
     target: float | None = None  # the score for the quantities "rounds and bytes to target"
     versus: str = ""  # the baseline row, from which paired differences are given
@@ -164,7 +181,8 @@ class Summary:
         # If a client is given, that field holds the client's own results.
         rounds = self.grid.sweeps.rounds_of(client, quantity.column)
         # The next three dicts are indexed by run ID. `finals` has the number that each run
-        # contributes to its cell, such as its final accuracy in percent.
+        # contributes to its cell, such as its final accuracy in percent. It is computed by the
+        # imported module `values`, which is not the field `self.values`.
         finals = values.final_values(quantity, rounds, self._runs, self.last, self.target).to_dict()
         # The learning curves show whether a score was still rising at the end.
         curves: dict[str, _rising.Curve] = {}
@@ -175,7 +193,7 @@ class Summary:
         for position, runs in self.grid.cells.items():
             if runs[0].client != client:  # All runs of a cell belong to the same client.
                 continue
-            run_ids = {run.row["seed"]: run.row["run_id"] for run in runs if run.is_completed}
+            run_ids = {run.row["seed"]: _run_id(run) for run in runs if run.is_completed}
             by_seed = {
                 seed: finals[run_id]
                 for seed, run_id in run_ids.items()
@@ -193,9 +211,13 @@ class Summary:
     def _worst_clients(self, quantity: Value) -> dict[Hashable, float]:
         """Return each run's lowest client score by run ID, or {} if these are not needed.
 
-        They are needed only for the mean score of a sweep that used `--until`. Its confidence
-        intervals assume a standard deviation of at least 1/N for N test samples. N is not stored,
-        but one client's accuracy is a multiple of 1/N, so N can be inferred from such scores.
+        `format_column` needs them for the confidence intervals of a sweep that used `--until`. A
+        few seeds may give equal differences by chance, so it assumes a standard deviation of at
+        least one test sample's worth of accuracy, which is 1/N for N test samples.
+
+        N is not stored, and is inferred from the scores: 0.815 = 163/200 and 0.812 = 203/250 give
+        their common denominator, N = 1000. That needs the scores of single clients instead of their
+        mean, and the lowest score is one that the results record.
         """
         if not self._is_adaptive:
             return {}
@@ -272,41 +294,50 @@ class Summary:
     def _comparisons(self) -> int:
         """The number of comparisons for which the confidence intervals are corrected.
 
-        In each column of the first quantity, every other row is compared with the baseline. If
-        `--until` made more comparisons than the table shows, all of those count, because they
-        decided when the sweep stopped.
+        For example, 4 rows and 2 columns give 6 comparisons, because in each column 3 rows are
+        compared with the baseline. Only the columns of the first quantity have such comparisons.
         """
-        shown = sum(
-            len(column.by_row) - 1
+        compared_columns = [
+            column
             for column in self._columns
             if column.value is self.values[0] and self._baseline in column.by_row
-        )
-        return max(shown, self.grid.sweeps.adaptive_comparisons)
+        ]
+        num_shown = sum(len(column.by_row) - 1 for column in compared_columns)
+        # `--until` may have made more comparisons than the table shows. All of those count, because
+        # they decided when the sweep stopped.
+        return max(num_shown, self.grid.sweeps.adaptive_comparisons)
 
     @cached_property
     def _notes(self) -> list[_footnotes.Note]:
         """Each row's footnote on how its effort differs from that of the baseline.
 
         An example is "2.0 times the gradient computations". A row with equal effort has an empty
-        note. Rows are compared within each column, and a row's notes are then merged into one.
+        note. A row has only one footnote, which combines the notes of its cells.
         """
-        grid = self.grid
         efforts = self._measure_efforts()
-        # The notes by row, and then by the title of the column.
-        by_row: dict[Position, dict[str, _footnotes.Note]] = {row: {} for row in grid.rows}
-        for grid_column in grid.columns:
-            for row, note in self._notes_in_column(grid_column, efforts).items():
-                by_row[row][grid.title(grid.column_keys, grid_column)] = note
-        # If a row's notes differ, `across_columns` adds the column titles to their texts, as in
-        # "2.0 times the bytes (MNIST)".
-        return [_footnotes.across_columns(by_row[row]) for row in grid.rows]
+        cell_notes = self._cell_notes(efforts)
+        # If the notes of a row's cells differ, `across_columns` adds the column titles to their
+        # texts, as in "2.0 times the bytes (MNIST)".
+        return [_footnotes.across_columns(cell_notes[row]) for row in self.grid.rows]
 
     def _measure_efforts(self) -> dict[str, _effort.Effort]:
         """Return the gradient computations, traffic and tuning trials of each run, by run ID."""
         grid = self.grid
         # A tuned run has a `selection`, whose list `best` has one entry per tuning trial.
-        trials = {run.row["run_id"]: len(run.selection.best) for run in grid.runs if run.selection}
+        trials = {_run_id(run): len(run.selection.best) for run in grid.runs if run.selection}
         return _effort.measure(grid.sweeps.rounds, self._runs, trials)
+
+    def _cell_notes(
+        self, efforts: dict[str, _effort.Effort]
+    ) -> dict[Position, dict[str, _footnotes.Note]]:
+        """Return the note of each cell of the grid, as {row: {column title: note}}."""
+        grid = self.grid
+        notes: dict[Position, dict[str, _footnotes.Note]] = {row: {} for row in grid.rows}
+        for grid_column in grid.columns:
+            for row, note in self._notes_in_column(grid_column, efforts).items():
+                column_title = grid.title(grid.column_keys, grid_column)
+                notes[row][column_title] = note
+        return notes
 
     def _notes_in_column(
         self, grid_column: Position, efforts: dict[str, _effort.Effort]
@@ -314,7 +345,7 @@ class Summary:
         """Compare the rows of one column with the baseline, given the `efforts` by run ID."""
         grid = self.grid
         efforts_by_row = {
-            row: [efforts[run.row["run_id"]] for run in runs if run.is_completed]
+            row: [efforts[_run_id(run)] for run in runs if run.is_completed]
             for (row, position), runs in grid.cells.items()
             if position == grid_column
         }
