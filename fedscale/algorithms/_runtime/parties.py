@@ -67,6 +67,8 @@ _BACK_IN_TRAINING_MODE = (
 )
 
 
+# A `Setting` is the environment in which the hooks run. It is not one of the run's settings, such
+# as `local.lr`, which are in its field `run`.
 @dataclass(frozen=True)
 class Setting:
     """The objects and caches that all clients and servers of a run share on one worker process.
@@ -256,9 +258,13 @@ class Party:
     config: Any
     _setting: Setting
     _step: Step
-    """The engine's plan of the current exchange, such as its round and its mixing weights.
+    """The engine's plan of the current exchange. Despite its name, it is not an optimizer step.
 
-    Despite its name, it is not an optimizer step. `_step.train` is False during evaluation.
+    It has the `round`, the mixing weights, and the flag `train`, which is False during evaluation.
+    Its `_position` locates the exchange in the round with two numbers, `batch` and `exchange`.
+    `batch` is normally 0. If clients mix their models after every mini-batch
+    (`regime.mix_after=batch`), the hooks run once per mini-batch, and `batch` counts these from 1.
+    `exchange` counts the exchanges of the round, or of that mini-batch, from 1.
     """
     _activity: Activity
     """The record of what the hook has done, such as its logs, which the engine reads afterwards."""
@@ -269,7 +275,8 @@ class Party:
     _moments: Mapping[Any, Any] = MappingProxyType({})
     """The states of an earlier call's optimizers, such as their momentum buffers.
 
-    The engine sets this attribute before the hook if the optimizers are to continue from them.
+    If the optimizers are to continue from their states, the engine takes these from `_new_moments`
+    after one call, and assigns them to this attribute before the next. `_optimizer` loads them.
     """
 
     # With many exchanges per round, decoding the state and building a model for every call would be
@@ -348,8 +355,8 @@ class Party:
         Unless clients mix after every mini-batch (`regime.mix_after=batch`), it equals `round`.
         """
         batches = self._setting.batches_per_round
-        # `_position` is the exchange's place in its round. Its `batch` numbers the round's
-        # mini-batches from 1 under `regime.mix_after=batch`, and is otherwise 0.
+        # Under `regime.mix_after=batch`, `batch` numbers the round's mini-batches from 1. With 10
+        # of them per round, the third one of round 2 is step 13. In other runs, `batch` is 0.
         batch = self._step._position.batch
         if batch:
             return (self.round - 1) * batches + batch
@@ -383,9 +390,11 @@ class Party:
         an old `state_dict` into its optimizer.
         """
         run = self._setting.run
-        # The rate changes once per cycle if the protocol has cycles, and otherwise once per round.
+        # A period is the time for which the rate is constant. It is a cycle of several rounds in a
+        # protocol such as SSD-FL. In any other protocol, `cycle` is 0 and the period is a round.
         current_period = self._step.cycle or self.round
-        # `learning_rates` would use the step's cycle instead of `period`, so that cycle is cleared.
+        # `learning_rates` returns the rate of the period that it is given only if the step's cycle
+        # is 0. Otherwise, it would return the current cycle's rate for every period.
         inputs: Any = _RateInputs(run, self._step.replace(cycle=0))
         earlier_rates = (
             learning_rates(run.local, [_ORDINARY_WEIGHT], period, inputs)[_ORDINARY_WEIGHT]
@@ -519,11 +528,14 @@ class Party:
         else:  # Parameter groups and other tensors may change from call to call.
             return self._parameter_groups(parameters, model, internal)
 
-        # The groups depend on the selection, and also on which parameters are trainable, because a
-        # hook may freeze some of them between two calls.
+        # Two calls get the same groups if they agree in three things:
+        # - `internal`, which decides whether frozen parameters are left out;
+        # - the trainable parameters, because a hook may freeze some of them between two calls;
+        # - the parameters that the call has selected.
         trainable_ids = tuple(trainable)
         key = (internal, trainable_ids, selected_ids)
-        cache = self._module.parameter_groups  # This dict lasts as long as the module.
+        # This dict lasts as long as the module. Its values are pairs (`trainable`, `_Groups`).
+        cache = self._module.parameter_groups
         if key not in cache:
             # Storing `trainable` keeps its tensors alive, so that no other tensor gets their IDs.
             cache[key] = trainable, self._parameter_groups(parameters, model, internal)
@@ -549,17 +561,18 @@ class Party:
         # that the corresponding optimizer of the next call finds that state in `_moments`.
         created = self._activity.optimizers  # The optimizers of this call so far, by key
         key: int | str
-        has_several_exchanges = self._step._position.is_split
-        if has_several_exchanges:
-            # The first optimizer may train the body in one exchange and the head in the next, so
-            # the key has to describe the parameters. If this call already has an optimizer for the
-            # same parameters, apostrophes are appended until the key is unique.
+        has_one_call_per_round = not self._step._position.is_split
+        if has_one_call_per_round:
+            # The calls are then assumed to create their optimizers in the same order, so the keys
+            # are 0, 1, … in that order.
+            key = len(created)
+        else:
+            # The exchanges of a round may differ: the first optimizer may train the body in one,
+            # and the head in the next. The key therefore describes the parameters, as in
+            # "['fc.bias'] [(10,)]". A further optimizer for the same ones gets an added apostrophe.
             key = description
             while key in created:
                 key += "'"
-        else:
-            # With one exchange per round, the keys are 0, 1, … in the order of creation.
-            key = len(created)
         if key in self._moments:
             optimizer.load_state_dict(optimizer.state_dict() | {"state": self._moments[key]})
         created[key] = optimizer
@@ -636,11 +649,16 @@ class Server(Party):
         {'rounds': 2}
     """
 
-    # The engine sets these two attributes before it calls a hook that can use them.
     _aggregate: Callable[[Sequence[Update]], None] | None = None
-    """The default aggregation, which `Algorithm.aggregate` calls."""
+    """The default aggregation, which a hook reaches through `super().aggregate(server, updates)`.
+
+    The engine sets this attribute for the duration of a call of `aggregate`.
+    """
     _node: Callable[[], Client] | None = None
-    """In gossip, each node is both a server and a client. This function builds that client."""
+    """In gossip, each node is both a server and a client. This function builds that client.
+
+    The engine sets this attribute when it creates a node's server, and `client` below calls it.
+    """
 
     @cached_property
     def client(self) -> Client:
@@ -709,7 +727,10 @@ class Client(Party):
     _hook: str
     """The name of the hook that is running."""
     _delivered: Mapping[str, Any] = MappingProxyType({})
-    """The engine's record of the tensors in `message["model"]`, from before the hook."""
+    """The tensors that `message["model"]` had before the hook, which the engine stores here.
+
+    `_model_from` compares the message with them to find the tensors that the hook has replaced.
+    """
 
     def __init__(
         self,
@@ -753,13 +774,10 @@ class Client(Party):
 
     @cached_property
     def _own_view(self) -> Clients:
-        """A `Clients` object for a group that consists of only this client.
+        """The engine's `Clients` object for a group that consists of only this client.
 
-        Such an object has one item per client, so this client's item always has the index 0. It
-        locates the client's samples in two places:
-
-        - `view.rows[0]` indexes the whole training set, `view.dataset.train`.
-        - `view.data.rows[0]` indexes the samples that the worker has loaded for training.
+        Its `data` has the loaded samples, in the attributes `inputs`, `labels` and `rows`. `rows`
+        has one array of indices per client of the group, so this client's array is `rows[0]`.
         """
         client_ids = np.array([self.id])
         no_weights = Payload()
@@ -777,11 +795,12 @@ class Client(Party):
         `inputs` and `labels` are the worker's loaded samples, and may include those of other
         clients. For example, a client that follows one with 100 samples has the rows 100, 101, ….
         """
-        # `_cached_samples` returns this triple if the worker has cached the client's samples.
+        # The worker may keep the samples of all its clients in a cache. `_cached_samples` then
+        # returns the triple, and otherwise None.
         if cached := self._setting.context._cached_samples(self.id):
             return cached
-        # Otherwise, the view loads them. `stored` has them as the worker keeps them, which for
-        # images may be as bytes.
+        # Without that cache, the view loads the samples. `data.stored` is `data` before any
+        # resizing or normalization, so images may still be bytes.
         stored = self._own_view.data.stored
         return stored.inputs, stored.labels, stored.rows[0]
 
@@ -823,10 +842,12 @@ class Client(Party):
         trains_on_classes = dataset.train.targets is None and view.data.labels.ndim == 1
         if trains_on_classes:
             # These are the labels that training uses, which an attack may have flipped.
-            labels = view.data.labels[view.data.rows[0].tolist()].cpu().numpy()
+            loaded_rows = view.data.rows[0].tolist()  # the client's indices in the loaded samples
+            labels = view.data.labels[loaded_rows].cpu().numpy()
         else:
             # Training uses other targets, as in regression, so the dataset's classes are counted.
-            labels = dataset.train.labels[view.rows[0]]
+            dataset_rows = view.rows[0]  # the client's indices in the whole training set
+            labels = dataset.train.labels[dataset_rows]
         return torch.from_numpy(np.bincount(labels, minlength=dataset.num_classes)).to(self.device)
 
     @cached_property
@@ -850,9 +871,9 @@ class Client(Party):
         load_augmented = None
         if augment and (local.random_crop or local.random_flip):
             stored = self._own_view.data.stored
-            # `plan_batches` serves the engine's own training loop. It returns a schedule of batches
-            # for the clients that train, and a function that loads and augments a batch. Only that
-            # function is needed here, so no client is marked as training.
+            # `plan_batches` returns two things: a schedule of batches, and a function that loads
+            # and augments a batch. Only the function is needed, because the hook chooses its own
+            # batches. The mask `nobody_trains` keeps the schedule empty.
             nobody_trains = np.zeros(1, bool)
             _, load_augmented = plan_batches(
                 stored, nobody_trains, local, iter([self._rng]), self._own_view
@@ -880,20 +901,22 @@ class Client(Party):
         load = self._load if augment else self._new_load(augment=False)
         is_augmented = augment and (local.random_crop or local.random_flip)
 
-        # `Samples` calls `arrange` to get the order in which a hook sees the samples.
-        # `sample_order` looks up their labels in the training set, and may shuffle samples that
-        # are sorted by class, so that the first ones are representative.
+        # `arrange()` returns the order in which a hook sees the samples: with [2, 0, 1], the hook's
+        # `dataset[0]` is the client's sample 2. Samples that are sorted by class may be shuffled,
+        # so that the first ones are representative. To detect them, `sample_order` looks up their
+        # labels in the whole training set, where they have the indices `dataset_rows`.
         dataset_rows = setting.context._rows_of(self.id)
         arrange = partial(sample_order, self.config, setting.train, dataset_rows, self.id)
 
-        # A loader is faster if it loads several batches at once, and `at_once` is the number of
-        # samples that it may load for its first batches. With 0, it starts with a single batch.
+        # A loader is faster if it loads a block of several batches at once. Its first block is
+        # small, because the hook may stop after one batch. `at_once` is that block's number of
+        # samples, and 0 stands for a single batch.
         if isinstance(inputs, Tensor) and not is_augmented and len(inputs) > 0:
-            # One sample takes `nbytes / len(inputs)` bytes, so this many fit into the first block.
+            # This is `FIRST_BLOCK_BYTES` divided by a sample's size, `inputs.nbytes / len(inputs)`.
             at_once = FIRST_BLOCK_BYTES * len(inputs) // max(1, inputs.nbytes)
         else:
             at_once = 0
-        # `Samples` calls `drawn` with the number of samples that the hook reads by indexing.
+        # When the hook reads `dataset[index]`, `drawn` adds those samples to the call's record.
         return Samples(len(rows), load, arrange, drawn=self._activity.count, at_once=at_once)
 
     @cached_property
@@ -944,8 +967,8 @@ class Client(Party):
     def _current_rows(self) -> np.ndarray:
         """Return the indices of the current mini-batch's samples under `regime.mix_after=batch`."""
         orders = self._setting.context._batch_orders  # This caches each client's shuffled epoch.
-        # This attribute exists only once the current mini-batch has been drawn. If it is missing
-        # after a hook that has read other batches, `advice.update_warnings` warns about that hook.
+        # The engine looks for this flag after the hook. If the hook has read several batches but
+        # never the current one, the flag is missing, and the engine warns the user.
         vars(self)["_has_drawn_batch"] = True
         return current_batch(self.config, self._step, self.id, self.num_samples, orders)
 
@@ -1063,12 +1086,11 @@ class Client(Party):
         set_mode(model, training=True)
 
         steps_before = activity.steps
-        # The run reports how many samples each method backpropagates, which `activity.meter` counts
-        # in one of two ways:
-        # - With a custom loss or loader, `use_meter` installs the meter, which then intercepts all
-        #   module calls and backward passes to find their batch sizes.
-        # - With the defaults, each backward pass covers exactly one batch, whose size `_take_steps`
-        #   reports. The meter is uninstalled meanwhile, so that nothing is counted twice.
+        # The run reports how many samples each method backpropagates, which `activity.meter`
+        # counts. `use_meter(meter)` makes it observe all module calls and backward passes to find
+        # their batch sizes, which a custom loss or loader requires. With the defaults, each pass
+        # covers exactly one batch, so `_take_steps` reports the sizes directly. `use_meter(None)`
+        # then turns the observation off, so that nothing is counted twice.
         previous_meter = backward.use_meter(None if uses_defaults else activity.meter)
         try:
             batches = self._batches(loader, epochs)
@@ -1077,16 +1099,17 @@ class Client(Party):
             )
         finally:
             backward.use_meter(previous_meter)
-            # Loading a batch stores its size in `unclaimed`, as the meter's fallback for a backward
-            # pass whose batch size it cannot observe. The batches above have been counted already,
-            # so their size must not be attributed to a later pass of the hook.
+            # `unclaimed` is the size of the batch that was loaded last. The meter assumes this size
+            # for a backward pass whose batch it cannot observe. It is cleared because the last
+            # batch above has been counted, and has nothing to do with a later pass of the hook.
             activity.meter.unclaimed = 0
 
         # The rest of this method records what was done, for the run's results and warnings.
-        # The engine has already counted the steps if the optimizer is from `torch.optim`, but not
-        # if it is a faster substitute. Starting from `steps_before` is correct in both cases.
+        # `activity.steps` counts all optimizer steps of the hook. It has already grown during the
+        # loop if the optimizer is from `torch.optim`, but not if it is a faster substitute.
+        # Starting from `steps_before` is correct in both cases.
         activity.steps = steps_before + len(losses)
-        activity.train_steps += len(losses)
+        activity.train_steps += len(losses)  # This counts only the steps that `train` has taken.
         if any(layer.training for layer in eval_mode_layers):
             self._setting.warnings.add(_BACK_IN_TRAINING_MODE)
         if not losses:
@@ -1094,12 +1117,13 @@ class Client(Party):
         # This marks the optimizer settings that the steps have followed, such as weight decay.
         activity.record_step(self._setting.conditions.active, optimizer)
 
-        # The run also reports the number of trained weights, which is the largest count that
-        # `count_weights` has received.
+        # The run also reports the number of trained weights. `count_weights` does not add up its
+        # arguments, but keeps the largest one.
         activity.meter.count_weights(sum([tensor.numel() for tensor in trained]))
         if parameters is not None:
-            # A hand-written loop that updates only some parameters still computes the gradients of
-            # the whole model, and is counted that way. `train` is counted alike, to be comparable.
+            # A hand-written loop that updates only the head still computes the gradients of the
+            # whole model, so all trainable weights count for it. To be comparable with such a loop,
+            # a call of `train` for only some `parameters` counts all of them too.
             trainable = trainable_parameters(model).values()
             activity.meter.count_weights(sum(parameter.numel() for parameter in trainable))
 

@@ -104,38 +104,46 @@ class AlgorithmRunner:
         )
         # `outcomes` collects the evidence for warnings about discarded training.
         self.outcomes = OutcomeChecker(run, self.models)
-        # `self.hooks` calls the algorithm's hooks, and checks, encodes and decodes their values. It
-        # relies on the module `engine.hooks` to seed each call and to locate errors.
+        # Every hook is called through this object: `self.hooks.call("initialize", server, id)` runs
+        # `algorithm.initialize(server)` with the random seed of the client `id`. The object also
+        # encodes values as bytes and decodes them. Its argument `engine` is the imported module
+        # `fedscale.engine.hooks`, whose functions seed the generators and locate errors.
         self.hooks = HookCaller(self.setting, engine=hooks)
         # The cost of any training in `initialize` is kept here, and counts towards the first round.
         self.initial_effort = Effort()
+        self._inspect_components()
         self._prepare_updates()
         self._inspect_algorithm()
 
-    def _prepare_updates(self) -> None:
-        """Set the attributes with which the other modules check and aggregate clients' updates."""
+    def _inspect_components(self) -> None:
+        """Record which of the run's other components act on the clients' updates."""
         run = self.run
-        # Transforms are the privacy, compression and attack components, which alter updates.
+        # Transforms are the privacy, compression and attack components, which alter updates. If the
+        # run has any, each update must pass `check_transforms`.
         self.has_transforms = bool(transforms(run))
-        # Privacy must act on everything that a client sends, and not only on its model. It is the
-        # only transform that sets `_covers_message`.
+        # Under privacy, a client always sends its whole model, because its choice of tensors could
+        # reveal its data. Privacy is the only transform that has the flag `_covers_message`.
         self.protects_whole_message = any(
             transform._covers_message for transform in transforms(run)
         )
         # This lists the run's aggregation rule, unless it is the weighted mean, and any server
         # optimizer. A custom `aggregate` must call `super().aggregate()` if the list is not empty.
         self.default_aggregation = checks.default_aggregation(run)
-        # An update is a dict such as {"model": …, "control": …}. Its model tensors become entries
-        # of their own, and the remaining dict is encoded. Many updates have only a model, so their
-        # encoding is computed once. `encode` returns a row of bytes and the size as a message. Its
-        # other two arguments, the hook and the value's `name`, are used only in error messages.
+
+    def _prepare_updates(self) -> None:
+        """Set the attributes with which the results of `client_update` are stored and checked."""
+        # An update is a dict such as {"model": …, "control": …}. The engine moves the model's
+        # tensors to entries of their own, and encodes the remaining dict as a row of bytes. Most
+        # updates have only a model and thus leave {"model": {}}, so that row is computed only once.
+        # `encode` returns the row and its size; the hook and `name` appear only in error messages.
         self.model_only_update, _ = self.hooks.encode("client_update", {"model": {}}, name="")
         # A round has one or more exchanges, each a pass of `broadcast`, `client_update` and
-        # `aggregate`. This dict records whether the latest update of each exchange had a model.
+        # `aggregate`. `check_transforms` records here which exchanges have updates with a model.
         self.exchanges_with_model: dict[int, bool] = {}
-        # An algorithm that trains in `aggregate` may leave the transforms nothing to alter in its
-        # updates. `unreached` raises an error if that happens for several steps.
-        self.unreached = UnreachedTransforms(run)
+        # An attack or compression alters the change that `client_update` makes to the model. If an
+        # algorithm trains in `aggregate` instead, that change is zero and they have no effect.
+        # `unreached` is shown the updates, and raises an error if this lasts for several steps.
+        self.unreached = UnreachedTransforms(self.run)
 
     def _inspect_algorithm(self) -> None:
         """Record which hooks the algorithm overrides, and what its class declares."""
@@ -143,15 +151,16 @@ class AlgorithmRunner:
         algorithm_class: type = type(algorithm)
         self.has_custom_broadcast = overrides_hook(algorithm, "broadcast")
         self.has_custom_aggregate = overrides_hook(algorithm, "aggregate")
-        # In `_not_downloaded`, an algorithm names layers that the server need not send, such as
-        # FedPer's head. They do not count as traffic, unless a custom `broadcast` decides what is
-        # sent or privacy is on.
+        # Some algorithms keep layers on the clients, as FedPer does with its head, and list them in
+        # their method `_not_downloaded`. If `has_private_layers` is set, the downloaded bytes leave
+        # those layers out. It is not set if a custom `broadcast` decides what the server sends, or
+        # if privacy is on.
         names_private_layers = overrides_hook(algorithm, "_not_downloaded")
         self.has_private_layers = names_private_layers and not (
             self.has_custom_broadcast or self.protects_whole_message
         )
-        # An algorithm may declare its protocol, as in `protocol = "gossip"`. The engine checks only
-        # such algorithms for replacing the graph's mixing weights with their own.
+        # An algorithm may declare its protocol, as in `protocol = "gossip"`. Only for such an
+        # algorithm does the engine check whether `aggregate` ignores the graph's mixing weights.
         self.has_protocol = bool(declarations.protocol(algorithm_class))
         # A hook that certainly never changes the tensors of its message needs no copy of them.
         self.ignores_message = {
@@ -173,16 +182,7 @@ class AlgorithmRunner:
 
     def initial_state(self, block: Block) -> Block:
         """Call `initialize`, and return the entries that all clients and the server start with."""
-        # `uploads` declares the keys of the algorithm's updates, and is None if it declares none.
-        sends_model = self.algorithm.uploads is None or "model" in self.algorithm.uploads
-        # An update may hold only a part of the model, so the entry MASK has one number per model
-        # tensor. It is 1 if the client sends that tensor, and 0 otherwise.
-        entries: Block = {MASK: np.full((1, len(self.models.names)), sends_model, np.float32)}
-        # These entries hold `client.state`, `server.state` and a client's latest logged values.
-        entries |= dict.fromkeys((CLIENT, SERVER, LOGS), EMPTY)
-        if self.has_custom_aggregate:
-            # The hook also gets an update's items other than "model", and the update's age.
-            entries |= {UPDATE: EMPTY, STALENESS: np.zeros(1, np.int64)}
+        entries = self._empty_entries()
         has_empty_clients = not self.context.client_stats["samples"].all()
         if self.has_custom_aggregate and self.run.regime.key == "push_sum" and has_empty_clients:
             raise self.hooks.error(
@@ -193,6 +193,25 @@ class AlgorithmRunner:
         server = self.server(NO_STEP, block | entries)
         if overrides_hook(self.algorithm, "initialize"):
             entries |= self._initialize(server, block)
+        return entries
+
+    def _empty_entries(self) -> Block:
+        """Return the entries besides the model's tensors, as they are before any hook has run."""
+        # `uploads` declares the keys of the algorithm's updates, and is None if it declares none.
+        sends_model = self.algorithm.uploads is None or "model" in self.algorithm.uploads
+        num_tensors = len(self.models.names)
+        entries: Block = {
+            # An update may hold only a part of the model. For example, the row [1, 1, 0, 0] says
+            # that the client sends the first two of four tensors, so only those are aggregated.
+            MASK: np.full((1, num_tensors), sends_model, np.float32),
+            CLIENT: EMPTY,  # the encoded `client.state`
+            SERVER: EMPTY,  # the encoded `server.state`
+            LOGS: EMPTY,  # the encoded values that the client has last passed to `client.log`
+        }
+        if self.has_custom_aggregate:
+            # These two entries supply the rest of each `Update` that the hook receives.
+            entries[UPDATE] = EMPTY  # the encoded items besides the model's tensors
+            entries[STALENESS] = np.zeros(1, np.int64)  # `update.staleness`
         return entries
 
     def _initialize(self, server: Server, block: Block) -> Block:
@@ -260,27 +279,33 @@ class AlgorithmRunner:
     def check_transforms(self, step: Step, update: Mapping[Any, Any], model: list[str]) -> None:
         """Refuse an update that privacy, an attack or compression cannot act on.
 
-        `model` has the names of the update's model tensors, and is empty if it has no model.
+        `update` is the dict that `client_update` has returned. `model` has the names of its model
+        tensors, and is empty if it has no model.
         """
-        position = step._position  # It has the number of this exchange, and the number per round.
+        # In the second of a round's three exchanges, `exchange` is 2 and `exchanges` is 3.
+        position = step._position
         has_model = self.exchanges_with_model
         has_model[position.exchange] = bool(model)
         # One exchange with a model is enough for the transforms. An update without a model is
         # therefore checked only once all exchanges of a round have turned out to lack one.
-        if model or (len(has_model) == position.exchanges and not any(has_model.values())):
+        has_seen_all_exchanges = len(has_model) == position.exchanges
+        if model or (has_seen_all_exchanges and not any(has_model.values())):
+            # This raises a ConfigError if, for example, privacy would leave an item such as
+            # "control" unprotected, or an attack on prompts finds no prompts.
             checks.check_upload(self.run, update, model)
 
     def defers_step(self, client: Client, keeps_values: bool) -> bool:
         """Return whether a client that sent unchanged weights may take its gradient step later.
 
-        The code that calls `client_update` treats unchanged weights as a likely mistake, unless
-        this method returns True. `keeps_values` says whether the client has stored or sent tensors
-        other than its model.
+        If `client_update` returns the weights that it has received, the engine normally warns that
+        the model is unchanged. It first calls this method, and omits the warning if the result is
+        True. `keeps_values` says whether the client has stored or sent tensors besides its model.
         """
         if keeps_values:  # These tensors may be a gradient that a later hook applies.
             return True
         # A client without a backward pass may leave all its training to a custom `aggregate`.
-        return self.has_custom_aggregate and not client._activity.meter.passes
+        backward_passes = client._activity.meter.passes
+        return self.has_custom_aggregate and not backward_passes
 
     def counting_operations(self, party: Party) -> AbstractContextManager[None]:
         """Return a context that counts a client's or node's FLOPs, if the clock needs them."""
@@ -324,11 +349,13 @@ class AlgorithmRunner:
             report.bytes_sent += activity.sent
             report.bytes_downloaded += activity.received
 
+        # The effort is the number of samples and of weights in the hook's backward passes.
         report.effort.add(activity.effort)
         backward_passes = activity.meter.passes
         if used_client and backward_passes:  # A gossip node has trained in this hook.
-            # `train_steps` counts the optimizer steps of `client.train`. If there are none, the
-            # hook has its own training loop, whose number of steps `gradient_steps` estimates.
+            # If the hook has called `client.train`, `train_steps` is the exact number of steps.
+            # Otherwise, it is 0 and the hook has its own training loop. `gradient_steps` estimates
+            # that loop's steps from its optimizer calls, backward passes and batches.
             report.gradient_steps += activity.train_steps or activity.gradient_steps
         if activity.losses:  # The node has called `server.client.train`.
             # Both arrays have one element. The mask drops the loss if the node is an attacker.
@@ -338,8 +365,9 @@ class AlgorithmRunner:
             self._warn_about_training(server, has_state)
 
         # If nodes mix after every mini-batch, the hook is called once per mini-batch, and `batch`
-        # counts these calls from 1. A hook that creates a new optimizer in every call loses its
-        # momentum. This shows as an optimizer that starts from an empty state in a later call.
+        # counts these calls from 1. `has_new_moments` says that the hook has built an optimizer
+        # itself, whose momentum has started from nothing. That is expected in the first call, but
+        # in a later one it means that the momentum of the previous mini-batch was lost.
         optimizer_started_empty = activity.has_new_moments
         if optimizer_started_empty and server._step._position.batch > 1:
             self.context.warnings.add(advice.LOST_MOMENTUM)
@@ -417,7 +445,7 @@ class AlgorithmRunner:
         The hook sees the IDs of the sampled clients, and could leak them through such a change.
         """
         for transform in transforms(self.run):
-            is_privacy = transform._covers_message
+            is_privacy = transform._covers_message  # No other transform has this flag.
             # In central privacy, the server adds the noise to the average of the updates. In local
             # privacy, each client adds its own, so the transform does not need that average.
             if is_privacy and transform._needs_average(self.run):
@@ -454,8 +482,9 @@ class AlgorithmRunner:
             message = {"model": self.models.with_frozen(delivered)}
         else:
             message = self.hooks.decode(encoded)
-            # `self.hooks.weights` returns `message["model"]`, or {} if there is none. It checks the
-            # shapes against the run's model, since `like` supplies no other shapes to expect.
+            # `self.hooks.weights` returns `message["model"]`, or {} if there is none. Each tensor
+            # must have the shape that it has in the run's initial model. The argument `like` could
+            # give other shapes for some tensors, but none are needed here.
             received = self.hooks.weights("broadcast", message, like={})
             start_weights = {key: value.clone() for key, value in received.items()}
             if step._position.exchange > 1:
@@ -467,11 +496,12 @@ class AlgorithmRunner:
         client = Client(
             self.setting, step, id, hook, state=block[CLIENT], weights=start_weights.copy
         )
-        # An algorithm may replace tensors in the message and then call `super().client_update`. The
-        # client finds these replacements by comparing the message with `client._delivered`.
+        # The next two attributes are set through `vars`, because a party refuses assignments.
+        # `_delivered` remembers the message's tensors. If the hook replaces some of them and then
+        # calls `super().client_update`, the client loads the replacements into its model.
         vars(client)["_delivered"] = dict(message.get("model", {}))
-        # If optimizer states are kept between calls, they are in the entry OPTIMIZERS.
-        # `client.optimizer()` looks up a new optimizer's state in the dict `client._moments`.
+        # `_moments` is a dict with the states of the previous call's optimizers, from which this
+        # call's optimizers continue. The block has the entry OPTIMIZERS only if the run keeps them.
         if hook == "client_update" and OPTIMIZERS in block:
             states = self.hooks.decode(block[OPTIMIZERS])
             # With one exchange per round, the states are stored as a list, in the order in which
