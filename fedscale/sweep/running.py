@@ -1,11 +1,14 @@
 """Run a planned sweep, print its report and determine the exit status.
 
-`run` handles `--dry-run` and `--download` itself. Otherwise, `_run_stages` tunes and trains, and
-then prints the results or, if the sweep was cut short, how to resume it.
+`run` handles `--dry-run` and `--download` itself. Otherwise, `_train_and_report` trains the runs,
+and then prints the results or, if the sweep was cut short, how to resume it.
 
-A `Plan` lists the sweep's runs, and its `request` holds the user's options. With `--tune`, there is
-also a `TuningPlan`, which holds the hyperparameter searches on validation data. The best values of
-a search are its winner, and the runs of the `Plan` then test the winners.
+A `Plan` lists the sweep's runs, and its `request` holds the user's options. The functions here and
+those that they call record the sweep's progress in it, such as the errors of failed runs.
+
+With `--tune`, a sweep has two phases. First, a `TuningPlan` searches for hyperparameters on
+validation data. The best values of a search are its winner. Then, the runs of the `Plan` test the
+winners.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
@@ -54,7 +57,8 @@ def run(plan: Plan) -> int:
     """
     from fedscale.sweep import _fetching
 
-    # These are the benchmark's stored baselines, or None if the report does not show any.
+    # A benchmark may come with the results of baselines, which the module `_stored` handles.
+    # `baselines` is None if the report does not show any.
     baselines = _stored.comparable(plan)
     # `plan.notes` collects the warnings and hints that are printed before the runs start.
     plan.notes += (*_stored.notes(plan, baselines), *_winner_notes(plan))
@@ -72,13 +76,14 @@ def run(plan: Plan) -> int:
             console.print(note)
         return 0
     if plan.request.download:
-        # `every` lists configurations that represent all runs that a plan still has to train.
+        # `every` lists the configurations that a plan still has to train. A search has not chosen
+        # its runs yet, so a few examples stand in for them.
         runs = list(plan.every)
         if tuning:
             runs += tuning.every
         _fetching.download(runs, console)
         return 0
-    return _run_stages(plan, tuning, baselines, console)
+    return _train_and_report(plan, tuning, baselines, console)
 
 
 def _adjust_for_requeueing(plan: Plan) -> None:
@@ -92,7 +97,30 @@ def _adjust_for_requeueing(plan: Plan) -> None:
     plan.request = plan.attempt.adjust(plan.request)
 
 
-def _run_stages(
+class _WinnerTests:
+    """The second phase of a sweep with `--tune`, which tests the winners of the searches.
+
+    Attributes:
+        has_begun: whether the sweep has reached this phase.
+    """
+
+    def __init__(self, plan: Plan, console: Console) -> None:
+        self._plan = plan
+        self._console = console
+        self.has_begun = False
+
+    def train(self, runner: TuneRunner) -> Stages:
+        """Yield the plan's unfinished runs in groups, which the caller trains with Ray Tune.
+
+        The caller trains each group before it asks for the next, so all training happens while this
+        generator is paused inside its `with` block.
+        """
+        self.has_begun = True
+        with _unfinished_runs(self._plan, self._console):
+            yield from runner._stages()  # The runner calls each group of runs a stage.
+
+
+def _train_and_report(
     plan: Plan, tuning: TuningPlan | None, baselines: Baselines | None, console: Console
 ) -> int:
     """Tune if that was requested, train the planned runs and report; return the exit status."""
@@ -104,25 +132,13 @@ def _run_stages(
         from fedscale.report import legends
 
         legends.update_legend(plan.folder, plan.request.labels, plan.request.colors)
-    stop = StopHandler(console)
-    has_reached_tests = False  # `test_winners` sets this, and the final message depends on it.
-
-    def test_winners(runner: TuneRunner) -> Stages:
-        """Train the test runs; `tuning_stage.tune` calls this once the searches have winners.
-
-        By then, `plan` lists the winners' runs. This generator yields them in groups, called
-        stages, and the caller trains each stage with Ray Tune before it asks for the next.
-        """
-        nonlocal has_reached_tests
-        has_reached_tests = True
-        with _unfinished_runs(plan, console):
-            yield from runner._stages()  # These stages hold the unfinished runs of `plan`.
-
+    stop = StopHandler(console)  # Its flag `requested` says that the sweep was interrupted.
+    winner_tests = _WinnerTests(plan, console)
     try:
         with (
-            stop.immediate(),  # Termination signals raise KeyboardInterrupt.
+            stop.immediate(),  # In this block, Ctrl-C, SIGTERM and SIGHUP raise KeyboardInterrupt.
             plan.only_writer(),  # The results folder is locked against other sweeps.
-            ExitStack() as session,  # It keeps Ray connected from tuning until the test runs end.
+            ExitStack() as ray_connection,  # Tuning connects to Ray on this stack, for both phases.
         ):
             # Later reports read these from the results folder: the metric that ranks the runs, the
             # baselines, and the values that the methods have inherited from earlier tuning.
@@ -132,7 +148,9 @@ def _run_stages(
             plan.attempt.begin()  # A requeued job will see that this attempt has started.
             _print_notes(plan, console)
             if tuning:
-                tuning_stage.tune(tuning, plan, console, stop, session, test_winners)
+                # `tune` runs the searches. If they finish with winners, it puts the winners' test
+                # runs into `plan`, and trains them by means of `winner_tests.train`.
+                tuning_stage.tune(tuning, plan, console, stop, ray_connection, winner_tests.train)
             else:
                 with _unfinished_runs(plan, console):
                     tune_runner.execute(plan, console, stop)
@@ -142,12 +160,16 @@ def _run_stages(
     # `started` has the IDs of the launched runs. With `--tune`, the validation runs start first.
     has_started = bool(tuning.started if tuning else plan.started)
     resume_command = _resume_command(plan, has_started)
-    # `plan.untested` has a message for each search in which every trial failed.
-    for line in plan.untested:
-        console.print(line)
-    if tuning and not has_reached_tests:
+    for message in _failed_search_messages(plan):
+        console.print(message)
+    if tuning and not winner_tests.has_begun:
         return _report_end_of_tuning(plan, tuning, stop, console, resume_command)
     return _report_end_of_runs(plan, stop, console, resume_command)
+
+
+def _failed_search_messages(plan: Plan) -> list[str]:
+    """Return a message for each search in which every trial failed, so that nothing was tested."""
+    return plan.untested
 
 
 def _print_notes(plan: Plan, console: Console) -> None:
@@ -161,10 +183,11 @@ def _report_end_of_tuning(
     plan: Plan, tuning: TuningPlan, stop: StopHandler, console: Console, resume_command: str
 ) -> int:
     """Report a sweep that ended before its test runs; return the exit status."""
-    has_failed_search = bool(plan.untested)
+    has_failed_search = bool(_failed_search_messages(plan))
     if has_failed_search and not stop.requested:
         return FAILED  # The failures have been printed, and resuming would not help.
-    _report_stop(tuning, "validation runs", plan.reasons, console, resume_command)
+    progress = _describe_progress(tuning, "validation runs")
+    _report_stop(plan, progress, console, resume_command)
     return STOPPED if stop.requested else FAILED
 
 
@@ -173,9 +196,10 @@ def _report_end_of_runs(
 ) -> int:
     """Report a sweep that was interrupted during its runs or finished; return the exit status."""
     if stop.requested:
-        _report_stop(plan, "runs", plan.reasons, console, resume_command)
+        progress = _describe_progress(plan, "runs")
+        _report_stop(plan, progress, console, resume_command)
         return STOPPED
-    has_failed_search = bool(plan.untested)
+    has_failed_search = bool(_failed_search_messages(plan))
     status = _report_results(plan, console, resume_command)
     return FAILED if has_failed_search else status
 
@@ -193,18 +217,21 @@ def _resume_command(plan: Plan, has_started: bool) -> str:
     return "run()" if in_notebook() else "run the script again"
 
 
-def _report_stop(
-    plan: Plan, kind: str, reasons: Mapping[str, str], console: Console, resume_command: str
-) -> None:
-    """Print the errors so far, how many runs of `plan` are complete, and how to resume.
+def _describe_progress(plan: Plan, kind: str) -> str:
+    """Return a text such as "3 of 12 runs are complete", where `kind` is the word "runs".
 
-    `kind` is what the message calls these runs. `reasons` maps the IDs of failed runs to errors.
+    `plan` may also be a `TuningPlan`, which is the `Plan` of the validation runs.
     """
     completed = reading.completed_run_ids(plan.request.results, plan.sweep.name)
     num_completed = len(completed & plan.run_ids)
-    for reason in reasons.values():
+    return f"{num_completed} of {plan.count} {kind} are complete"
+
+
+def _report_stop(plan: Plan, progress: str, console: Console, resume_command: str) -> None:
+    """Print the errors so far, how far the sweep has come, and how to resume it."""
+    for reason in plan.reasons.values():  # `reasons` maps the IDs of failed runs to their errors.
         console.print(reason)
-    console.print(f"stopped; {num_completed} of {plan.count} {kind} are complete")
+    console.print(f"stopped; {progress}")
     console.print(f"resume with: {resume_command}")
 
 
@@ -226,8 +253,9 @@ def _inherited_values(plan: Plan) -> Iterator[_inherited.Inherited]:
     winners = plan.request.winners  # This is None without `--from`.
     benchmark = plan.request.benchmark
     baselines = None
-    if benchmark and benchmark._starts_tuned:  # Methods start from its baselines' tuned values.
-        baselines = benchmark._stored()
+    # On some benchmarks, each method starts from the values that were tuned for its baseline.
+    if benchmark and benchmark._starts_tuned:
+        baselines = benchmark._stored()  # This loads the baselines that come with the benchmark.
 
     # Besides its methods, a sweep may have references, which are extra rows for comparison.
     # `references` maps the label of each to (method, overrides). Ordinary methods have no label.
@@ -264,7 +292,8 @@ def _unfinished_runs(plan: Plan, console: Console) -> Iterator[None]:
     # The ledger manages the saved results. `pack` combines the small files, which a killed sweep
     # may have left.
     plan.ledger.pack(console)
-    # This removes the completed runs from `plan.grid`, a list of (configuration, label) pairs.
+    # `plan.grid` lists the runs to train as (configuration, label) pairs. This call removes the
+    # runs that an earlier invocation has completed from it.
     plan.skip_completed(console)
     if plan.request.train:  # Otherwise, the sweep only reports completed runs.
         # With GPUs, the duration is estimated later, when it is known how many runs share a GPU.
@@ -313,8 +342,8 @@ def _transport_notes(plan: Plan) -> list[str]:
     """Return a note on runs in which optimal transport only averaged the prompts or collapsed."""
     from fedscale.report import _transport
 
-    # `plan.every` represents the runs that this invocation had to train. `plan.full_grid` adds the
-    # runs whose results were reused, because the note also covers those.
+    # `plan.every` lacks the runs whose results were reused, but the note must cover them too.
+    # `plan.full_grid` has them, because it is `plan.grid` from before they were removed.
     configs = [*plan.every, *(config for config, _ in plan.full_grid)]
     if not any(isinstance(config.merge, OT) for config in configs):
         return []

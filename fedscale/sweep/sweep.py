@@ -21,7 +21,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedscale.benchmarks._base import Benchmark
 from fedscale.compat.decorators import backward_compatible, renamed_attributes
@@ -62,6 +62,33 @@ def _is_grid(request: Request) -> bool:
     Otherwise, `request.search` is "optuna", and a single search chooses the configurations.
     """
     return request.search == "grid"
+
+
+class _Scale(NamedTuple):
+    """The source of the runs' default dataset, model and budget.
+
+    An ordinary scale is, for example, ("paper", None). A benchmark can take the place of such a
+    scale, and `name` is then the benchmark's name.
+    """
+
+    name: str
+    benchmark: Benchmark | None
+
+
+def _resolve_scale(name: str, benchmark: str | Benchmark | None) -> _Scale:
+    """Return the scale that the options `--scale` and `--benchmark` select together."""
+    # `choose` finds the benchmark that either option names, and returns None if neither names one.
+    if chosen := _benchmarks.choose(name, benchmark):
+        return _Scale(chosen.name, chosen)
+    return _Scale(name, None)
+
+
+def _scale_of_winners(winners: Winners, requested: _Scale) -> _Scale:
+    """Return the scale on which a tuned sweep found its best configurations, the `winners`."""
+    # `winners.scale` returns the saved name, and raises an error if the user has requested another.
+    saved_name = winners.scale(requested=requested.name)
+    # Results do not store the code of a custom benchmark, so it has to come from the request.
+    return _resolve_scale(saved_name, requested.benchmark)
 
 
 # The decorator keeps two former attribute names working.
@@ -120,6 +147,7 @@ class Sweep:
         [('fedavg', 0.01), ('fedavg', 0.1), ('scaffold', 0.01), ('scaffold', 0.1)]
     """
 
+    # The decorator translates the arguments of older releases, such as `space=` for `grid=`.
     @backward_compatible("calls.sweep")
     def __init__(
         self,
@@ -181,8 +209,8 @@ class Sweep:
         if benchmark:
             name_parts.insert(0, find_benchmark(benchmark).name)
         self.name = name or _default_name(self.methods, name_parts, is_tuned=bool(tune))
-        # If a benchmark is chosen only when the sweep runs, `_named_for` appends the benchmark's
-        # name to this one. A name that the user gives together with `start_from` stays as it is.
+        # With `start_from`, the sweep takes over the tuned sweep's benchmark. `_named_for` would
+        # append that benchmark's name, but a name that the user has chosen must stay as it is.
         self._keeps_name = bool(name and start_from)
 
         # `tune` runs a separate search on validation data for each method and grid point, whereas
@@ -224,13 +252,17 @@ class Sweep:
         found = find_benchmark(benchmark) if benchmark else None
         return tuple(_stored.load(found).seeds)
 
-    def _benchmark_fields(self, flags: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the fields of `Request` that depend on a benchmark or on `start_from`.
+    def _inheritable_fields(self, flags: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the fields of `Request` that a benchmark or an earlier, tuned sweep can supply.
 
         `flags` holds the options of this invocation, which take priority over the sweep's own.
         """
-        scale, benchmark, winners = self._choose_starting_point(flags)
-        objective = self._choose_objective(flags, benchmark, winners)
+        scale = _resolve_scale(flags["scale"], flags.get("benchmark") or self.benchmark)
+        winners = None
+        if tuned_folder := flags.get("start_from") or self.start_from:
+            winners = Winners.load(tuned_folder)
+            scale = _scale_of_winners(winners, requested=scale)
+        objective = self._choose_objective(flags, scale.benchmark, winners)
         baselines = flags.get("baselines") or self.baselines
         if baselines not in ("", "stored"):
             raise ConfigError(
@@ -238,42 +270,21 @@ class Sweep:
                 "them among the methods or in references="
             )
         return {
-            "scale": scale,
-            "benchmark": benchmark,
+            "scale": scale.name,
+            "benchmark": scale.benchmark,
             "baselines": baselines,
             "objective": objective,
             "winners": winners,
         }
-
-    def _choose_starting_point(
-        self, flags: Mapping[str, Any]
-    ) -> tuple[str, Benchmark | None, Winners | None]:
-        """Return the scale of the runs, their benchmark, and the winners that they start from.
-
-        Winners are the best configurations of the tuned sweep in the folder `start_from`.
-        """
-        # `choose` returns the given benchmark. Without one, it returns the benchmark that the scale
-        # names, or None for an ordinary scale such as "paper".
-        benchmark = _benchmarks.choose(flags["scale"], flags.get("benchmark") or self.benchmark)
-        requested_scale = benchmark.name if benchmark else flags["scale"]
-        tuned_folder = flags.get("start_from") or self.start_from
-        if not tuned_folder:
-            return requested_scale, benchmark, None
-
-        # This sweep adopts the scale on which the winners were tuned, which may be a benchmark too.
-        # `winners.scale` raises an error if the user has requested a different one.
-        winners = Winners.load(tuned_folder)
-        tuned_scale = winners.scale(requested=requested_scale)
-        if tuned_benchmark := _benchmarks.choose(tuned_scale, benchmark):
-            return tuned_benchmark.name, tuned_benchmark, winners
-        return tuned_scale, None, winners
 
     def _choose_objective(
         self, flags: Mapping[str, Any], benchmark: Benchmark | None, winners: Winners | None
     ) -> str:
         """Return the user's objective, or else that of the tuned sweep or of the benchmark."""
         objective: str = flags.get("objective") or self.objective
-        if objective or self.metric:  # A metric is also a choice that no default may replace.
+        # An inherited objective would replace `metric` as the column that tuning optimizes, so a
+        # sweep with its own metric inherits none.
+        if objective or self.metric:
             return objective
         if winners:
             objective = winners.objective
@@ -282,21 +293,26 @@ class Sweep:
         return objective
 
     def _named_for(self, request: Request) -> Sweep:
-        """Return this sweep, or a copy named NAME-BENCHMARK if an option chose the benchmark.
+        """Return this sweep, or a copy whose name ends with the name of the request's benchmark.
 
-        The name is that of the results folder, so each benchmark gets a folder of its own.
+        The name is that of the results folder, and each benchmark needs a folder of its own. For
+        example, the sweep "main" becomes "main-mnist" if it is run with `--benchmark mnist`.
         """
-        # If a request has a benchmark, `request.scale` is that benchmark's name.
-        own_benchmark = find_benchmark(self.benchmark).name if self.benchmark else ""
-        has_other_benchmark = request.benchmark is not None and request.scale != own_benchmark
-        if self._keeps_name or not has_other_benchmark:
+        defined_benchmark = find_benchmark(self.benchmark).name if self.benchmark else ""
+        if self._keeps_name or request.benchmark is None:
+            return self
+        requested_benchmark = request.scale  # With a benchmark, this field holds its name.
+        if requested_benchmark == defined_benchmark:
             return self
         renamed = copy.copy(self)
-        renamed.name += f"-{request.scale}"
+        renamed.name += f"-{requested_benchmark}"
         return renamed
 
     def _at_scale(self, scale: str) -> Sweep:
-        """Return this sweep, or a copy whose `axes` have the values of `paper_grid`."""
+        """Return this sweep, or a copy whose `axes` have the values of `paper_grid`.
+
+        `Plan.make` calls this first, so `check` and `config` see the axes of the requested scale.
+        """
         if scale != "paper" or not self._paper_axes:
             return self
         scaled = copy.copy(self)
@@ -344,7 +360,9 @@ class Sweep:
 
     def _check_search_options(self, request: Request) -> None:
         """Raise ConfigError if an option or the axes do not suit a grid or a search."""
-        is_command_line = request.typed  # Messages then name flags instead of Python arguments.
+        # `typed` is true if the user has typed the options on the command line. The messages then
+        # name flags instead of Python arguments.
+        is_command_line = request.typed
         if request.prune not in ("", *PRUNING_RULES):
             raise ConfigError(
                 f"prune={request.prune}: unknown rule for stopping trials early; choose from "
@@ -448,7 +466,9 @@ class Sweep:
         if request.tune:
             changes["data.validation"] = 0.0
         method = self._algorithms.get(point.method, point.method)
-        # `preset` applies the changes to the method's default configuration at this scale.
+        # `preset` applies the changes to the method's default configuration at this scale. A grid
+        # may vary a setting that only some methods have. If `spare` is a list, `preset` skips such
+        # a setting for the other methods, and appends its key to that list for the caller.
         return preset(method, request.scale, changes, spare, benchmark=request.benchmark)
 
     def changes(self, request: Request, point: Point) -> dict[str, Any]:
@@ -463,30 +483,32 @@ class Sweep:
         changes |= {**request.overrides, **point.overrides}
         if request.winners is None:
             return changes
+        return self._settings_of_winner(request.winners, request, point, changes) | changes
 
-        # `inherited` finds the method's winner, and returns the overrides that turn the method's
-        # default configuration into it. If the tuned sweep has a winner for each value of, say,
-        # `data.alpha`, then the value of that setting in `changes` selects one of them.
-        undecided_keys = self._undecided_keys(request, point)
-        method = self._algorithms.get(point.method, point.method)
-        build_default = partial(preset, method, request.scale, benchmark=request.benchmark)
-        inherited = request.winners.inherited(
-            method, label=point.label, changes=changes, swept=undecided_keys, build=build_default
-        )
-        return inherited | changes
+    def _settings_of_winner(
+        self, winners: Winners, request: Request, point: Point, changes: Mapping[str, Any]
+    ) -> dict[str, Any]:
+        """Return the overrides that turn the default configuration of a method into its winner.
 
-    def _undecided_keys(self, request: Request, point: Point) -> list[str]:
-        """Return the keys that the grid varies, if `point` has no values for them; otherwise [].
-
-        Besides the grid's own points, a plan builds one configuration from a method alone. If the
-        grid varies `data.alpha`, that configuration has no value with which to select a winner.
-        Returning the key lets it take the first winner, instead of failing as ambiguous.
+        The tuned sweep may have several winners for the method, such as one for each value of
+        `data.alpha`. The value of that setting in `changes` then selects one of them.
         """
-        is_method_alone = not point.overrides and not point.label
-        if not (is_method_alone and _is_grid(request)):
-            return []
+        # Besides its runs, a `Plan` builds a base configuration from a point without any values,
+        # to read the settings that all runs share. That point cannot select a winner. Listing the
+        # grid's keys in `swept` lets it take the first one instead of failing as ambiguous.
+        is_base_point = not point.overrides and not point.label
+        swept = self._varied_keys(request.scale) if is_base_point and _is_grid(request) else []
+        method = self._algorithms.get(point.method, point.method)
+        # `inherited` calls this function to compare the winner with the method's defaults.
+        build_default = partial(preset, method, request.scale, benchmark=request.benchmark)
+        return winners.inherited(
+            method, label=point.label, changes=changes, swept=swept, build=build_default
+        )
+
+    def _varied_keys(self, scale: str) -> list[str]:
+        """Return the keys of all settings that the axes or the cases vary."""
         keys = list(self.axes)
-        for case_overrides in self.cases_at(request.scale).values():
+        for case_overrides in self.cases_at(scale).values():
             keys += ["case", *case_overrides]
         return keys
 
@@ -517,6 +539,7 @@ class Sweep:
             for label, (method, overrides) in self.references.items()
         ]
 
+    # The decorator also accepts the call `run(Request(...))` of older releases.
     @backward_compatible("calls.run_sweep")
     def run(
         self,
@@ -556,7 +579,7 @@ class Sweep:
         if prune is True:
             prune = PRUNING_RULES[0]  # The first rule is the default.
         request = Request(
-            **self._benchmark_fields({"scale": scale}),
+            **self._inheritable_fields({"scale": scale}),
             search="optuna" if self.search else "grid",
             num_samples=self.search,
             seeds=self.seeds,
@@ -613,7 +636,8 @@ class Sweep:
         rounds = self.rounds
         runs = self.runs
         # The two context managers set the options that `comparison_table` reads inside the block.
-        # `ranking` is the sweep's own objective, such as "loss:min", which applies by default.
+        # Without an `objective` argument, the table uses the sweep's own objective. The plan holds
+        # it together with its direction in `ranking`, as in "loss:min".
         with summary_options(last, target), _objective.use(objective, default=self._plan.ranking):
             table = comparison_table(self._plan.folder, rounds, runs)
         # The columns of baseline labels and of run counts by status are dropped if they are empty.
@@ -748,31 +772,43 @@ class Sweep:
         Raises:
             ConfigError: Options or overrides conflict with each other or with the sweep.
         """
+        # `flags` has one item per option of `fedscale sweep`, such as {"scale": "paper",
+        # "search": "grid", "seeds": (0, 1), "dry_run": False, …}.
         settings = parse_overrides(overrides)
-        flags |= self._benchmark_fields(flags)
-        flags.pop("start_from", None)  # `Request` holds the loaded `winners` instead.
-        cases = self.cases_at(flags["scale"]) if flags["search"] == "grid" else {}
+        inheritable = self._inheritable_fields(flags)
+        is_grid = flags["search"] == "grid"
+        cases = self.cases_at(inheritable["scale"]) if is_grid else {}
         self._check_command_line_settings(settings, cases)
-        if flags["search"] == "grid" and flags["num_samples"] is not None:
+        if is_grid and flags["num_samples"] is not None:
             raise ConfigError(
                 f"--num-samples {flags['num_samples']}: applies only to searches, but this sweep "
                 "is a grid; add --search optuna or remove --num-samples"
             )
 
-        # Turn the flags into the fields of `Request`, with the sweep's values as their defaults.
-        flags["num_samples"] = flags["num_samples"] or self.search or DEFAULT_SAMPLES
-        until = flags.get("until")
-        # `half_width` parses `until` into the target half-width of the confidence intervals.
-        flags["until"] = half_width(self.until if until is None else until)
-        flags["labels"] = {**self.labels, **dict(flags.pop("label", ()))}
-        flags["colors"] = {**self.colors, **dict(flags.pop("color", ()))}
-        if flags.get("tune") is None:
-            flags["tune"] = self.tune
+        # Each flag is the field of `Request` with the same name, except for these three. They
+        # supply the fields `winners`, `labels` and `colors`.
+        converted = ("start_from", "label", "color")
+        same_name = {name: value for name, value in flags.items() if name not in converted}
+        fields = same_name | inheritable | self._fields_with_defaults(flags)
 
         # With tuning, an argument such as local.lr=0.001..1 is a range to search and not a value.
-        ranges = _parse_ranges(settings) if flags["tune"] else {}
+        ranges = _parse_ranges(settings) if fields["tune"] else {}
         fixed = {key: value for key, value in settings.items() if key not in ranges}
-        return Request(overrides=fixed, ranges=ranges, **flags)
+        return Request(overrides=fixed, ranges=ranges, **fields)
+
+    def _fields_with_defaults(self, flags: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the fields of `Request` that take the sweep's value unless a flag gives one."""
+        until = flags.get("until")
+        tune = flags.get("tune")
+        return {
+            "num_samples": flags["num_samples"] or self.search or DEFAULT_SAMPLES,
+            # `half_width` parses `until` into the target half-width of the confidence intervals.
+            "until": half_width(self.until if until is None else until),
+            # `--label` and `--color` may be repeated, so each gives a sequence of pairs.
+            "labels": {**self.labels, **dict(flags.get("label", ()))},
+            "colors": {**self.colors, **dict(flags.get("color", ()))},
+            "tune": self.tune if tune is None else tune,
+        }
 
     def _check_command_line_settings(
         self, settings: Mapping[str, str], cases: Mapping[str, Mapping[str, Any]]
