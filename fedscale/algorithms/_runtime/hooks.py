@@ -47,7 +47,11 @@ RETURNS: dict[str, tuple[type, str]] = {
 """The type that each hook must return, and the advice if it does not."""
 
 _ORDINARY_WEIGHT = ""
-"""A parameter name that selects the general learning rate, and not a special one as prompts do."""
+"""The parameter name with which the run's general learning rate is looked up.
+
+Rates are looked up by name, because some parameters, such as "prompts", have a rate of their own.
+No such parameter has the empty name.
+"""
 
 
 class HookCaller:
@@ -57,13 +61,14 @@ class HookCaller:
         """Prepare to call the algorithm of `setting.run`.
 
         Args:
-            setting: the objects that all clients and servers of the run share.
+            setting: the environment that all parties of the run share, such as its configuration
+                and its model.
             engine: the module `fedscale.engine.hooks`. Its functions seed and restore the global
                 generators, and add a hook's name to the errors that the hook raises.
         """
         self.run: Any = setting.run  # This is the run's configuration.
         self.algorithm: Any = self.run.algorithm
-        self.engine = engine
+        self.engine = engine  # The engine passes this module in, so it is not imported here.
         # `models` copies the run's model, and checks state dicts against it.
         self.models = setting.models
         # A condition is a training option that all compared methods should follow, such as
@@ -72,7 +77,7 @@ class HookCaller:
         self.conditions = setting.conditions
         self._watcher: checks.AttributeWatcher | None = None  # It exists only during a `session`.
         self._party: Party | None = None  # This is the party whose hook is running, if any.
-        self._had_state = False  # `_note_state` sets this before each optimizer step.
+        self._had_state_before_step = False  # `_before_step` sets this for `_after_step`.
 
     def error(self, hook: str, text: str) -> ConfigError:
         """Return the error for a mistake in a hook; `text` has the cause and the remedy."""
@@ -80,17 +85,24 @@ class HookCaller:
         return ConfigError(f"{self.algorithm.as_setting}, {hook}: {where}: {text}")
 
     @contextmanager
-    def _checking(self, hook: str) -> Iterator[None]:
+    def _converting_errors(self, hook: str) -> Iterator[None]:
         """Turn unsupported values and a lack of main memory into errors that name the hook.
 
-        Entering a context manager takes time. Frequently called code therefore catches an error
-        first, and only then raises it again inside `with self._checking(hook)` to convert it.
+        Entering a context manager takes time. Frequently called methods therefore enter this one
+        only after an error, and raise that error again inside it:
+
+            try:
+                return work()
+            except Exception:
+                with self._converting_errors(hook):
+                    raise
         """
         try:
             yield
         except values.UnsupportedValueError as error:
             raise self.error(hook, str(error)) from None
         except Exception as error:
+            # `is_out_of_memory` tests for GPU memory. With `host`, it tests for main memory too.
             lacks_any_memory = is_out_of_memory(error, host=True)
             lacks_gpu_memory = is_out_of_memory(error)
             if lacks_any_memory and not lacks_gpu_memory:
@@ -125,8 +137,9 @@ class HookCaller:
         try:
             with (
                 self.engine._preserve_generators(self.models.device),
-                register_optimizer_step_pre_hook(self._note_state),
-                register_optimizer_step_post_hook(self._count_step),
+                # PyTorch calls these two methods before and after the step of any optimizer.
+                register_optimizer_step_pre_hook(self._before_step),
+                register_optimizer_step_post_hook(self._after_step),
                 backward.measuring(),  # This counts the samples and weights of backward passes.
                 self.conditions.watching(),  # This notices when a hook reads a condition's value.
             ):
@@ -139,44 +152,45 @@ class HookCaller:
         """Whether a `session` will restore the global generators."""
         return self._watcher is not None
 
-    def _note_state(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        """Before any optimizer's step, note whether it has state, such as momentum."""
-        self._had_state = any(optimizer.state.values())
+    def _before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        """Note whether an optimizer has state, such as momentum, before it takes a step."""
+        self._had_state_before_step = any(optimizer.state.values())
 
-    def _count_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        """After any optimizer's step, record its size and the conditions that it has applied."""
+    def _after_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        """Count an optimizer's step, and record which of the run's conditions it has applied."""
         party = self._party
         if party is None:  # The step was taken outside a hook.
             return
-        # `activity` is the record of this hook call. The engine reads it afterwards for the
-        # results, the simulated time and the warnings.
+        # Everything below is written to `activity`, the record of this hook call. The engine reads
+        # it afterwards for the results, the simulated time and the warnings.
         activity = party._activity
+
+        # 1. Count the step and its weights. `count_weights` keeps the largest number so far.
         groups = optimizer.param_groups
         activity.steps += 1
-        # The `meter` measures the cost of training, and keeps the largest number of weights that
-        # were trained at once.
         stepped = (p for group in groups for p in group["params"] if p.grad is not None)
         activity.meter.count_weights(sum(parameter.numel() for parameter in stepped))
 
-        # An optimizer that fedscale has built, as in `client.optimizer()`, follows the run's
-        # options. `record_step` marks them as applied, unless the hook has turned them off.
+        # 2. Record the applied conditions. Suppose that the run has a weight decay of 0.01.
         enabled_conditions = self.conditions.active
         is_built_by_fedscale = optimizer in activity.optimizers.values()
         if is_built_by_fedscale:
+            # An optimizer from `client.optimizer()` was built with that weight decay. It counts as
+            # applied unless the hook has set it to 0 in all parameter groups.
             activity.record_step(enabled_conditions, optimizer)
             return
-
-        # The hook has built this optimizer itself. `record_own_step` marks each of its options,
-        # such as the weight decay, as applied if it has the same value as in the run.
+        # The hook has built the optimizer itself, as with `torch.optim.SGD(...)`. The weight decay
+        # counts as applied only if a parameter group has the same value, 0.01.
         self.conditions.record_own_step(optimizer)
 
-        # If this step has created the optimizer's state, then no momentum was carried over. The
-        # engine warns about that if the hook is called once per mini-batch.
-        started_without_momentum = not self._had_state and any(optimizer.state.values())
+        # 3. Such an optimizer may have lost the momentum of earlier calls, in which case this step
+        # has created its state. The engine warns about that if the hook runs once per mini-batch.
+        started_without_momentum = not self._had_state_before_step and any(optimizer.state.values())
         activity.has_new_moments |= started_without_momentum
 
-        # If the run has a learning rate schedule, check that the hook's first step follows it.
-        built_rate = optimizer.defaults.get("lr")  # The optimizer was constructed with this rate.
+        # 4. It may also have left the run's learning rate schedule. A sign of that is a first step
+        # with another rate than the one that was passed to the optimizer's constructor.
+        built_rate = optimizer.defaults.get("lr")
         used_rate = groups[0].get("lr")
         should_check_rate = activity.steps == 1 and SCHEDULE in enabled_conditions
         if should_check_rate and used_rate != built_rate:
@@ -186,14 +200,13 @@ class HookCaller:
         """Record it if a hook has undone the learning rate schedule by accident.
 
         Suppose that the rate was 0.1 in round 1 and is 0.05 now. The hook builds an optimizer with
-        0.05, and then calls `load_state_dict` to recover its momentum from round 1. That also
-        restores the old rate, so the step uses 0.1.
+        0.05 (`built_rate`), and then calls `load_state_dict` to recover its momentum from round 1.
+        That also restores the old rate, so the step uses 0.1 (`used_rate`).
         """
-        # `_rates` returns this round's learning rate for each of the given parameter names.
-        scheduled_rate = party._rates([_ORDINARY_WEIGHT])[_ORDINARY_WEIGHT]
-        was_on_schedule = built_rate == scheduled_rate
-        if was_on_schedule and used_rate is not None and party._is_earlier_rate(used_rate):
-            # The run warns the user about the conditions in this set.
+        current_rates = party._rates([_ORDINARY_WEIGHT])  # This maps parameter names to rates.
+        was_built_on_schedule = built_rate == current_rates[_ORDINARY_WEIGHT]
+        if was_built_on_schedule and used_rate is not None and party._is_earlier_rate(used_rate):
+            # The run warns the user about the conditions in the set `violated`.
             party._activity.effort.violated.add(SCHEDULE)
 
     def call(self, hook: str, party: Party, client: int, *arguments: Any) -> Any:
@@ -215,10 +228,12 @@ class HookCaller:
 
     def seeds(self, hook: str, round: int, clients: Iterable[int]) -> list[int]:
         """Return the global generators' seed for each client's call of `hook` in `round`."""
-        seed = self.run.seed
+        run_seed = self.run.seed
         name = f"<{hook}>"
+        # Here, `seeds` is the module `fedscale.seeds`. Its function `component_stream` returns a
+        # NumPy generator that depends only on the four arguments.
         return [
-            int(seeds.component_stream(seed, name, round, id).integers(2**32)) for id in clients
+            int(seeds.component_stream(run_seed, name, round, id).integers(2**32)) for id in clients
         ]
 
     def call_among_many(self, hook: str, party: Party, seed: int, *arguments: Any) -> Any:
@@ -229,10 +244,10 @@ class HookCaller:
         """
         self.engine._seed_generators(seed, party.device)
         self._party = party
-        # The session's observers serve many calls, so they are pointed to this call's record. Its
-        # `effort` collects the applied conditions, and its `meter` counts the backward passes.
-        self.conditions.effort = party._activity.effort
-        backward.use_meter(party._activity.meter)
+        # Two observers of the session serve all calls, so they are told where to write for this
+        # one. Both places are parts of the call's record, `_activity`.
+        self.conditions.effort = party._activity.effort  # It receives the applied conditions.
+        backward.use_meter(party._activity.meter)  # It receives the counts of backward passes.
         previous_threads = torch.get_num_threads()
         if previous_threads != self.run.cpus:
             torch.set_num_threads(self.run.cpus)
@@ -241,9 +256,9 @@ class HookCaller:
                 result = getattr(self.algorithm, hook)(party, *arguments)
         except Exception as error:
             _suggest_member(error)  # This adds "did you mean …?" to a misspelled attribute.
-            # `attribute_errors` adds the hook's name to an error in the user's code. Like
-            # `_checking`, it converts the error that is raised inside its `with` block.
-            with self._checking(hook), self.engine.attribute_errors(self.algorithm, hook):
+            # Raising the error again lets both context managers convert it. `attribute_errors`
+            # attributes an error in the user's code to this hook, by adding the hook's name.
+            with self._converting_errors(hook), self.engine.attribute_errors(self.algorithm, hook):
                 raise
         finally:
             self._party = None
@@ -305,12 +320,12 @@ class HookCaller:
         try:
             return values.pack(value, name, self.models.frozen, is_state)
         except Exception:
-            with self._checking(hook):
+            with self._converting_errors(hook):
                 raise
 
     def encode_packed(self, hook: str, packed: values.Packed) -> np.ndarray:
         """Serialize the result of `pack` as a row of bytes, which is an array of shape (1, n)."""
-        with self._checking(hook):
+        with self._converting_errors(hook):
             return values.encode_packed([packed])[0]
 
     def encode(self, hook: str, value: Any, name: str) -> tuple[np.ndarray, int]:
@@ -323,9 +338,11 @@ class HookCaller:
         return values.decode(row, self.models.frozen, self.models.device)
 
     def message(self, server: Server, client: int) -> tuple[np.ndarray, int]:
-        """Return the encoded result of `broadcast`, and its size."""
-        # The client's ID both seeds the call and is the hook's argument `client_id`.
-        message = self.call("broadcast", server, client, client)
+        """Call `broadcast` for the client with this ID; return the encoded message and its size."""
+        # `call` takes the client's ID for the seed, and then the arguments of the hook. The only
+        # argument of `broadcast(server, client_id)` besides the server is that ID again.
+        hook_arguments = (client,)
+        message = self.call("broadcast", server, client, *hook_arguments)
         # A round may have several exchanges of messages. Only the first one must deliver a model,
         # because the clients keep their models for the later ones.
         if "model" not in message and server.exchange == 1:
@@ -357,7 +374,7 @@ class HookCaller:
         try:
             return self.models.checked(items.get("model", {}), name, like)
         except Exception:
-            with self._checking(hook):
+            with self._converting_errors(hook):
                 raise
 
     def packed_state(self, hook: str, party: Party) -> values.Packed:
@@ -375,9 +392,10 @@ class HookCaller:
         packed = self.packed_state(hook, party)
         # `values.EMPTY` is the row of bytes that stands for no state.
         row = self.encode_packed(hook, packed) if party.state else values.EMPTY
-        # `party._stored` is the row from before the hook. The engine may have padded it with zeros
-        # to the width of other clients' rows, so only its beginning is compared. That suffices,
-        # because the first bytes of a row state the length of its content.
+        # `party._stored` is the row from before the hook. The engine pads the rows of all clients
+        # with zeros to the same width, so a state of 40 bytes may be stored in a row of 64. Only
+        # its first 40 bytes are then compared. A longer state cannot begin with the same bytes,
+        # because every row starts with the length of its content.
         bytes_before = party._stored.reshape(-1)
         is_unchanged = np.array_equal(row[0], bytes_before[: row.size])
         return {} if is_unchanged else {name: row}
@@ -388,7 +406,7 @@ class HookCaller:
             raise self.error(
                 hook, "server.model is not a module; use server.model.load_state_dict()"
             )
-        with self._checking(hook):
+        with self._converting_errors(hook):
             return self.models.state_of(server.model, "server.model")
 
     def server_model(self, hook: str, server: Server) -> Block:

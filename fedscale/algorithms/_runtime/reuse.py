@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from types import BuiltinFunctionType, FunctionType, MethodType
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -45,6 +45,33 @@ class _Same:
         return other is self.tensor
 
 
+class _LayerRecord(NamedTuple):
+    """A layer, and the condition in which it was when the module was new."""
+
+    layer: nn.Module
+    layer_class: type[nn.Module]
+    was_training: bool
+    attributes: dict[str, Any]
+    """A copy of `vars(layer)`, in which each tensor is wrapped in a `_Same`."""
+
+
+class _TensorFlags(NamedTuple):
+    """A tensor of a layer, and the properties that it had when the module was new."""
+
+    tensor: Tensor
+    requires_grad: bool
+    attributes: dict[str, Any]
+    """A copy of the Python attributes that were set on the tensor."""
+
+
+class _Home(NamedTuple):
+    """A tensor of a layer, and the memory that it used when the module was new."""
+
+    tensor: Tensor
+    memory: Tensor
+    """The original `tensor.data`, which refers to that memory without copying it."""
+
+
 class _Snapshot:
     """A record of a new module, which detects later changes to anything but its weights and mode.
 
@@ -53,24 +80,20 @@ class _Snapshot:
     """
 
     def __init__(self, module: nn.Module) -> None:
-        self._layers = set(module.modules())
+        self._known_layers = set(module.modules())
         self._found_tensors: dict[int, Tensor] = {}  # `_record` fills this, by `id(tensor)`.
-        # `layers` has one tuple per layer: the layer, its class, whether it is in training mode,
-        # and a copy of its attributes.
         self.layers = [
-            (layer, type(layer), layer.training, self._record(vars(layer)))
+            _LayerRecord(layer, type(layer), layer.training, self._record(vars(layer)))
             for layer in module.modules()
         ]
         # A `FrozenParameter` is shared by all copies of the model, so it is never restored.
         own_tensors = [
             tensor for tensor in self._found_tensors.values() if type(tensor) is not FrozenParameter
         ]
-        # `flags` has one tuple per tensor: the tensor, whether it requires a gradient, and a copy
-        # of the Python attributes that have been set on it.
-        self.flags = [(tensor, tensor.requires_grad, {**vars(tensor)}) for tensor in own_tensors]
-        # A tensor's home is the memory that it uses now. `tensor.data` refers to that memory
-        # without copying it, so a tensor that is later pointed elsewhere can be moved back.
-        self.homes = {id(tensor): (tensor, tensor.data) for tensor in own_tensors}
+        self.flags = [
+            _TensorFlags(tensor, tensor.requires_grad, {**vars(tensor)}) for tensor in own_tensors
+        ]
+        self.homes = {id(tensor): _Home(tensor, memory=tensor.data) for tensor in own_tensors}
 
     def _record(self, value: Any) -> Any:
         """Return a copy that equals `value` until `value` is changed, and collect its tensors.
@@ -87,12 +110,12 @@ class _Snapshot:
         if type(value) in (list, tuple, set):
             return type(value)(map(self._record, value))
         # The module's layers have records of their own, so a reference to one is enough.
-        if isinstance(value, nn.Module) and value in self._layers:
+        if isinstance(value, nn.Module) and value in self._known_layers:
             return value
         # A bound method is accepted if it belongs to such a layer, or to an object of fedscale.
         if isinstance(value, MethodType):
             owner = value.__self__
-            is_layer_method = isinstance(owner, nn.Module) and owner in self._layers
+            is_layer_method = isinstance(owner, nn.Module) and owner in self._known_layers
             is_fedscale_method = is_builtin_class(type(owner))
             if is_layer_method or is_fedscale_method:
                 return value
@@ -100,10 +123,10 @@ class _Snapshot:
 
     def matches(self) -> bool:
         """Return whether only the tensors' values and the layers' modes have changed."""
-        for layer, layer_class, _was_training, recorded in self.layers:
+        for layer, layer_class, _, recorded in self.layers:
             current = vars(layer)
-            # A change of mode is allowed. Writing the current mode into the record excludes it from
-            # the comparison, and `_was_training` still has the original mode.
+            # A hook may call `train()` or `eval()`. Copying the current mode into the recorded
+            # attributes keeps such a change from counting as a difference.
             recorded["training"] = current.get("training")
             try:
                 if type(layer) is not layer_class or recorded != current:
@@ -117,6 +140,18 @@ class _Snapshot:
             if has_hooks or tensor.requires_grad != requires_grad or vars(tensor) != attributes:
                 return False
         return True
+
+
+class _Entry(NamedTuple):
+    """A parameter or buffer of the module that the engine stores for a client."""
+
+    name: str
+    """The name under which the engine stores the tensor. It may differ from `key`."""
+    key: str
+    """The tensor's key in the module's state dict."""
+    tensor: Tensor
+    memory: Tensor
+    """The original `tensor.data`."""
 
 
 class ReusedModule:
@@ -140,25 +175,16 @@ class ReusedModule:
         # `copies_directly` is false if the model is copied or loaded in its own way.
         self._is_reusable = models.copies_directly
         self._snapshot: _Snapshot | None = None
-        # `entries` and `lend` both compare the module with the snapshot. If `entries` has found a
-        # match after the hook call has ended, nothing can change the module before the next `lend`.
-        # This flag then lets `lend` skip the second comparison.
-        self._is_verified = False
+        # This flag saves one comparison with the snapshot per call. It is true while no hook has
+        # had the module since the last successful comparison.
+        self._is_known_unchanged = False
         self.module: nn.Module | None = None
         self.parameter_groups: dict[Any, Any] = {}
 
-        # `_prepare_restoring` fills the following attributes for a module that can be reused. They
-        # refer to entries, which are the parameters and buffers that the engine stores for a
-        # client. An entry's name may differ from its key in the state dict.
-        self._keys: Mapping[str, str] = {}  # the state dict key of each entry, by entry name
-        self._tensors: dict[str, Tensor] = {}  # the module's tensor of each entry, by entry name
-        # `_entry_homes` has the original memory of these tensors, in the same order.
-        self._entry_homes: list[Tensor] = []
-        # The module may have other tensors too, such as non-persistent buffers. `_all_homes` has
-        # the memory of the entries, followed by that of these other tensors.
-        self._all_homes: list[Tensor] = []
-        # `_other_initial_values` has copies of the other tensors, from which `lend` resets them.
-        self._other_initial_values: list[Tensor] = []
+        # `_prepare_restoring` fills these three lists for a module that can be reused.
+        self._stored_entries: list[_Entry] = []
+        self._copy_targets: list[Tensor] = []
+        self._unstored_initial_values: list[Tensor] = []
 
     def _build(self, weights: Mapping[str, Tensor], training: bool) -> nn.Module:
         """Build a new module and, if it can be reused, record how to restore it."""
@@ -168,7 +194,7 @@ class ReusedModule:
         module = self._models.copy(weights, builds_in_training_mode, self._fixed)
         self.module = module
         self._snapshot = None
-        self._is_verified = False
+        self._is_known_unchanged = False
         self.parameter_groups.clear()
         if not self._is_reusable:
             return module
@@ -182,37 +208,42 @@ class ReusedModule:
         return module if training else module.eval()
 
     def _prepare_restoring(self, module: nn.Module, snapshot: _Snapshot) -> None:
-        """Record which memory `lend` has to overwrite in a new module, and with which values."""
-        state = module.state_dict(keep_vars=True)
-        self._keys = self._models.factory.keys
-        self._tensors = {name: state[key] for name, key in self._keys.items()}
+        """Record which memory `lend` has to overwrite in a new module, and with which values.
 
-        # Taking the entries out of `remaining` leaves the memory of the other tensors.
-        remaining = {tensor_id: home for tensor_id, (_, home) in snapshot.homes.items()}
-        self._entry_homes = [remaining.pop(id(tensor)) for tensor in self._tensors.values()]
-        other_homes = list(remaining.values())
-        self._all_homes = self._entry_homes + other_homes
-        self._other_initial_values = [home.clone() for home in other_homes]
+        The module has two kinds of tensors. The stored ones, its entries, get new weights in every
+        call. The unstored ones, such as non-persistent buffers, are reset to their initial values.
+        """
+        state = module.state_dict(keep_vars=True)
+        memory_by_id = {tensor_id: home.memory for tensor_id, home in snapshot.homes.items()}
+        # `factory.keys` maps the name of each entry to its key in the state dict.
+        self._stored_entries = [
+            _Entry(name, key, state[key], memory=memory_by_id.pop(id(state[key])))
+            for name, key in self._models.factory.keys.items()
+        ]
+        unstored_memory = list(memory_by_id.values())  # The entries have been popped above.
+        # `lend` overwrites both kinds in one operation, with the entries first.
+        self._copy_targets = [entry.memory for entry in self._stored_entries] + unstored_memory
+        self._unstored_initial_values = [memory.clone() for memory in unstored_memory]
 
     def lend(self, weights: Mapping[str, Tensor], training: bool) -> nn.Module:
         """Return a module that equals a new one with these `weights`, a complete state dict."""
         snapshot = self._snapshot
         if snapshot is None or self.module is None:  # There is no module that can be reused.
             return self._build(weights, training)
-        is_unchanged = self._is_verified or snapshot.matches()
+        is_unchanged = self._is_known_unchanged or snapshot.matches()
         if not is_unchanged:
             return self._build(weights, training)
-        self._is_verified = False  # The next hook call may change the module again.
+        self._is_known_unchanged = False  # The next hook call may change the module again.
         # A layer that was built in evaluation mode stays in it.
-        for layer, _, was_training, _ in snapshot.layers:
-            vars(layer)["training"] = training and was_training
+        for layer_record in snapshot.layers:
+            vars(layer_record.layer)["training"] = training and layer_record.was_training
         # A hook may have pointed a tensor to other memory, as `vector_to_parameters` does.
-        for tensor, home in snapshot.homes.values():
+        for tensor, original_memory in snapshot.homes.values():
             tensor.grad = None
-            tensor.data = home
-        # The entries get this call's weights, and the other tensors get their initial values.
-        entry_values = [weights[key] for key in self._keys.values()]
-        copy_all(self._all_homes, entry_values + self._other_initial_values)
+            tensor.data = original_memory
+        # The entries get this call's weights, and the unstored tensors get their initial values.
+        entry_values = [weights[entry.key] for entry in self._stored_entries]
+        copy_all(self._copy_targets, entry_values + self._unstored_initial_values)
         return self.module
 
     def entries(self, model: Any, is_returned: bool = False) -> dict[str, Tensor] | None:
@@ -227,12 +258,16 @@ class ReusedModule:
         """
         if model is not self.module or self._snapshot is None or not self._snapshot.matches():
             return None
-        self._is_verified = is_returned
-        entries = {name: tensor.detach() for name, tensor in self._tensors.items()}
+        # The module has just matched the snapshot. If the hook call has ended, nothing can change
+        # the module before the next `lend`, which therefore need not compare it again.
+        self._is_known_unchanged = is_returned
+        tensors = {entry.name: entry.tensor.detach() for entry in self._stored_entries}
         # Assigning to `tensor.data` can change a shape, which the snapshot does not notice. The
         # tensor's original memory still has the original shape.
-        pairs = zip(entries.values(), self._entry_homes, strict=False)
-        return entries if all(tensor.shape == home.shape for tensor, home in pairs) else None
+        have_same_shapes = all(
+            entry.tensor.shape == entry.memory.shape for entry in self._stored_entries
+        )
+        return tensors if have_same_shapes else None
 
 
 def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:

@@ -3,9 +3,12 @@
 A round of gossip can have several exchanges, in each of which clients train, send and aggregate. A
 live node is a client whose tensors stay on the device between these exchanges.
 
-`LiveTraining.run` handles the training of one exchange. It trains the nodes one after another and
-reads their losses only at the end, so that the host waits for a GPU just once. Along the way, it
-collects warnings about likely mistakes in the user's algorithm.
+`LiveTraining.run` handles the training of one exchange. For each node, it calls the hook
+`client_update` of the user's algorithm, and copies the update that the hook returns into the node's
+outgoing message. The neighbours aggregate these messages after `run` has returned.
+
+The nodes train one after another. Their losses are read only at the end, so that the host waits for
+a GPU just once. Along the way, `run` collects warnings about likely mistakes in the algorithm.
 """
 
 from __future__ import annotations
@@ -37,7 +40,8 @@ class LiveTraining:
     def __init__(self, live: LiveNodes, step: Step) -> None:
         """Prepare the exchange with the plan `step` for this worker's nodes, which `live` holds."""
         self.live = live
-        """The worker's nodes, with their weights, messages and state on the device."""
+        """The worker's nodes. `live.nodes` maps each ID to a `Node`, which holds that client's
+        current `weights`, its outgoing `message` and the state that it has `kept` between calls."""
         self.runner = live.runner
         """The object that holds the run's settings and model, and calls the algorithm's hooks."""
         self.step = step
@@ -66,12 +70,12 @@ class LiveTraining:
         nodes = zip(self.live.nodes.values(), trains, receiver_counts, strict=True)
         # A session restores the global random generators once at its end, not after every call.
         with self.runner.hooks.session():
-            for node, is_training, receivers in nodes:
+            for node, is_training, num_receivers in nodes:
                 try:
                     if is_training:
-                        self._train(node, receivers)
+                        self._train(node, num_receivers)
                     else:
-                        self._rest(node, receivers)
+                        self._rest(node, num_receivers)
                 except WORKER_ERRORS:  # These errors already have a complete message.
                     raise
                 except Exception as error:
@@ -84,167 +88,181 @@ class LiveTraining:
         self.report.train_seconds = time.perf_counter() - started
         return self.report
 
-    def _rest(self, node: Node, receivers: int) -> None:
+    def _rest(self, node: Node, num_receivers: int) -> None:
         """Prepare the message of a node that does not train in this exchange."""
-        message = node.message
-        message.items = None
-        message.is_update = False
-        # A custom `aggregate` gets nothing from such a node. The default aggregation still mixes
-        # its model, so the node sends its current weights under the names of its last message.
-        if not self.runner.has_custom_aggregate:
-            # The weights and the message's model are each stored as one flat `vector`.
-            message.model.vector.copy_(node.weights.vector)
-            empty_update = CheckedUpdate(model={})  # It adds no bytes to those of the weights.
-            self._count_bytes(node, empty_update, receivers)
+        outgoing = node.message
+        outgoing.items = None  # The message has no values besides a model.
+        outgoing.is_update = False  # A custom `aggregate` hook skips messages with this mark.
+        if self.runner.has_custom_aggregate:
+            return
+        # The default aggregation averages over all neighbours, whether they have trained or not.
+        # The node therefore sends the same tensors as last time, with their current values. Both
+        # models are stored as one flat `vector`.
+        outgoing.model.vector.copy_(node.weights.vector)
+        # `_count_bytes` always counts those tensors, and adds an update's further bytes to them.
+        update_without_further_bytes = CheckedUpdate(model={})
+        self._count_bytes(node, update_without_further_bytes, num_receivers)
 
-    def _train(self, node: Node, receivers: int) -> None:
-        """Call `client_update` for a node, and make the result its message to `receivers` nodes."""
+    def _train(self, node: Node, num_receivers: int) -> None:
+        """Call `client_update` for a node, and make the result the node's outgoing message."""
         live = self.live
         runner = self.runner
-        client = live.client(node, self.step, "client_update")
+        client = live.client(node, self.step, "client_update")  # the hook's first argument
         self.clients[node.id] = client
 
-        # 1. Build the state dict that the hook receives as `message["model"]`.
-        weights = node.weights.views  # These tensors are views of the node's flat vector.
-        # A hook that is known to leave its message unchanged, as the default hook does, can be
-        # given these views. Any other hook gets a copy, which protects the node's weights.
-        leaves_message_unchanged = runner.ignores_message["client_update"]
-        if not leaves_message_unchanged:
-            # `scratch(0)` is the first of the worker's model-sized buffers, which all calls reuse.
-            # `hand_out` copies the weights into it, and returns them as a state dict.
-            weights = live.scratch(0).hand_out(node.weights, live.layout.names)
+        # 1. Build the state dict from which the hook starts. It holds the node's own weights.
+        weights = node.weights.views  # These tensors share their memory with the node's weights.
+        # `ignores_message` is true for a hook that certainly does not modify its second argument,
+        # such as the default hook. Any other hook gets a copy, which protects the node's weights.
+        may_modify_weights = not runner.ignores_message["client_update"]
+        if may_modify_weights:
+            buffer = live.scratch(0)  # All calls reuse this model-sized buffer.
+            # `hand_out` copies the weights into the buffer, and returns all of its tensors.
+            weights = buffer.hand_out(node.weights, live.layout.names)
         # The nodes do not store frozen weights, so `with_frozen` adds them if the model has any.
-        model = runner.models.with_frozen(weights) if runner.models.frozen else dict(weights)
+        state_dict = runner.models.with_frozen(weights) if runner.models.frozen else dict(weights)
 
         # 2. Prepare the client. `Client` refuses assignments, so they go through `vars`.
-        vars(client).update(
-            # `client.model` reuses the node's module instead of building a new one.
-            _module=node.module,
-            # A subclass may replace tensors in the message before it calls the default hook. That
-            # hook finds the replacements by comparing the message with this copy of the dict.
-            _delivered=dict(model),
-        )
-        # The client's optimizers continue from their last state, which is called their moments.
-        vars(client)["_moments"] = node.kept[OPTIMIZERS].value()
-        # `_activity` records what the call does, such as its losses. `watches` is true for one call
-        # per round, and only that call gets the expensive checks for mistakes.
+        attributes = vars(client)
+        # When the hook reads `client.model`, it gets this module instead of a newly built one.
+        attributes["_module"] = node.module
+        # A subclass may replace tensors in the state dict and then call the default hook. That hook
+        # compares the state dict with this shallow copy, and loads only the replaced tensors.
+        attributes["_delivered"] = dict(state_dict)
+        # `client.optimizer()` continues from this optimizer state, such as Adam's moments.
+        attributes["_moments"] = node.kept[OPTIMIZERS].value()
+        # `_activity` records what the call does, such as its losses. `watches` is true only for the
+        # worker's first call in a round, which alone gets the expensive checks for mistakes.
         client._activity.is_watched = runner.outcomes.watches(self.step.round)
 
-        # 3. Call `client_update(client, message)` with the node's seed. `call_among_many` leaves
+        # 3. Call `client_update(client, incoming)` with the node's seed. `call_among_many` leaves
         # the final checks and the reading of the loss to `run`, which does them once for all nodes.
-        message = {"model": model}
-        update = runner.hooks.call_among_many("client_update", client, self.seeds[node.id], message)
+        incoming = {"model": state_dict}
+        seed = self.seeds[node.id]
+        result = runner.hooks.call_among_many("client_update", client, seed, incoming)
 
-        # 4. Keep the results. `check_update` separates the update's model from its other items. Its
-        # argument `like` would list the tensors that change in size, but a live node has none.
-        checked = check_update(runner, client, update, like={})
-        self._write_message(node, checked)
-        # The node keeps `client.state` and the optimizers' moments for its next call. `keep_state`
-        # also returns whether the hook has used that state and left something in it.
+        # 4. Check and send the result, which is a dict such as {"model": ..., "control": ...}.
+        # `check_update` returns its state dict as `update.model`, and the rest as `update.items`.
+        resized_tensors: dict[str, Any] = {}  # All tensors must keep their initial shapes.
+        update = check_update(runner, client, result, like=resized_tensors)
+        self._write_message(node, update)
+        # These two calls save `client.state` and the optimizer state in `node.kept`, for the node's
+        # next call. `has_state` says that the hook has used `client.state` and left it non-empty.
         has_state = live.keep_state("client_update", client)
         live.keep_moments("client_update", client, node.kept[OPTIMIZERS])
-        has_new_structure = self._count_bytes(node, checked, receivers)
+        has_new_structure = self._count_bytes(node, update, num_receivers)
 
-        # 5. Look for mistakes. To save time, a call is checked in only two cases:
-        # - Its message has other tensors, sizes or receivers than the node's last message.
-        # - The nodes mix after every mini-batch, so that the hook is called once per mini-batch,
-        #   and this is the round's second one. It is the first that can reveal an optimizer that
-        #   loses its momentum between calls.
+        # 5. Look for mistakes. Doing so after every mini-batch would be slow, so only two kinds of
+        # call are checked:
+        # - The message is the node's first in this round, or it differs from the previous one in
+        #   its tensor names, size or receivers.
+        # - The hook is called once per mini-batch, and this is the round's second mini-batch. It is
+        #   the first that can reveal an optimizer that loses its momentum between calls.
         is_second_batch = self.step._position.batch == 2
         if has_new_structure or is_second_batch:
-            other_items = [value for key, value in update.items() if key != "model"]
+            other_items = [value for key, value in result.items() if key != "model"]
             other_values = [other_items, client.state if has_state else None]
-            self._look_for_mistakes(node, client, checked, other_values)
+            self._look_for_mistakes(node, client, update, other_values)
 
     def _write_message(self, node: Node, update: CheckedUpdate) -> None:
-        """Copy an update into the node's message, whose model is the node's row of the outbox."""
-        message = node.message
+        """Copy an update into the node's outgoing message.
+
+        The message's model is one row of the matrix `live.outbox`, so it always has all tensors.
+        The message's `names` say which of them count as sent.
+        """
+        outgoing = node.message
         # The engine has its own names for a model's tensors. `layout.names` lists all of them, and
         # `to_entries` converts the keys of a state dict to these names.
         all_names = self.live.layout.names
-        entries = self.runner.models.factory.to_entries(update.model)
-        if len(entries) < len(all_names):
+        sent_tensors = self.runner.models.factory.to_entries(update.model)
+        if len(sent_tensors) < len(all_names):
             # The tensors that the update leaves out keep the node's current values.
-            message.model.vector.copy_(node.weights.vector)
-            sent_names = tuple(name for name in all_names if name in entries)
+            outgoing.model.vector.copy_(node.weights.vector)
+            sent_names = tuple(name for name in all_names if name in sent_tensors)
         else:
             sent_names = all_names
-        message.model.write(entries)
-        message.names = sent_names
-        message.is_update = True
+        outgoing.model.write(sent_tensors)
+        outgoing.names = sent_names
+        outgoing.is_update = True
         # The items are the update's values besides "model". Only a custom `aggregate` reads them.
-        message.items = None
+        outgoing.items = None
         if update.items and self.runner.has_custom_aggregate:
-            message.items = update.items.copy()
+            outgoing.items = update.items.copy()
 
-    def _count_bytes(self, node: Node, update: CheckedUpdate, receivers: int) -> bool:
+    def _count_bytes(self, node: Node, update: CheckedUpdate, num_receivers: int) -> bool:
         """Add a node's message to the traffic, and return whether its structure is new.
 
         A message's structure consists of its tensor names, extra bytes and receivers. These
         determine its size, so the count in `node.traffic` is reused until the structure changes.
         """
-        # `links` is None if all receivers get the same message. Otherwise it has three arrays: the
-        # receivers, whether each gets the model, and the bytes that are meant for each alone.
+        # `links` is None if all neighbours get the same message. If the hook has chosen receivers
+        # with `fs.To`, it has three arrays: the receivers, whether each gets the model, and the
+        # bytes that are meant for each alone. Unlike arrays, lists can be compared with `!=`.
         links = update.links
         link_lists = None if links is None else [column.tolist() for column in links]
-        names = node.message.names
-        structure = (names, update.extra_bytes, link_lists, receivers)
+        sent_names = node.message.names
+        structure = (sent_names, update.extra_bytes, link_lists, num_receivers)
         is_new = structure != node.structure
         if is_new or node.traffic is None:
             node.structure = structure
+            # `Traffic.of` counts the bytes of a group of clients, which here has only one member.
             node.traffic = Traffic.of(
                 self.runner.run,
                 self.step,
                 ids=np.array([node.id]),
-                block=self.runner.models.initial,  # The initial model has the same tensor sizes.
-                sent=names,
-                outgoing=None,  # Neither compression nor another transform changes the size.
-                extra=update.extra_bytes,
-                model=np.zeros(1),  # No server sends a model.
+                block=self.runner.models.initial,  # It reads the tensors' sizes from this model.
+                sent=sent_names,
+                outgoing=None,  # The update is not compressed or otherwise transformed.
+                extra=update.extra_bytes,  # These are the bytes besides the model's tensors.
+                model=np.zeros(1),  # The node downloads 0 bytes from a server, as there is none.
                 links=links,
             )
         self.report.add_traffic(node.traffic)
-        # If a node chooses its own receivers, the graph's mixing rate `rho` does not describe the
-        # round. The results omit that rate if `report.links` has any (sender, receiver, bytes)
-        # entry, so an entry of 0 bytes from the node to itself is added for this purpose.
         if links is not None:
+            # The node has chosen its own receivers, so the graph's mixing rate `rho` does not
+            # describe this round. The results omit `rho` whenever the list `report.links` of
+            # (sender, receiver, bytes) is non-empty. An empty message to the node itself has that
+            # effect without adding any traffic.
             self.report.links.append((node.id, node.id, 0))
         return is_new
 
     def _look_for_mistakes(
         self, node: Node, client: Client, update: CheckedUpdate, other_values: list[Any]
     ) -> None:
-        """Collect the evidence for warnings about a call of `client_update`.
+        """Collect the evidence for warnings about three mistakes in a call of `client_update`.
 
         `other_values` holds what the call has sent besides the model, or kept in `client.state`.
         """
         runner = self.runner
         sent_names = node.message.names
         has_model = bool(sent_names)
-        # A client that sends back exactly the weights that it received has probably forgotten to
-        # train them. Comparing the weights is expensive, so only the watched call does it.
-        # `defers_step` excuses a client that may take its gradient step in a later call. One sign
-        # of that is an array among `other_values`, which may be a gradient; `has_values` finds it.
+
+        # 1. The hook sends exactly the weights that it received, so it has probably forgotten to
+        # train them. This is intended if the hook only computes a gradient for a later step.
+        # `defers_step` recognizes that case, for example if `has_values` finds an array among
+        # `other_values`. Comparing the weights is expensive, so only the watched call does it.
         is_unchanged = (
             client._activity.is_watched
             and has_model
             and not runner.defers_step(client, has_values(other_values))
             and node.message.model.vector.equal(node.weights.vector)
         )
+        # A loss of zero would explain the unchanged weights too, so the warning waits for the loss.
         self.unchecked.append((client, has_model, is_unchanged))
 
-        # Warn if the loss has used parameters outside the model that nothing trains. The argument
-        # `message` is for the result of a custom `broadcast` hook, which live nodes do not get.
+        # 2. The loss uses parameters outside the model, such as a projection head, that nothing
+        # trains. Parameters from a server's `message` would be exempt, but no server sends one.
         runner.context.warnings.update(untrained_module_warnings(client, message=None))
-        # `record_update` notes whether the client has trained parameters that it neither sent nor
-        # kept. If so, the run ends with a warning that this training was discarded.
+
+        # 3. The hook has trained parameters that it neither sends nor keeps. `record_update` notes
+        # this, and the run then ends with a warning that the training was discarded.
         sends_whole_model = len(sent_names) == len(self.live.layout.names)
         runner.outcomes.record_update(
             client,
             received=node.weights.views,
             sent=update.model,
             others=other_values,
-            is_kept=sends_whole_model,
+            is_kept=sends_whole_model,  # If the whole model is sent, no training can be lost.
         )
 
     def _record_measurements(self, ids: np.ndarray) -> None:
@@ -262,6 +280,7 @@ class LiveTraining:
                 losses[place] = loss
                 is_idle[place] = False
             if logs:
+                # The report calls logged values notes, and `as_notes` wraps each in an array.
                 report.notes.append(as_notes(logs))
                 # The report gets the means, but the node keeps the last value under each name.
                 latest = activity.latest()
