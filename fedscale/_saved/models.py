@@ -89,7 +89,7 @@ class Model(nn.Module):
     ) -> None:
         """Build the model from one client's tensors; `samples` describes the input format."""
         super().__init__()
-        input_format = samples
+        input_format = samples  # This is the dict that describes the training data.
         self.backbone = run.backbone.display_name
         self.task = run.task
         # `run.backbone` is the component that defines the model and how it reads and writes text.
@@ -104,9 +104,9 @@ class Model(nn.Module):
         self._source = (run, input_format)  # These rebuild the learner on another device.
         self._restore_preprocessing(input_format)
 
-        # The forward pass runs in one of two ways. If the learner can build an ordinary module with
-        # this client's weights, `learner.one` returns it, and that module runs. Otherwise, it
-        # returns None, and the learner itself computes the logits from the client's tensors.
+        # `learner.one` returns one client's model as an ordinary module, which then runs the
+        # forward pass. For prompt tuning and the built-in CNN, it returns None, and the learner
+        # itself computes the logits from the client's tensors.
         self.network: nn.Module | None = learner.one(payload)
         if self.network is None:
             # The tensors become buffers, so that `Module.to` moves them. Their names may contain
@@ -144,8 +144,10 @@ class Model(nn.Module):
         Raises:
             ValueError: the model is not a causal language model.
         """
-        # The backbone's method `written` generates text with a model and its soft prompts, if any.
-        return self.part.written(self._generator(), self.trained.get("prompts"), text, **how)
+        generate_text = self.part.written  # This method of the backbone continues a text.
+        language_model = self._language_model()
+        soft_prompts = self.trained.get("prompts")  # They are None without prompt tuning.
+        return generate_text(language_model, soft_prompts, text, **how)
 
     def chat(self, prompt: str | Sequence[Mapping[str, str]], **how: Any) -> str:
         """Return the language model's reply to `prompt`, using the chat template from training.
@@ -160,9 +162,10 @@ class Model(nn.Module):
         if not (isinstance(self.part, Language) and self.part.predicts_tokens):
             raise ValueError(f"{self.backbone} cannot chat; use a pretrained causal language model")
         messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
-        return self.part.respond(self._generator(), self.trained.get("prompts"), messages, **how)
+        language_model = self._language_model()
+        return self.part.respond(language_model, self.trained.get("prompts"), messages, **how)
 
-    def _generator(self) -> Any:
+    def _language_model(self) -> Any:
         """Return the language model: the client's own, or the frozen one under prompt tuning."""
         # Only the learner of a language model has `shared_model`, which is the pretrained model.
         return self.network or getattr(self._moved_learner(), "shared_model", None)
@@ -206,8 +209,11 @@ class Model(nn.Module):
             array = self.scale(array)
         batches = [array[start : start + BATCH] for start in range(0, len(array), BATCH)]
         outputs = torch.cat([self._logits(batch) for batch in batches])
-        # Regression targets were standardized for training, which `in_unit` undoes.
-        return outputs if self.unit is None else self.task.in_unit(outputs[:, 0], self.unit)
+        if self.unit is None:
+            return outputs
+        # A regression model has one output, which predicts standardized targets. `in_unit` converts
+        # it back to the labels' units, with the mean and standard deviation in `self.unit`.
+        return self.task.in_unit(outputs[:, 0], self.unit)
 
     def _logits(self, samples: np.ndarray) -> Tensor:
         """Run one batch through the client's own module or, if it has none, through the learner."""
@@ -224,16 +230,16 @@ class Model(nn.Module):
             logits: Tensor = self.network(torch.tensor(samples, device=self._device))
             return logits
 
-        # Any other module is called as in training, by two objects of the learner. `transform`
-        # preprocesses the inputs, and `caller` knows how to call the module and find its logits.
-        transform = self.learner.view
+        # Any other module must be called as in training, so two helpers of the learner are reused.
+        client_module = self.network
+        input_transform = self.learner.view  # It turns samples into the module's inputs.
         device = self._device
-        caller = self.learner.network
+        module_caller = self.learner.network  # It calls a module and extracts its logits.
         # In eval mode, this context disables dropout and seeds any other random numbers.
-        with caller.controlled_randomness(device, self.network.training):
+        with module_caller.controlled_randomness(device, client_module.training):
             # `inputs` converts the samples to a tensor, and `ready` resizes and normalizes images.
-            x = transform.ready(transform.inputs(samples, device))
-            return caller.predict(self.network, x)
+            x = input_transform.ready(input_transform.inputs(samples, device))
+            return module_caller.predict(client_module, x)
 
 
 @with_float32_default
@@ -288,36 +294,28 @@ def _load_client(
     Return the learner, the client's trained tensors, the input format and the run configuration.
     """
     if isinstance(source, Run):
-        client = _client_number(client, source.samples)
+        client_id = _client_number(client, input_format=source.samples)
         config = source.config
-        tensors, metadata = pack_models(source, client)
+        tensors, metadata = pack_models(source, client_id)
     else:
         tensors, metadata = _read_model_file(Path(source).expanduser())
         saved_format = json.loads(metadata["samples"])
-        client = _client_number(client, saved_format)
+        client_id = _client_number(client, saved_format)
         config = _inference_config(json.loads(metadata["config"]), backbone, saved_format)
     row_of_client = tensors.pop("clients")
     input_format = json.loads(metadata["samples"])
-    if not 0 <= client < len(row_of_client):
+    if not 0 <= client_id < len(row_of_client):
         raise ConfigError(
-            f"client={client}: no such client; use an ID from 0 to {len(row_of_client) - 1}"
+            f"client={client_id}: no such client; use an ID from 0 to {len(row_of_client) - 1}"
         )
 
-    # Passing empty weights keeps the worker from loading pretrained ones that are not needed.
-    if _has_all_weights(config, tensors):
-        worker = _worker(config, input_format, device, client_stats={}, weights={})
-    else:
-        worker = _worker(config, input_format, device, client_stats={})
-    row = row_of_client[client]
-    payload = Payload()
-    frozen = {}
-    for name, value in tensors.items():
-        if name.startswith("fixed."):
-            frozen[name.removeprefix("fixed.")] = torch.tensor(value)
-        else:
-            payload[name] = torch.tensor(value[row : row + 1], device=device)
+    needs_pretrained = not _has_all_weights(config, tensors)
+    worker = _worker(
+        config, input_format, device, client_stats={}, loads_pretrained=needs_pretrained
+    )
+    frozen, payload = _frozen_and_trained(tensors, row_of_client[client_id], device)
     try:
-        # `fix` loads the frozen weights into the learner, and checks that the saved tensors fit.
+        # `fix` loads the frozen weights into the learner, and checks the shapes in `payload`.
         worker.learner.fix(frozen, payload)
     except (RuntimeError, LookupError, ValueError) as error:
         mismatch = str(error).partition("\n")[0]
@@ -327,6 +325,20 @@ def _load_client(
             "for training"
         ) from None
     return worker.learner, payload, input_format, config
+
+
+def _frozen_and_trained(
+    tensors: Mapping[str, np.ndarray], row: int, device: str
+) -> tuple[dict[str, Tensor], Payload]:
+    """Divide saved tensors into the frozen weights and the trained ones of the model in `row`."""
+    payload = Payload()
+    frozen = {}
+    for name, value in tensors.items():
+        if name.startswith("fixed."):
+            frozen[name.removeprefix("fixed.")] = torch.tensor(value)
+        else:  # The slice keeps the leading client axis, with the length 1.
+            payload[name] = torch.tensor(value[row : row + 1], device=device)
+    return frozen, payload
 
 
 def _has_all_weights(config: RunConfig, tensors: Mapping[str, np.ndarray]) -> bool:
@@ -443,17 +455,7 @@ def pack_models(
 
     If `client` is given, the other clients' models may be left out.
     """
-    algorithm = run.config.algorithm
-    # `run.payload` has the final state of all clients, and `store` reads it by client ID.
-    store = PopulationPayload.of(run.payload).store
-    # `reader` turns the clients' state into the models with which they were evaluated. An algorithm
-    # that evaluates separately gives each client its own model, for example in `eval_model`.
-    if algorithm is not None and algorithm._evaluates_separately:
-        worker, reader = _evaluated_modules(run, store)
-    else:
-        worker = _worker(run.config, run.samples, "cpu", run.client_stats)
-        reader = ModelReader(worker.context, store)
-
+    worker, reader = _model_reader(run)
     if client is not None and _can_read_alone(reader, client):
         models = reader.models(np.array([client]))
         # The only model is in row 0. The array is just long enough to be indexed by `client`.
@@ -468,30 +470,47 @@ def pack_models(
     return {**tensors, "clients": row_of_client}, metadata
 
 
+def _model_reader(run: Run) -> tuple[ClientWorker, ModelReader]:
+    """Return a worker that has rebuilt the run's learner, and a reader of the clients' models.
+
+    The reader turns the clients' final state into the models with which they were evaluated.
+    """
+    algorithm = run.config.algorithm
+    # `run.payload` has the final state of all clients, and `store` reads it by client ID.
+    store = PopulationPayload.of(run.payload).store
+    # Some algorithms build a separate model for each client, such as a personalized one.
+    if algorithm is not None and algorithm._evaluates_separately:
+        return _reader_from_eval_model(run, store)
+    worker = _worker(run.config, run.samples, "cpu", run.client_stats)
+    return worker, ModelReader(worker.context, store)
+
+
 def _can_read_alone(reader: ModelReader, client: int) -> bool:
     """Return whether `reader` can build this client's model without those of the other clients."""
     if client not in reader.store.clients:
         return False
-    if reader.model_of:  # An algorithm builds the models with this function, one client at a time.
+    # Only a reader from `_reader_from_eval_model` has `model_of`, which builds one model at a time.
+    if reader.model_of:
         return True
-    # Without `model_of`, `reader.individual` means that a user's `eval_parameters` hook computes
-    # the models. That hook takes groups of clients, and must see all of them.
-    return not reader.individual
+    # Any other reader sets `individual` if the user's own `eval_parameters` hook computes the
+    # models. That hook receives groups of clients, so its result may depend on the other clients.
+    has_custom_group_hook = reader.individual
+    return not has_custom_group_hook
 
 
-def _evaluated_modules(run: Run, store: ClientStore) -> tuple[ClientWorker, ModelReader]:
+def _reader_from_eval_model(run: Run, store: ClientStore) -> tuple[ClientWorker, ModelReader]:
     """Return a worker, and a reader that gets each client's model from the `eval_model` hook.
 
     The hook may use the client's samples, so the worker loads the run's real data.
     """
     config = run.config
-    # The worker is prepared as it is before training. `setup` builds the model, and `probe` creates
-    # the initial weights and `worker.algorithm`, the object that calls the algorithm's hooks.
+    # The worker goes through the same two steps as before training, `setup` and `probe`.
     worker = ClientWorker(0, "cpu")
     problem = load_problem(config)  # the dataset and the pretrained weights
     partition, client_stats = partition_data(config, problem.dataset)
-    worker.setup(config, problem, store.clients, partition, client_stats)
-    worker.probe(dense=False)
+    worker.setup(config, problem, store.clients, partition, client_stats)  # It builds the learner.
+    worker.probe(dense=False)  # It creates the initial weights and the runner.
+    # The runner is the object that calls the hooks of the run's algorithm.
     runner = worker.algorithm
     assert runner is not None
     last_round = int(run.summary["round"])
@@ -519,17 +538,18 @@ def _worker(
     input_format: Any,
     device: str,
     client_stats: ClientStats,
-    weights: Weights | None = None,
+    loads_pretrained: bool = True,
 ) -> ClientWorker:
     """Create a worker that rebuilds a run's model without loading the training data.
 
-    The worker builds its `learner` as it does in training, but from a made-up dataset. `weights`
-    holds the backbone's pretrained weights, which are loaded here unless they are given.
+    The worker builds its `learner` as it does in training, but from a made-up dataset. A caller
+    that is about to replace all weights can skip the pretrained ones with `loads_pretrained=False`.
     """
     dataset = _stand_in_dataset(config, input_format)
+    model_files = None
+    weights: Weights = {}
     try:
-        model_files = None
-        if weights is None:
+        if loads_pretrained:
             model_files = config.backbone.fetch_model_files(config)
             weights = config.backbone.arrays()
     except WeightsUnavailableError as error:

@@ -16,7 +16,7 @@ import os
 import zipfile
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import numpy as np
 
@@ -36,6 +36,17 @@ file names its arrays itself. It is the only item of its group, and the key of t
 
 A `File` has a `name`, which is its path within the dataset's folder, and a full `path`.
 """
+
+
+class _Group(NamedTuple):
+    """A group whose roles are known. `client` is "" if the paths name no client."""
+
+    name: str
+    split: str
+    client: str
+    members: dict[str, File]
+    """The group's files, by array name."""
+
 
 _PICKLED = (
     "the .npz file holds one pickled dictionary, as PFLlib writes it, and is not loaded because "
@@ -97,6 +108,17 @@ def _read_group(
         ) from None
 
 
+def _match_layout(files: Sequence[File], layout: Layout) -> Assignment:
+    """Return the roles that `layout` gives the files, or raise an error if they form no dataset.
+
+    The result has one item in `entries` per matching file, with its `file`, `split` and `client`.
+    """
+    # `assign_roles` serves all file formats. NumPy files follow its rules for tables, because they
+    # too contain their labels, whereas an image takes its label from its path. It calls `guess`
+    # only if there is no layout, so an empty guess suffices here.
+    return assign_roles(files, kind="tables", layout=layout, guess=lambda: Assignment([]))
+
+
 def _group_by_layout(files: Sequence[File], layout: Layout) -> tuple[Assignment, _Groups]:
     """Group the .npy files to which `layout` gives the same split and client.
 
@@ -105,21 +127,17 @@ def _group_by_layout(files: Sequence[File], layout: Layout) -> tuple[Assignment,
     Returns:
         An `Assignment`, whose `entries` have the split and client of each group, and the groups.
     """
-    # `assign_roles` matches the files against the layout, and raises an error if they do not form
-    # a dataset. The kind "tables" means that the files contain their labels, so the paths must not
-    # state any. The function `guess` is a required argument, but is not called with a layout.
-    roles = assign_roles(files, kind="tables", layout=layout, guess=lambda: Assignment([]))
+    file_roles = _match_layout(files, layout)
     groups: _Groups = {}
-    first_entries: dict[object, Entry] = {}
-    for entry in roles.entries:  # Each entry has one `file`, with its `split` and `client`.
-        # Files with the same key belong to the same group.
-        group_key = (entry.split, entry.client) if _is_npy(entry.file) else entry.file
-        if group_key not in first_entries:
-            first_entries[group_key] = entry
-        group_name = first_entries[group_key].file.name
-        _add_to_group(groups.setdefault(group_name, {}), entry)
+    first_entries: dict[tuple[str, str, File | None], Entry] = {}
+    for entry in file_roles.entries:
+        # Files with the same key form a group. A .npz file is part of its own key, and stays alone.
+        npz_file = None if _is_npy(entry.file) else entry.file
+        group_key = (entry.split, entry.client, npz_file)
+        first_entry = first_entries.setdefault(group_key, entry)
+        _add_to_group(groups.setdefault(first_entry.file.name, {}), entry)
     # The entry of a group's first file stands for the whole group.
-    group_roles = replace(roles, entries=list(first_entries.values()))
+    group_roles = replace(file_roles, entries=list(first_entries.values()))
     return group_roles, groups
 
 
@@ -140,55 +158,76 @@ def _add_to_group(group: dict[str, File], entry: Entry) -> None:
 def _group_by_folder(files: Sequence[File]) -> tuple[Assignment, _Groups]:
     """Group the .npy files of each folder, and guess the groups' splits and clients.
 
-    A group of .npy files is named like the .npz file that could replace it, so that both formats
-    can be guessed in the same way. For example, north/train/*.npy becomes north/train.npz. The .npy
-    files that are in no subfolder become data.npz.
-
     Returns:
         An `Assignment`, whose `entries` have the split and client of each group, and the groups.
     """
-    groups: _Groups = {}
-    # These are the same files, named without the outer folders that enclose all of them.
+    # Outer folders that enclose all files say nothing about their roles. If all files are in the
+    # folder "archive", for example, the inner name of archive/north/train.npz is north/train.npz.
     inner_files = strip_enclosing_folders(files)
+    groups: _Groups = {}
     for file in inner_files:
-        folder = os.path.dirname(file.name) or "data"
-        group_name = f"{folder}.npz" if _is_npy(file) else file.name
         array_name = os.path.basename(file.name)[:-4]  # This removes .npy or .npz.
-        groups.setdefault(group_name, {})[array_name] = file
+        groups.setdefault(_name_as_npz(file), {})[array_name] = file
 
-    # `assign_roles` calls `guess` and checks the result. If the guess is doubtful, it suggests
-    # values of `data.layout`, which depend on the kind of the files. With "tables", a file's name
-    # may be a client, as in north.npz. A .npy file is named after its array instead, so it needs
-    # the kind "unlabelled", with which only folders can be clients. With both kinds, the labels
-    # come from the arrays and not from the paths.
-    kind: Literal["unlabelled", "tables"] = "unlabelled" if _is_npy(files[0]) else "tables"
-    roles = assign_roles(
-        files, kind, layout=None, guess=lambda: _guess_roles(groups, files, inner_files)
-    )
+    def guess() -> Assignment:
+        return _with_real_patterns(_guess_roles(groups), files, inner_files)
+
+    # `assign_roles` calls `guess`, and warns or raises an error if the result is doubtful.
+    roles = assign_roles(files, _kind_for_suggestions(files), layout=None, guess=guess)
     return roles, groups
 
 
-def _guess_roles(groups: _Groups, files: Sequence[File], inner_files: Sequence[File]) -> Assignment:
+def _name_as_npz(file: File) -> str:
+    """Return the name of a file's group, which is that of the .npz file that could replace it.
+
+    For example, north/train/x.npy gives north/train.npz, and x.npy without a folder gives data.npz.
+    With these names, the same rules can guess the roles for both formats.
+    """
+    if not _is_npy(file):
+        return file.name
+    folder = os.path.dirname(file.name) or "data"
+    return f"{folder}.npz"
+
+
+def _guess_roles(groups: _Groups) -> Assignment:
     """Guess each group's split and client from the group's name."""
     # `guess_tables` recognizes names such as CLIENT.npz, CLIENT/train.npz and CLIENT_train.npz. It
     # takes files but reads only their names, so each group is passed as an empty placeholder file.
     placeholders = [File(name=name, path=name, size=0, changed=0) for name in groups]
-    guessed = guess_tables(placeholders)
+    return guess_tables(placeholders)
 
-    # Each guessed entry has a `pattern` that matches its group's name. Messages offer it to the
-    # user as a value of `data.layout`, so it must be converted to match the real paths. If all
-    # files are in the folder "archive", for example, it gets the prefix "archive/".
-    outer_folders = enclosing_pattern(files, inner_files)
+
+def _with_real_patterns(
+    guessed: Assignment, files: Sequence[File], inner_files: Sequence[File]
+) -> Assignment:
+    """Rewrite the guessed patterns, which match the groups' names, to match the paths of `files`.
+
+    Messages offer these patterns to the user as values of `data.layout`. For example, the file
+    archive/north/train/x.npy is in the group north/train.npz. The pattern {client}/{split}.npz of
+    that group becomes archive/{client}/{split}/*.npy.
+    """
+    outer_folders = enclosing_pattern(files, inner_files)  # This is "archive/" in the example.
     entries = []
     for entry in guessed.entries:
         if not _is_npy(files[0]):  # A .npz file has the same name as its group.
             inner_pattern = entry.pattern
-        elif "/" in inner_files[0].name:  # {client}/{split}.npz becomes {client}/{split}/*.npy.
+        elif "/" in inner_files[0].name:  # The .npy files are in subfolders, as in the example.
             inner_pattern = f"{entry.pattern.removesuffix('.npz')}/*.npy"
         else:  # The .npy files are in no subfolder.
             inner_pattern = "*.npy"
         entries.append(entry._replace(pattern=outer_folders + inner_pattern))
     return replace(guessed, entries=entries)
+
+
+def _kind_for_suggestions(files: Sequence[File]) -> Literal["unlabelled", "tables"]:
+    """Return the kind of files for which `assign_roles` should suggest values of `data.layout`.
+
+    The kind affects only these suggestions, and not how the arrays or their labels are read.
+    """
+    if _is_npy(files[0]):
+        # For this kind, only a folder is suggested as a client. In north/x.npy, "x" is an array.
+        return "unlabelled"
+    return "tables"  # For this kind, a file's name may be a client too, as in north.npz.
 
 
 def read_folder(
@@ -203,49 +242,75 @@ def read_folder(
         layout: the value of `data.layout`, or None to guess the roles of the files.
     """
     roles, groups = _group_by_layout(files, layout) if layout else _group_by_folder(files)
-    # A shard describes one group. It has the group's `split`, its `client` ("" if the path names
-    # none), and the group's name as `file.name`. `to_shards` puts the training groups first.
-    shards = table_folders.to_shards(roles)
+    ordered_groups = _training_groups_first(roles, groups)
     # `choose_splits` returns the names of the two splits to use, such as "train" and "test", and a
     # note that tells the user about any others, such as "val".
-    train_name, test_name, unused_note = choose_splits({shard.split for shard in shards})
-    used_shards = [shard for shard in shards if shard.split in (train_name, test_name)]
+    train_name, test_name, unused_note = choose_splits({group.split for group in ordered_groups})
+    used_groups = [group for group in ordered_groups if group.split in (train_name, test_name)]
+    train_by_client, test_by_client = _read_by_client(
+        used_groups, train_name, files, label_setting=label, client_setting=client
+    )
+    train, test = _join_groups(train_by_client, test_by_client, client_setting=client)
 
-    # A `RawSplit` holds the samples and labels of one split, and notes for the user.
-    train_by_client = dict[str, RawSplit]()
-    test_by_client = dict[str, RawSplit]()
-
-    def add(by_client: dict[str, RawSplit], name: str, samples: RawSplit, group_name: str) -> None:
-        """Store the samples of the client `name`, which must not have any in `by_client` yet."""
-        if name in by_client:
-            # `offer` returns a text such as "; the files fit data.layout={client}.npz", or "".
-            raise BadDataError(
-                f"{group_name} repeats the client and split of another file; keep one "
-                f".npz file per client and split{offer(files, 'tables')}"
-            )
-        by_client[name] = samples
-
-    for shard in used_shards:
-        group_name = shard.file.name
-        is_training = shard.split == train_name
-        client_setting = client if is_training else ""  # `data.client` applies only to training.
-        samples, test_samples = _read_group(groups[group_name], label, client_setting)
-        add(train_by_client if is_training else test_by_client, shard.client, samples, group_name)
-        if test_samples:
-            add(test_by_client, shard.client, test_samples, group_name)
-
-    train, test = _join_groups(train_by_client, test_by_client, client)
     # The training set records which files were read, so that the user can be warned about others.
-    paths = paths_of(file for group in groups.values() for file in group.values())
+    paths = paths_of(file for members in groups.values() for file in members.values())
     train = replace(train.with_notes(unused_note), files=paths)
     # `describe` returns a copy that also records the layout, and any warning about the guess.
     return roles.describe(train), test
 
 
+def _training_groups_first(roles: Assignment, groups: _Groups) -> list[_Group]:
+    """Combine each group's files with its roles, and list the groups of the training set first."""
+    # `to_shards` returns the entries of `roles` in that order. Each has its group's name as its
+    # file name.
+    return [
+        _Group(entry.file.name, entry.split, entry.client, members=groups[entry.file.name])
+        for entry in table_folders.to_shards(roles)
+    ]
+
+
+def _read_by_client(
+    groups: Sequence[_Group],
+    train_name: str,
+    files: Sequence[File],
+    label_setting: str,
+    client_setting: str,
+) -> tuple[dict[str, RawSplit], dict[str, RawSplit]]:
+    """Load the groups, and return the training samples and the test samples by client name.
+
+    The groups of the split `train_name` are training data, and all others are test data. `files`
+    lists all files of the dataset, for an error message.
+    """
+    # A `RawSplit` holds the samples and labels of one split, and notes for the user.
+    train_by_client = dict[str, RawSplit]()
+    test_by_client = dict[str, RawSplit]()
+
+    def add(by_client: dict[str, RawSplit], group: _Group, samples: RawSplit) -> None:
+        """Store samples under the group's client, which must not have any in `by_client` yet."""
+        if group.client in by_client:
+            # `offer` returns a text such as "; the files fit data.layout={client}.npz", or "".
+            raise BadDataError(
+                f"{group.name} repeats the client and split of another file; keep one "
+                f".npz file per client and split{offer(files, 'tables')}"
+            )
+        by_client[group.client] = samples
+
+    for group in groups:
+        if group.split == train_name:
+            samples, test_samples = _read_group(group.members, label_setting, client_setting)
+            add(train_by_client, group, samples)
+        else:  # `data.client` applies only to training data.
+            samples, test_samples = _read_group(group.members, label_setting, client_setting="")
+            add(test_by_client, group, samples)
+        if test_samples:  # The group also has arrays such as x_test.
+            add(test_by_client, group, test_samples)
+    return train_by_client, test_by_client
+
+
 def _join_groups(
     train_by_client: dict[str, RawSplit], test_by_client: dict[str, RawSplit], client_setting: str
 ) -> Tables:
-    """Join the clients' data into one training set and one test set.
+    """Join the clients' data; return one training set, and one test set or None.
 
     In both dictionaries, the key "" holds the data whose path names no client.
     """
