@@ -4,9 +4,11 @@ A trial step misses a buffer that changes only after a warm-up or for certain da
 of the methods and hooks that training can reach is searched for writes.
 
 For example, `self.count += 1`, `self.mean.mul_(0.9)` and `self.queue[i] = x` write to `count`,
-`mean` and `queue`. The search goes by attribute name: `_written_names` finds the functions,
-`_writes` the attributes that each one loads or stores, and `_is_modified` what happens to a loaded
-attribute.
+`mean` and `queue`. The search goes by attribute name, and has three levels:
+
+1. `_written_names` finds the functions that training can reach.
+2. `_writes` finds the attributes that one such function assigns or loads.
+3. `_is_modified` decides whether the function goes on to change a loaded attribute in place.
 """
 
 from __future__ import annotations
@@ -30,8 +32,6 @@ _READS = {"requires_grad_"}
 """The methods that are named like in-place operations, but leave the values unchanged."""
 _ATTRIBUTE_LOADS = "LOAD_ATTR", "LOAD_METHOD"
 """The instructions that read an attribute or a method of the object on top of the stack."""
-_PUSHES = "LOAD_FAST", "LOAD_CONST", "LOAD_GLOBAL", "LOAD_DEREF", "PUSH_NULL", "DUP_TOP", "COPY"
-"""Prefixes of the instructions that only add to the interpreter's stack."""
 _INDICES_OF_STORE = {"STORE_SUBSCR": 1, "STORE_SLICE": 2}
 """The instructions for `value[i] = x` and `value[i:j] = x`, with their numbers of indices."""
 
@@ -59,8 +59,10 @@ def _correct_weight_and_bias(layer: nn.Module, written: set[str]) -> set[str]:
     """Return the names in `written`, with special rules for the layer's "weight" and "bias".
 
     Most layers have these two attributes, so a single write such as `self.fc.weight.mul_(2)` would
-    mark the weights of all layers. The two names are therefore ignored, except in a layer with a
-    `max_norm`, which indicates that the layer rescales its weight.
+    mark the weights of all layers. The two names are therefore ignored.
+
+    The exception is a layer with the attribute `max_norm`, such as `nn.Embedding(…, max_norm=1)`.
+    Such a layer limits the norm of its weight by rescaling it in place, so the names are kept.
     """
     if not getattr(layer, "max_norm", None):
         return written - {"weight", "bias"}
@@ -141,7 +143,8 @@ def _writes(code: CodeType) -> frozenset[tuple[str, bool]]:
     ]
     found: set[tuple[str, bool]] = set()
     # A call such as `F.batch_norm(x, self.running_mean, …, self.training)` updates the statistics
-    # that it is given, although the bytecode only reads them.
+    # that it is given, although the bytecode only reads them. Such a call is recognized by the two
+    # names among `co_names`, the global and attribute names that the code uses.
     calls_batch_norm = "batch_norm" in code.co_names and "training" in code.co_names
     for index, instruction in enumerate(instructions):
         if instruction.opname == "LOAD_ATTR":
@@ -170,96 +173,105 @@ def _loaded(instruction: dis.Instruction) -> str | None:
 
 def _is_in_place(method: str) -> bool:
     """Return whether a tensor method, such as `add_`, changes the tensor's values."""
-    return method.endswith("_") and method[-2] != "_" and method not in _READS
+    has_one_trailing_underscore = method.endswith("_") and method[-2] != "_"  # unlike `__len__`
+    return has_one_trailing_underscore and method not in _READS
+
+
+def _follow_on_stack(instructions: list[dis.Instruction], start: int) -> Iterator[tuple[int, int]]:
+    """Follow the value that instruction `start` loads, until it leaves the interpreter's stack.
+
+    Instructions pop their operands from a stack and push their results. For each instruction after
+    `start`, yield its index and `above`, the number of entries that lie on top of the value just
+    before it runs. For `self.queue[i] = x`, the instructions after `LOAD_ATTR queue` are:
+
+        instruction     stack before it    above
+        LOAD_FAST i     x, queue           0
+        STORE_SUBSCR    x, queue, i        1
+
+    A write to a view also changes the value. If a view takes the value's place on the stack, the
+    view is therefore followed instead, as in `self.queue.view(-1).zero_()`:
+
+        instruction          stack before it           above
+        LOAD_METHOD view     queue                     0
+        LOAD_CONST -1        the method, queue         1
+        CALL                 the method, queue, -1     2
+        LOAD_METHOD zero_    the view                  0
+
+    Here, `above` counts from the value's original place, which first the method and then the view
+    occupy.
+    """
+    above = 0
+    for index in range(start + 1, len(instructions)):
+        yield index, above
+        instruction = instructions[index]
+        # The stack effect is the number of entries that an instruction pushes minus those it pops.
+        above += dis.stack_effect(instruction.opcode, instruction.arg, jump=False)
+        if above < 0:  # The instruction has popped the value, as the call in `f(value)` does.
+            return
+        is_result_in_its_place = above == 0
+        if is_result_in_its_place and not _may_keep_memory(instruction.opname):
+            return
+
+
+def _may_keep_memory(opname: str) -> bool:
+    """Return whether an instruction's result may share the memory of the value that it replaces.
+
+    `value[0]`, `value.data` and `value.view(-1)` may be views, whereas `value + x` is a new tensor.
+    """
+    is_indexing = opname in ("BINARY_SUBSCR", "BINARY_SLICE")
+    # Python 3.11 divides a call into the two instructions PRECALL and CALL.
+    is_call = opname == "PRECALL" or opname.startswith("CALL")
+    return is_indexing or is_call or opname == "LOAD_ATTR"
 
 
 def _is_modified(instructions: list[dis.Instruction], start: int) -> bool:
-    """Follow the value that instruction `start` loads; return whether it is changed in place.
+    """Return whether the value that instruction `start` loads is changed in place.
 
-    Python's instructions take their operands from a stack. The loop counts the entries that lie
-    above the value, until an instruction uses the value. For `self.queue[i] = x`, it starts after
-    `LOAD_ATTR queue`:
-
-        LOAD_FAST i     one entry, the index, now lies above the value
-        STORE_SUBSCR    writes to the entry below the index, which is the value: True
-
-    A write to a view also changes the value. If a view replaces the value on the stack, the loop
-    therefore goes on with the view. For `self.queue.view(-1).zero_()`, it sees:
-
-        LOAD_METHOD view    replaces the value by two entries, so the count is 1
-        LOAD_CONST -1       pushes the argument, so the count is 2
-        CALL                replaces all three entries by the view, so the count is 0
-        LOAD_METHOD zero_   is an in-place method of the view: True
+    The first instruction that matches one of five cases decides the answer.
     """
-    above = 0  # The number of stack entries on top of the value
-    for index in range(start + 1, len(instructions)):
+    for index, above in _follow_on_stack(instructions, start):
         instruction = instructions[index]
         opname = instruction.opname
+        is_on_top = above == 0
 
-        if above == 0:
-            if _is_view_in_attribute_chain(instructions, index):  # value.data.add_(x)
-                continue
-            if opname in _ATTRIBUTE_LOADS and instruction.argval not in _VIEWS:  # value.add_(x)
-                return _is_in_place(instruction.argval)
-            if opname.startswith("STORE_FAST"):  # alias = value
-                return _alias_is_modified(instructions, index)
-        if above == 1 and _is_augmented_assignment(instruction):  # value += x
+        # 1. A method or attribute is loaded: `value.add_(x)` writes, but `value.sum()` does not. A
+        # view, such as `value.data`, decides nothing, because it is followed further.
+        if is_on_top and opname in _ATTRIBUTE_LOADS and instruction.argval not in _VIEWS:
+            return _is_in_place(instruction.argval)
+
+        # 2. After `alias = value`, the value is changed if the local variable `alias` is.
+        if is_on_top and opname.startswith("STORE_FAST"):
+            return _alias_is_modified(instructions, index)
+
+        # 3. In `value += x`, only `x` lies above the value.
+        if above == 1 and _is_augmented_assignment(instruction):
             return True
 
-        # A store writes to the value if nothing but the store's indices lies above it. In
-        # `table[i] = value`, both `table` and `i` lie above the value, so it is only read.
+        # 4. In `value[i] = x`, only the index lies above the value. In `table[i] = value`, both
+        # `table` and the index do, and the value is merely read.
         if opname in _INDICES_OF_STORE:
             return _entries_above_at_store(instructions, index, above) == _INDICES_OF_STORE[opname]
-        if opname == "STORE_ATTR" and _entries_above_at_store(instructions, index, above) == 0:
-            return bool(instruction.argval == "data")  # value.data = x
 
-        # The stack effect is the number of entries that an instruction pushes minus those it pops.
-        above += dis.stack_effect(instruction.opcode, instruction.arg, jump=False)
-        if _has_consumed_value(opname, above):
-            return False
+        # 5. An attribute of the value is assigned. Only `value.data = x` changes its contents.
+        if opname == "STORE_ATTR" and _entries_above_at_store(instructions, index, above) == 0:
+            return bool(instruction.argval == "data")
     return False
 
 
-def _is_view_in_attribute_chain(instructions: list[dis.Instruction], index: int) -> bool:
-    """Return whether instruction `index` loads a view whose attribute the next one accesses.
-
-    An example is `.data` in `value.data.add_(x)`, where the view simply takes the value's place.
-    """
-    instruction = instructions[index]
-    loads_view = instruction.opname in _ATTRIBUTE_LOADS and instruction.argval in _VIEWS
-    return loads_view and instructions[index + 1].opname in (*_ATTRIBUTE_LOADS, "STORE_ATTR")
-
-
 def _entries_above_at_store(instructions: list[dis.Instruction], store: int, counted: int) -> int:
-    """Return how many entries lie above the value at instruction `store`, given the count so far.
+    """Return how many entries lie above the value at instruction `store`.
 
-    The count is one too high in `value[i] += x`. Python computes the sum on top of the stack, and
-    then moves it below the value with a SWAP or ROT instruction, which leaves the count unchanged:
+    `counted` is the number from `_follow_on_stack`, which is correct for a plain assignment. In
+    `value[i] += x`, however, Python computes the sum on top of the stack and then moves it below
+    the value. That move has no stack effect, so `counted` is one too high afterwards:
 
-        before the move:  value, i, sum
-        after the move:   sum, value, i
+                           stack            counted    actually above
+        before the move    value, i, sum    2          2
+        after the move     sum, value, i    2          1
     """
+    # The move consists of SWAP instructions, or of one ROT instruction in Python 3.10.
     follows_move = instructions[store - 1].opname.startswith(("SWAP", "ROT_"))
     return counted - 1 if follows_move else counted
-
-
-def _has_consumed_value(opname: str, above: int) -> bool:
-    """Return whether neither the value nor a view of it is left on the stack after an instruction.
-
-    `above` is the number of entries that then lie above the value's place.
-    """
-    if above > 0:  # The instruction has worked on the entries above the value.
-        return False
-    if above < 0:  # The instruction has popped the value.
-        return True
-    # The value's place is now the top of the stack. An instruction that only pushes does not use
-    # the value. Neither does PRECALL, which only prepares the CALL after it in Python 3.11.
-    if opname == "PRECALL" or opname.startswith(_PUSHES):
-        return False
-    # Any other instruction has put its result in that place. The result of indexing, of an
-    # attribute or of a call may be a view, whereas a result such as `value + x` is a new tensor.
-    may_view = opname in ("BINARY_SUBSCR", "BINARY_SLICE", "LOAD_ATTR") or opname.startswith("CALL")
-    return not may_view
 
 
 def _is_augmented_assignment(instruction: dis.Instruction) -> bool:
@@ -270,7 +282,11 @@ def _is_augmented_assignment(instruction: dis.Instruction) -> bool:
 
 
 def _alias_is_modified(instructions: list[dis.Instruction], store: int) -> bool:
-    """Return whether the local variable that instruction `store` assigns is changed in place."""
+    """Return whether the local variable that instruction `store` assigns is changed in place.
+
+    For example, `queue = self.queue` may be followed by `queue.zero_()`. Each later load of the
+    variable is therefore passed to `_is_modified`, until the variable is assigned again.
+    """
     if instructions[store - 1].opname != "LOAD_ATTR":  # Only `alias = object.attribute` counts.
         return False
     alias = instructions[store].argval
@@ -278,5 +294,5 @@ def _alias_is_modified(instructions: list[dis.Instruction], store: int) -> bool:
         if _loaded(instructions[index]) == alias and _is_modified(instructions, index):
             return True
         if instructions[index].opname == "STORE_FAST" and instructions[index].argval == alias:
-            break  # The variable now holds another value.
+            break
     return False

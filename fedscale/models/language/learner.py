@@ -8,8 +8,8 @@ The clients' parameters come in a `Payload`, which maps names to tensors with on
 
 1. `_plan` divides the sequences into forward passes.
 2. `_select` takes the rows of a pass's clients from the payload. The result is called `params`.
-3. `_score` runs the shared model with these parameters, and returns each sequence's loss. In
-   training, it also runs the backward pass.
+3. The shared model runs with these parameters. In training, `_backpropagate` runs the forward and
+   the backward pass. In evaluation, `_score` returns each sequence's loss and accuracy.
 """
 
 from __future__ import annotations
@@ -56,8 +56,9 @@ class ForwardPass(NamedTuple):
     """A group of token sequences that the model processes in one forward pass.
 
     `rows` holds the sequences' indices in the batch and `length` their padded length. The sequences
-    are divided equally, in order, among `clients`: with four rows and clients [2, 5], the first two
-    belong to client 2.
+    are divided equally, in order, among the entries of `clients`, in which a client may repeat.
+    With six rows and the clients [2, 2, 5], the first four belong to client 2 and the last two to
+    client 5.
     """
 
     rows: np.ndarray
@@ -77,7 +78,8 @@ class LanguageLearner(Learner):
     device: torch.device
     width: int
     sharing = 1
-    """The number of clients per forward pass when the base class, `Learner`, evaluates them."""
+    """How many clients share a forward pass in the base class's `evaluate`, which is used for
+    encoders and custom tasks."""
     min_clients = 4
     """The engine trains at least this many clients together, if they fit in memory.
 
@@ -201,9 +203,10 @@ class LanguageLearner(Learner):
     ) -> tuple[Payload, Tensor]:
         """Return each client's gradients and loss; a causal model's loss is a mean over tokens."""
         # `inputs` and `labels` concatenate the clients' mini-batches, whose sizes are `counts`.
-        # Despite its name, `chunk` is unrelated to the chunks of logits: it limits the sequences
-        # per forward pass, if it is given. Only other learners need `pad`.
-        self.shared_model.train(self.random)
+        # `chunk` is an optional limit on the sequences per forward pass, and is unrelated to the
+        # chunks of logits. `pad` belongs to the interface `Learner`, and has no effect here.
+        uses_dropout = self.random
+        self.shared_model.train(uses_dropout)  # Without dropout, the model stays in eval mode.
         owners = np.repeat(np.arange(len(counts)), counts)  # the client of each sequence
         # A client's loss is a weighted sum of its sequences' mean losses, with the weights
         # `shares`. For example, sequences with 30 and 10 target tokens have the shares ¾ and ¼.
@@ -225,23 +228,25 @@ class LanguageLearner(Learner):
             position_in_batch = planned.rows[0] - sum(counts[:client])
             self._seed(payload, client, offset=position_in_batch)
             tokens = inputs[rows, : planned.length]
-            # Because it gets `shares`, `_score` runs both the forward and the backward pass, which
-            # fills each leaf's `grad`. In full fine-tuning, `_call` first swaps in the weights.
+            # `_backpropagate` fills each leaf's `grad`. `_call` calls it, and in full fine-tuning
+            # first swaps the leaves into the shared model as its weights.
             backpropagate = partial(
-                self._score, params | leaves, tokens, labels[rows], shares[rows]
+                self._backpropagate, params | leaves, tokens, labels[rows], shares[rows]
             )
-            pass_losses, _ = self._call(leaves, backpropagate)
+            pass_losses = self._call(leaves, backpropagate)
             return planned, leaves, pass_losses
 
         # Dropout draws from PyTorch's global generator. For reproducible masks, each pass then has
         # only one client, and the passes run serially.
-        plan = self._plan(payload, inputs, owners, chunk, separate=self.random)
-        ahead = 0 if self.random else self.ahead
-        with preserve_rng_state(self.device, self.random):
+        plan = self._plan(payload, inputs, owners, chunk, separate=uses_dropout)
+        ahead = 0 if uses_dropout else self.ahead
+        with preserve_rng_state(self.device, uses_dropout):
             # `parallel_map` calls `run` on a thread pool, and yields the results in order.
             for planned, leaves, loss in parallel_map(run, plan, self.device, ahead):
                 index = to_device(planned.clients, self.device)
                 losses[to_device(planned.rows, self.device)] = loss
+                # A leaf has one row per entry of `planned.clients`, and `index_add_` adds each row
+                # to its client's gradient. Popping a leaf lets its memory be freed early.
                 for name in grads:
                     if (grad := leaves.pop(name).grad) is not None:
                         grads[name].index_add_(0, index, grad)
@@ -267,7 +272,9 @@ class LanguageLearner(Learner):
         client's mean loss. `payload` holds the clients' stacked parameters.
         """
         self.shared_model.eval()
-        if not self.chunks_logits:  # The base class scores the complete logits.
+        # The base class scores the complete logits. It also writes them to the optional output
+        # tensor `keep`, which is not filled if the logits are computed in chunks.
+        if not self.chunks_logits:
             return super().evaluate(payload, inputs, labels, chunk=chunk, keep=keep)
         clients = len(next(iter(payload.values())))
         labels = labels.to(self.device)
@@ -429,10 +436,10 @@ class LanguageLearner(Learner):
         `owners` gives each sequence's client. `chunk` limits the sequences per pass; with None, the
         limit on tokens decides. With `separate`, each pass contains only one client.
         """
-        # Clients cannot share a pass if each has its own full weights, or if an adapted layer does
-        # not get its inputs in the order of the samples (`mixes_samples`).
+        # Clients also need separate passes if each has its own full weights, or if an adapted layer
+        # does not get its inputs in the order of the samples (`mixes_samples`).
         separate |= self._trains_all_weights or self.shared_model.mixes_samples
-        # Nor can they if they have their own buffers or different numbers of soft prompts.
+        # The same holds if the payload has entries for their own buffers or numbers of prompts.
         separate |= any(name.startswith((BUFFERS, PROMPT_COUNTS)) for name in payload)
         lengths = (inputs >= 0).sum(1).cpu().numpy()  # Padding tokens have negative IDs.
         prompt_count = payload["prompts"].shape[1] if "prompts" in payload else 0
@@ -471,8 +478,8 @@ class LanguageLearner(Learner):
         payload = Payload(payload)
         if (np.diff(clients) == 1).all():  # This is also true for a single client.
             return payload.at(slice(int(clients[0]), int(clients[-1]) + 1))
-        # Only the trainable tensors are copied. If the model needed other entries too, such as
-        # buffers, `_plan` would have given each pass a single client, which is handled above.
+        # `clients` has several entries. `_plan` allows that only if the payload has no buffers or
+        # prompt counts, so the trainable tensors are all that the model needs.
         index = to_device(clients, self.device)
         return Payload(
             {name: value.index_select(0, index) for name, value in payload.trained.items()}
@@ -515,53 +522,65 @@ class LanguageLearner(Learner):
             logits = (hidden_by_client @ weight.mT + bias).flatten(0, 1)  # (batch, classes)
         return Outputs(logits, hidden.flatten(1).float())
 
-    def _score(
-        self, params: Payload, tokens: Tensor, labels: Tensor, shares: Tensor | None = None
-    ) -> tuple[Tensor, Tensor]:
-        """Run the model with the parameters `params`; return each sequence's loss and accuracy.
+    def _score(self, params: Payload, tokens: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
+        """Evaluate a causal model with `params`; return each sequence's mean loss and accuracy.
 
-        In evaluation, `shares` is None. In training, it has each sequence's weight in its client's
-        loss. The weighted losses are then backpropagated, and the returned accuracies are zeros.
+        The logits are computed for one chunk of tokens at a time, and only for tokens with a label.
         """
-        if self.source.causal:  # Cut the labels to the pass's length, without the last token.
-            labels = labels[:, : tokens.shape[1] - 1]
-        if not self.chunks_logits:
-            # The task computes the losses from the complete logits. This happens only in training,
-            # because `evaluate` leaves this case to the base class.
-            losses = self.task.losses(self._outputs(params, tokens).logits, labels)
-            losses.backward(shares)
-            return losses.detach(), torch.zeros_like(losses)
-
-        # Compute a causal model's cross-entropy for one chunk of tokens at a time, skipping tokens
-        # without a label. Row i of `hidden` belongs to the token at `positions[i]` in the sequence
-        # `samples[i]`.
+        labels = labels[:, : tokens.shape[1] - 1]  # One label per input token of this pass
+        # Row i of `hidden` belongs to the token at `positions[i]` in the sequence `samples[i]`.
         samples, positions = (labels != NO_LABEL).nonzero().unbind(1)
         token_counts = self._sample_weights(labels).clamp(min=1)
         hidden = self._hidden_states(params, tokens)[samples, positions]
-        # Each chunk is backpropagated only through the LM head, into `head_input.grad`. After the
-        # loop, a single backward pass carries that gradient through the transformer.
-        head_input = hidden.detach().requires_grad_(shares is not None)
         losses, correct = torch.zeros(2, *labels.shape, device=self.device)  # One value per token
         size = pass_size(self.chunk_tokens, self.device)
         for start in range(0, len(hidden), size):
             span = slice(start, start + size)
             where = samples[span], positions[span]  # The index of the chunk's tokens in `labels`
+            logits = self.shared_model.token_logits(hidden[span], self._adapters(params))
+            losses[where] = F.cross_entropy(logits, labels[where], reduction="none")
+            correct[where] = (logits.argmax(1) == labels[where]).float()
+            del logits  # free this chunk before the next one is allocated
+        return losses.sum(1) / token_counts, correct.sum(1) / token_counts
+
+    def _backpropagate(
+        self, params: Payload, tokens: Tensor, labels: Tensor, shares: Tensor
+    ) -> Tensor:
+        """Run the forward and backward pass with `params`, and return each sequence's mean loss.
+
+        The gradients are those of the sum of these losses, weighted by `shares`.
+        """
+        if self.source.causal:
+            labels = labels[:, : tokens.shape[1] - 1]  # One label per input token of this pass
+        if not self.chunks_logits:  # For an encoder or a custom task, the task computes the losses.
+            losses = self.task.losses(self._outputs(params, tokens).logits, labels)
+            losses.backward(shares)
+            return losses.detach()
+
+        # As in `_score`, `hidden` has one row per token with a label, and is processed in chunks.
+        samples, positions = (labels != NO_LABEL).nonzero().unbind(1)
+        token_counts = self._sample_weights(labels).clamp(min=1)
+        hidden = self._hidden_states(params, tokens)[samples, positions]
+        # Each chunk is backpropagated only through the LM head, into `head_input.grad`. After the
+        # loop, a single backward pass carries that gradient through the transformer.
+        head_input = hidden.detach().requires_grad_()
+        token_losses = torch.zeros(labels.shape, device=self.device)
+        size = pass_size(self.chunk_tokens, self.device)
+        for start in range(0, len(hidden), size):
+            span = slice(start, start + size)
+            where = samples[span], positions[span]
             logits = self.shared_model.token_logits(head_input[span], self._adapters(params))
-            if shares is None:  # evaluation
-                losses[where] = F.cross_entropy(logits, labels[where], reduction="none")
-                correct[where] = (logits.argmax(1) == labels[where]).float()
-            else:  # training
-                # `_backpropagate_cross_entropy` overwrites the logits. If the model rescales them,
-                # for example with tanh, autograd may still need their values, so they are copied.
-                if self.shared_model.rescales_logits:
-                    logits = logits.clone()
-                # A sequence's share is divided equally among its tokens.
-                token_shares = (shares / token_counts)[samples[span]]
-                losses[where] = _backpropagate_cross_entropy(logits, labels[where], token_shares)
+            # `_backpropagate_cross_entropy` overwrites the logits. If the model rescales them, for
+            # example with tanh, autograd may still need their values, so they are copied.
+            if self.shared_model.rescales_logits:
+                logits = logits.clone()
+            # A sequence's share is divided equally among its tokens.
+            token_shares = (shares / token_counts)[samples[span]]
+            token_losses[where] = _backpropagate_cross_entropy(logits, labels[where], token_shares)
             del logits  # free this chunk before the next one is allocated
         if head_input.grad is not None and hidden.requires_grad:
             hidden.backward(head_input.grad)
-        return losses.sum(1) / token_counts, correct.sum(1) / token_counts
+        return token_losses.sum(1) / token_counts
 
 
 def _backpropagate_cross_entropy(logits: Tensor, labels: Tensor, weights: Tensor) -> Tensor:
