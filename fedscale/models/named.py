@@ -1,8 +1,15 @@
 """Backbone components for pretrained models named `timm:NAME` or `hf:OWNER/NAME`.
 
-A backbone is the component that defines a run's model. `PretrainedBackbone` is the base of the
-classes here, and the others add what vision models and Hugging Face models need. Each model name
-gets its own subclass of one of them, which is created when the name is used.
+A backbone is the component that defines a run's model, and its fields are the settings
+`backbone.*`. The classes here build on each other:
+
+- `PretrainedBackbone` lets the setting `train` choose what the clients train.
+- `PretrainedVisionBackbone` adds the resizing and normalization of images. It serves `timm:NAME`.
+- `HuggingFaceBackbone` adds the checksum of the downloaded weights, for any Hugging Face model.
+- `HuggingFaceVisionBackbone` combines the last two, and serves `hf:OWNER/NAME` for vision models.
+
+When a model name is used, it gets its own subclass. That subclass supplies the model's description,
+which says how to build the model and where its weights are.
 """
 
 from __future__ import annotations
@@ -30,15 +37,17 @@ if TYPE_CHECKING:
 class PretrainedBackbone(Frozen, ModuleBackbone):
     """A pretrained model that supports full fine-tuning, linear probing, LoRA and prompt tuning."""
 
-    # The two base classes implement two ways of training:
+    # Each base class implements one way of training:
     # - `Frozen` keeps the model fixed, and trains prompts and a linear head.
     # - `ModuleBackbone` trains an `nn.Module`: all its weights, only its head, or LoRA adapters.
-    # In either case, `Frozen` also describes the pretrained model and loads its weights.
+    # They differ in the methods `unused_slots`, `initial`, `learner_key` and `learner`, for which
+    # `_kind` below chooses between them. The settings `weights` and `sha256`, and the loading of
+    # the weights, always come from `Frozen`.
 
-    # `ModuleBackbone` declares these two flags. The first expands grayscale images to RGB.
+    # This flag tells `ModuleBackbone`'s learner to expand grayscale images to RGB.
     coloured: ClassVar[bool] = True
-    # The second declares that the model is stateless and processes each sample independently. Its
-    # batches may then be split, and the features of its frozen layers cached.
+    # This flag tells it that the model is stateless and processes each sample independently. It may
+    # then split batches, and cache the features of frozen layers.
     pure: ClassVar[bool] = True
 
     train: Literal["all", "head", "lora", "prompts"] = "all"  # type: ignore[assignment]
@@ -48,8 +57,8 @@ class PretrainedBackbone(Frozen, ModuleBackbone):
     def _kind(self) -> type[Backbone]:
         """The base class that implements the chosen way of training.
 
-        Where the two ways differ, this class calls `self._kind.method(self)` instead of
-        `super().method()`, which would always try `Frozen` first.
+        For example, `self._kind.initial(self, clients)` calls `Frozen.initial` for prompt tuning,
+        and otherwise `ModuleBackbone.initial`. `super().initial` would always call the former.
         """
         return Frozen if self.train == "prompts" else ModuleBackbone
 
@@ -74,8 +83,9 @@ class PretrainedBackbone(Frozen, ModuleBackbone):
         `found` holds the old settings that this model also accepts. If `old` was used for prompt
         tuning, `train` defaults to "prompts", so that the run still tunes prompts.
         """
-        # If `old` is a `PretrainedBackbone`, it has both base classes, and `found` already has its
-        # value of `train`.
+        # A backbone such as `nano` is only a `Frozen`, and has no setting `train` to pass on. If
+        # `old` is another `PretrainedBackbone`, `found` already has its value of `train`. The
+        # user's explicit settings, `new`, do not affect this choice.
         only_tunes_prompts = isinstance(old, Frozen) and not isinstance(old, ModuleBackbone)
         return {"train": "prompts", **found} if only_tunes_prompts else found
 
@@ -85,8 +95,9 @@ class PretrainedBackbone(Frozen, ModuleBackbone):
 
     def check_data(self, run: RunSettings, problem: Problem) -> Any:
         """Build the model once before training starts, to detect unsupported models or data."""
-        # `problem` holds the loaded dataset and pretrained weights. This check also suits prompt
-        # tuning, because it builds the model by calling `self.learner`.
+        # `problem` holds the loaded dataset and pretrained weights. Only `ModuleBackbone` has this
+        # check, but it suits prompt tuning too: it calls `self.learner`, which builds and returns
+        # the learner for the chosen way of training.
         return ModuleBackbone.check_data(self, run, problem)
 
     def initial(self, clients: Clients) -> Payload:
@@ -97,10 +108,11 @@ class PretrainedBackbone(Frozen, ModuleBackbone):
 class PretrainedVisionBackbone(PretrainedBackbone):
     """A pretrained vision model."""
 
-    # `self.network`, which comes from `Frozen`, is not an `nn.Module` but a `VisionModelSpec`. It
-    # says how to build the model, how to preprocess its images, and where its weights are.
+    # The methods below read the model's description as `self.network`. Despite its name, this
+    # inherited property is not an `nn.Module`. It is a `VisionModelSpec`, a record of the model's
+    # constructor, its image size and normalization, and the location of its weights.
 
-    # This is the default of `prompts.start`: prompts are initialized from image patches.
+    # Unless the user sets `prompts.start`, this model's prompts are initialized from image patches.
     prompts_begin: ClassVar[Literal["noise", "patches"]] = "patches"
 
     image_size: Annotated[int, Field(ge=0, le=4096)] = 0
@@ -113,7 +125,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
 
     def check(self, run: RunSettings) -> None:
         """Reject an image size that is not a multiple of the transformer's patch size."""
-        super().check(run)
+        super().check(run)  # The base classes check the settings `weights`, `sha256` and `rank`.
         if self.image_size:
             sizes.check_image_size(self.network, self.image_size)
 
@@ -130,9 +142,11 @@ class PretrainedVisionBackbone(PretrainedBackbone):
 
         If the image size was chosen automatically or is very small, the run shows a warning.
         """
+        # The learner gets a backbone and run settings that include any automatically chosen size.
         backbone = self.sized(problem)
         sized_run = run.model_copy(update={"backbone": backbone})
-        learner = backbone._kind.learner(backbone, sized_run, problem, precision, device)
+        base_class = backbone._kind  # `Frozen` for prompt tuning, and otherwise `ModuleBackbone`
+        learner = base_class.learner(backbone, sized_run, problem, precision, device)
         is_automatic = backbone is not self  # `sized` returns a copy only if it chooses a size.
         if warning := backbone._resizing_warning(problem, is_automatic):
             _add_warning(learner, warning)
@@ -162,8 +176,9 @@ class PretrainedVisionBackbone(PretrainedBackbone):
     def arrays(self) -> Weights:
         """Load the weights, first checking that the model supports prompts if they are used."""
         if self.train == "prompts":
-            # Only vision transformers support prompts. The property `spec` returns the dimensions
-            # of such a model, and raises an error for any other, so reading it is the check.
+            # Only vision transformers support prompts. The inherited property `spec` returns a
+            # transformer's patch size and width, and raises an error for any other model. The
+            # assertion serves only to read that property.
             assert self.spec
         return super().arrays()  # `Frozen` returns the weights as NumPy arrays, by parameter name.
 
@@ -175,10 +190,11 @@ class PretrainedVisionBackbone(PretrainedBackbone):
 
     def prepare(self) -> dict[str, Any]:
         """Return the image size and normalization that the model expects."""
-        # When the model is trained as a module, this dictionary configures its image preprocessing.
+        # `ModuleBackbone`'s learner overrides its default image preprocessing with this dictionary.
         description = self.network
         pretraining_size = description.learned
-        # Some models, such as ViTs, must interpolate their position embeddings at any other size.
+        # The description's flag `fixed` marks models, such as ViTs, that must interpolate their
+        # position embeddings at any size other than the pretraining size.
         prefers_pretraining_size = description.fixed
         size = self.image_size
         if not size and prefers_pretraining_size:
@@ -196,8 +212,9 @@ class PretrainedVisionBackbone(PretrainedBackbone):
 class HuggingFaceBackbone(PretrainedBackbone):
     """A Hugging Face model. The checksum of its pretrained weights is part of the run ID."""
 
-    # The setting `sha256` is normally allowed only for a local weights file. This flag also allows
-    # it for downloaded weights. Like the other settings, it is then hashed into the run ID.
+    # The inherited `check` normally accepts the setting `sha256` only for a local weights file.
+    # With this flag, it also accepts one for downloaded weights, which the validator below fills
+    # in. Like the other settings, the checksum is then hashed into the run ID.
     sealed: ClassVar[bool] = True
 
     @model_validator(mode="before")
@@ -241,8 +258,8 @@ class HuggingFaceVisionBackbone(HuggingFaceBackbone, PretrainedVisionBackbone):
             return self
         mean, std = description.legacy_normalization
         legacy_description = replace(description, mean=mean, std=std, legacy_normalization=None)
-        # A description is stored in the class attribute `source`, so changing it takes a new
-        # subclass. The instance of that subclass gets the settings that this backbone was given.
+        # A description belongs to a class, so changing it takes a new class. `make_component_class`
+        # creates a subclass of its first argument with the attribute `source = (description,)`.
         legacy_class = make_component_class(
             HuggingFaceVisionBackbone,
             source=legacy_description,
@@ -250,7 +267,8 @@ class HuggingFaceVisionBackbone(HuggingFaceBackbone, PretrainedVisionBackbone):
             module=__name__,
             origin=self.origin,  # where the model was loaded from
         )
-        return legacy_class(**self.model_dump(exclude_unset=True))
+        explicit_settings = self.model_dump(exclude_unset=True)
+        return legacy_class(**explicit_settings)
 
 
 def _add_warning(learner: Learner, warning: str) -> None:

@@ -6,13 +6,16 @@ and as a `Server` when it aggregates.
 
 A round may consist of many exchanges, in each of which the nodes train, send and aggregate once.
 Between rounds, the nodes are in the worker's client store, which evaluation and checkpoints read.
-During a round they are "live", and the engine uses `LiveNodes` in this order:
+During a round they are "live". `LiveNodes` holds them, and the engine uses it in this order:
 
 1. `load` moves the nodes from the store to the device.
-2. For each call of a hook, `client` or `server` builds its argument. Afterwards, the `keep_*`
-   methods keep what the hook has changed.
-3. In each exchange, `send` and `messages` carry the nodes' messages between workers.
-4. `save` writes the nodes back to the store.
+2. Each exchange has three stages:
+   - Training: `client` builds the argument of a node's hook `client_update`. After the engine has
+     called that hook, `keep_state` and `keep_moments` keep what it has changed.
+   - Sending: `send` encodes messages for other workers, and `messages` decodes theirs.
+   - Aggregation: `server` builds the argument of a node's hook `aggregate`. After that hook, the
+     `keep_*` methods keep the node's state, and `server_entries` returns its new weights.
+3. `save` writes the nodes back to the store.
 """
 
 from __future__ import annotations
@@ -57,11 +60,18 @@ In this order, they hold `client.state`, `server.state`, the state of the optimi
 """
 
 _MessageFields = tuple[tuple[str, ...], np.ndarray | None, bool]
-"""A message without its model: the names of the tensors that it sends, the encoded other items of
-the sender's update (or None), and whether the sender has trained."""
+"""The three fields of a message besides its model.
+
+1. The names of the model's tensors that the message includes.
+2. The items of the sender's update besides "model", encoded as bytes, or None if it has none.
+3. Whether the sender has trained in this exchange.
+"""
 Parcel = tuple[np.ndarray, dict[int, _MessageFields]]
-"""The messages from one worker to another: a matrix with one flattened model per sender, and the
-other fields of each message by the sender's ID, in the same order."""
+"""The messages from one worker to another.
+
+The matrix has each sender's flattened model as one row. The dict maps each sender's ID to the other
+fields of its message, and has the same order as the rows.
+"""
 
 
 class LiveNodes:
@@ -88,7 +98,9 @@ class LiveNodes:
         self._session = ExitStack()  # `load` may open a context in it, which `release` closes.
         self._seeds: dict[tuple[str, int], list[int]] = {}  # the cache of the method `seeds`
         self._scratch: list[FlatModel] = []  # the buffers of the method `scratch`
-        # Each node has an `nn.Module` that its hooks reuse, instead of getting a new copy per call.
+        # Every call of a hook is promised a new `nn.Module`, but building one is slow. Each node's
+        # `ReusedModule` therefore hands out the same module again, with the call's weights copied
+        # into it. It builds a new one only if a hook has changed more than the weights.
         # `setting.fixed` names the parameters that the hook `initialize` has frozen.
         self._modules = {
             node_id: ReusedModule(runner.models, runner.setting.fixed) for node_id in store.clients
@@ -100,8 +112,9 @@ class LiveNodes:
         context = runner.context
         initial = runner.models.initial  # These are a client's initial tensors, as arrays by name.
         # `sent_entries` selects the names of the tensors that clients send. It requires a `Step`,
-        # the plan of an exchange, for which a minimal one with a single client is enough.
-        sent = context.sent_entries(Step(round=1, weights=[1.0]), initial)
+        # the plan of an exchange. A placeholder with a single client is enough for that.
+        placeholder_step = Step(round=1, weights=[1.0])
+        sent = context.sent_entries(placeholder_step, initial)
         # A client must have no tensors besides those of its module, and must send all of them.
         is_sent_whole = set(runner.models.names) == set(initial) == set(sent)
         is_float32 = all(array.dtype == np.float32 for array in initial.values())
@@ -117,9 +130,10 @@ class LiveNodes:
     def load(self) -> None:
         """Read the nodes from the store."""
         ids = self.runner.context.ids
-        # Every hook runs in a session, a context that restores the global random generators when it
-        # ends. Opening one costs as much as a small training step. If this worker has all nodes, no
-        # other worker runs hooks during the round, so one session can stay open until `release`.
+        # Hooks run inside `with hooks.session():`, which observes them and finally restores the
+        # global random generators. Opening a session costs as much as a small training step, but
+        # opening one inside another is free. If this worker has all nodes, no other worker runs
+        # hooks during the round, so an outer session can stay open until `release`.
         has_all_nodes = len(ids) == self.runner.run.data.clients
         if has_all_nodes:
             self._session.enter_context(self.runner.hooks.session())
@@ -143,18 +157,21 @@ class LiveNodes:
             return row
 
         # The store holds a value such as `client.state` encoded as a row of bytes. A `KeptValue`
-        # wraps that row, and decodes it only when a hook needs the value. Decoding requires the
-        # frozen weights, because the row refers to them instead of containing a copy.
+        # holds one such value during the round. Its method `value` returns the current value, and
+        # its method `keep` replaces it. At first it has only the row, which it decodes on demand.
+        # That requires the frozen weights, because the row refers to them instead of copying them.
         kept = {}
         for name in KEPT_VALUES:
             row = row_of(name)
             kept[name] = KeptValue(EMPTY if is_empty(row) else row, models.frozen, models.device)
-        # `MASK` has one number per model tensor, which is 1 if the node's last message included it.
+        # A node that does not train sends the same tensors as in its last message. The entry `MASK`
+        # records them with one number per model tensor, which is 1 if that message included it.
         flags = zip(layout.names, row_of(MASK).tolist(), strict=True)
         sent_names = tuple(name for name, is_sent in flags if is_sent)
         module = self._modules[node_id]
         # The module caches its optimizers' parameter groups, with the last round's learning rates.
         module.parameter_groups.clear()
+        # A `FlatModel` wraps one row of a matrix without copying it, and has views of its tensors.
         return Node(
             id=node_id,
             weights=FlatModel(layout, self.weights[place]),
@@ -186,12 +203,9 @@ class LiveNodes:
     def _encoded_values(self) -> dict[tuple[str, int], np.ndarray]:
         """Return the nodes' changed state and logs as rows, by entry name and node ID."""
         nodes = self.nodes.values()
-        # `keep_state` and `keep_moments` leave each `KeptValue` in one of three conditions:
-        #
-        # - They have kept no new value. The store is up to date, so there is nothing to write.
-        # - The new value is small. It is in `kept.packed`, which means that it has been validated
-        #   but that its tensors are still on the device. It has yet to be encoded.
-        # - The new value is large. It is already encoded in `kept.row`, and `is_encoded` is true.
+        # First collect the values that still have to be encoded. They are "packed": they have been
+        # checked and their tensors listed, but those tensors are still on the device. A `KeptValue`
+        # has such a value in `packed` if it was replaced in this round by a small value.
         packed = {
             (name, node.id): kept.packed
             for node in nodes
@@ -202,9 +216,11 @@ class LiveNodes:
             if node.logs:
                 # The other arguments are the value's name in errors, and its frozen weights (none).
                 packed[LOGS, node.id] = pack(node.logs, "the log", {})
-        # One call encodes all small values and logs, which needs only few transfers from a GPU.
+        # One call encodes all of these values, which needs only few transfers from a GPU.
         rows = dict(zip(packed, encode_packed(list(packed.values())), strict=True))
-        # The large values are added as they are.
+
+        # If the new value was larger than `max_value_bytes`, the `KeptValue` has already encoded it
+        # as its `row`, and has set `is_encoded`. All remaining values are unchanged.
         for node in nodes:
             for name, kept in node.kept.items():
                 if kept.is_encoded:
@@ -225,14 +241,17 @@ class LiveNodes:
         # steps is several times slower.
         current = step.wave  # This is the index of the exchange within its round, from 0.
         if (hook, current) not in self._seeds:
-            # The algorithm asks for `_position.exchanges` exchanges per round. If the nodes mix
-            # after every mini-batch, these are repeated for each of the `batches_per_round`
-            # mini-batches. Otherwise, `batches_per_round` is 0.
-            total = step._position.exchanges * max(1, self.runner.setting.batches_per_round)
+            # The algorithm asks for a number of exchanges, which normally run once per round. If
+            # the nodes mix after every mini-batch, they are repeated `batches_per_round` times.
+            # That attribute is 0 otherwise.
+            exchanges = step._position.exchanges
+            repetitions = max(1, self.runner.setting.batches_per_round)
+            total = exchanges * repetitions
             for index in range(current, min(total, current + SEEDED_EXCHANGES)):
                 # `seed_round` combines the round and the index into one number for each exchange.
-                round = step.replace(wave=index).seed_round
-                self._seeds[hook, index] = self.runner.hooks.seeds(hook, round, self.store.clients)
+                seed_round = step.replace(wave=index).seed_round
+                node_seeds = self.runner.hooks.seeds(hook, seed_round, self.store.clients)
+                self._seeds[hook, index] = node_seeds
         return self._seeds.pop((hook, current))
 
     def scratch(self, place: int) -> FlatModel:
@@ -245,15 +264,16 @@ class LiveNodes:
         """Return the `Client` that a hook receives for this node."""
         state = node.kept[CLIENT]
         # A client builds its model only if the hook reads `client.model`, so it takes a function
-        # that returns the weights. `views` is the node's state dict, and its method `copy` serves
-        # as that function.
+        # that returns the weights. `views` is the node's state dict, and `dict.copy` returns it
+        # without copying the tensors.
         get_weights = node.weights.views.copy
         client = Client(
             self.runner.setting, step, node.id, hook, state=state.row, weights=get_weights
         )
-        # The encoded `row` may be outdated. Setting `_kept` makes `client.state` read the current
-        # value instead. The assignment goes through `vars`, because `Client` and `Server` forbid
-        # setting any attribute other than `model` and `state`.
+        # `client.state` normally decodes the row of bytes that the constructor got. That row is
+        # outdated if an earlier hook of this round has changed the state. If the attribute `_kept`
+        # is set, `client.state` takes the current value from this `KeptValue` instead. It is set
+        # through `vars`, because `Client` and `Server` refuse assignments to such attributes.
         vars(client)["_kept"] = state
         return client
 
@@ -262,9 +282,11 @@ class LiveNodes:
         state = node.kept[SERVER]
         get_weights = node.weights.views.copy
         server = Server(self.runner.setting, step, state=state.row, weights=get_weights)
-        # Setting `_module` makes `server.model` reuse the node's module instead of building one.
+        # As for a client, `server.state` takes its value from `_kept`. With `_module`, reading
+        # `server.model` returns the node's reused module instead of building a new one.
         vars(server).update(_kept=state, _module=node.module)
-        # `server.client` calls the function `_node` when a hook first reads it.
+        # A hook can reach the same node's `Client` as `server.client`. On first use, that property
+        # builds the client by calling the function in `_node`.
         vars(server)["_node"] = partial(self.client, node, step, hook)
         return server
 
@@ -293,8 +315,9 @@ class LiveNodes:
 
     def keep_moments(self, hook: str, party: Party, kept: KeptValue) -> None:
         """Store the state of a party's optimizers, such as their momentum, in `kept` if needed."""
-        # The state is needed if the protocol continues with it in the next exchange (`remember`),
-        # or if the user keeps it between rounds (`optimizer.carry`).
+        # `party._step` is the plan of the current exchange, whose flag `remember` says that the
+        # next exchange continues with the optimizers' state. With the setting `optimizer.carry`,
+        # the user asks to keep that state between rounds too.
         is_needed = party._step.remember or self.runner.run.optimizer.carry
         if not is_needed:
             return
@@ -308,12 +331,13 @@ class LiveNodes:
 
         These are the names in `layout.names`, which may differ from the keys of the state dict.
         """
-        # Usually, the hook has changed only the weights of the node's reused module, and `entries`
-        # returns them. `is_returned=True` tells the module that the hook has ended, so that it need
-        # not check itself for changes again before the next call.
+        # Usually, `server.model` is still the node's reused module, and the hook has changed only
+        # its weights. `entries` then returns these weights, and otherwise None. `is_returned=True`
+        # says that the hook has ended, so the module can skip the same check before its next use.
         if entries := node.module.entries(server.model, is_returned=True):
             return entries
-        # The hook may have replaced the module or changed its structure, so it must be validated.
+        # The hook may have replaced the module or changed its structure. `server_state_dict`
+        # validates it, and `to_entries` converts the state dict's keys to the engine's names.
         state = self.runner.hooks.server_state_dict(hook, server)
         return self.runner.models.factory.to_entries(state)
 
@@ -360,14 +384,16 @@ class LiveNodes:
             vectors = torch.tensor(models).to(layout.models.device, non_blocking=True)
             for vector, sender in zip(vectors, fields, strict=True):
                 names, encoded, is_update = fields[sender]
-                # `FlatModel.hand_out` has a fast path for a whole model, which it detects with
-                # `names is layout.names`. A tuple from another worker is only an equal copy.
+                # The code that copies a message for a hook recognizes a whole model quickly by the
+                # test `names is layout.names`. A tuple from another worker is equal but not
+                # identical, so it is replaced by this worker's own tuple.
                 if names == layout.names:
                     names = layout.names
                 items = None
                 if encoded is not None:
-                    # A `Message` does not hold its items as bytes, but in the form that `pack`
-                    # returns. The other arguments of `pack` name the hook and the value in errors.
+                    # The messages of this worker's own nodes hold their items in packed form, with
+                    # the tensors on the device. Received bytes are converted to the same form. The
+                    # two strings name the hook and the value in errors.
                     items = hooks.pack("aggregate", hooks.decode(encoded), "")
                 messages[sender] = Message(FlatModel(layout, vector), names, items, is_update)
         return messages

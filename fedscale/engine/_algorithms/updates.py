@@ -5,8 +5,9 @@ gossip, an item may be addressed: `fs.To({3: a, 5: b})` sends `a` only to client
 client 5.
 
 On the sender's side, `check_update` validates the update and counts its bytes. On the receiver's
-side, `as_updates` builds the list that `aggregate` gets. The argument `runner` is the object that
-calls the algorithm's hooks and knows the run's settings.
+side, `as_updates` builds the list that `aggregate` gets, and the last three functions examine what
+that hook does with the list. The argument `runner` is the object that calls the algorithm's hooks
+and knows the run's settings.
 """
 
 from __future__ import annotations
@@ -35,12 +36,14 @@ class CheckedUpdate:
 
     Attributes:
         model: the state dict in its item "model", with sparse tensors made dense.
-        items: everything else in the update, packed for transport. It is None if `model` alone
-            describes the update.
+        items: everything else in the update, packed for transport. If it is None, the receiver
+            gets just {"model": model}.
         extra_bytes: the bytes to add to the dense size of `model`, for every receiver. For example,
             a further item of 40 bytes adds 40, and a tensor of 400 bytes that is sent as a sparse
             one of 100 bytes adds −300.
-        links: what each receiver gets, if the update has addressed items.
+        links: None unless the update has addressed items. It then lists the receivers, with the
+            bytes that each one gets in addition to `extra_bytes`. For example, in the update
+            {"loss": x, "y": fs.To({3: a})}, `x` counts in `extra_bytes`, and `a` in `links`.
     """
 
     model: dict[str, Tensor]
@@ -54,9 +57,9 @@ def check_update(
 ) -> CheckedUpdate:
     """Check the result of `client_update`, and separate its model from its other items.
 
-    Each of the model's tensors must have the shape that it has in the run's initial model. The
-    exceptions are tensors that change in size, such as a set of prompts. Each of those must be
-    shaped like the tensor with the same key in `like`.
+    Each of the model's tensors must have the shape of the tensor with the same key in the state
+    dict `like`, or else in the run's initial model. For example, if a server has grown its 10
+    prompts to 12, then `like` has these 12 prompts, and the update must have 12 too.
 
     Raises:
         ConfigError: the update has a mistake.
@@ -67,18 +70,22 @@ def check_update(
         text = 'the hook returned an fs.To; make it an item, as in {"name": fs.To(...)}'
         raise hooks.error("client_update", text)
 
-    # Check the addressed items. `addressed` has the form {item's key: {receiver: value}}.
+    # 1. Check the addressed items. `addressed` has the form {item's key: {receiver: value}}.
     addressed = {
         key: _checked_entries(runner, client, key, item)
         for key, item in update.items()
         if isinstance(item, To)
     }
+
+    # 2. Check the model.
     model = update.get("model", {})
     if "model" in addressed:  # All of its receivers get the same state dict, so take the first.
         model = next(iter(addressed["model"].values()))
-    # `hooks.weights` checks the model's names and shapes, and makes sparse tensors dense.
+    # `hooks.weights` takes an update, and returns its "model" after checking the keys and shapes
+    # and making sparse tensors dense.
     checked = CheckedUpdate(hooks.weights("client_update", {"model": model}, like))
 
+    # 3. Check that the run can aggregate and transform this update.
     others = {key: value for key, value in update.items() if key != "model"}
     if others and not runner.has_custom_aggregate and "model" not in update:
         raise hooks.error(
@@ -93,30 +100,33 @@ def check_update(
         engine_names = list(runner.models.factory.to_entries(checked.model))
         runner.check_transforms(client._step, update, engine_names)
 
-    # A receiver assumes that the update is just {"model": checked.model} unless `checked.items`
-    # says otherwise. That assumption is wrong if the update has other or addressed items, if it is
-    # empty, or if a custom `aggregate` must also get the frozen weights that the sender included.
+    # 4. Pack the items. The usual update, {"model": state}, has none. Besides an update with other
+    # or addressed items, two more cases need them:
+    # - The engine does not send frozen weights, but a custom `aggregate` must find those that the
+    #   sender has included.
+    # - An empty update must arrive without the key "model".
     aggregate_needs_frozen = runner.has_custom_aggregate and frozen
     is_empty = not update
     if others or addressed or is_empty or aggregate_needs_frozen:
-        # For example, the update {"model": state, "loss": 0.5, "x": fs.To({3: a})} gives these
-        # items if the key "embed.weight" of `state` is frozen:
-        #     {"loss": 0.5, "x": {3: a}, "model": {"embed.weight": None}, RECEIVERS: {"x": [3]}}
+        # As an example, take the update {"model": state, "loss": 0.5, "x": fs.To({3: a})}.
+        # Each `fs.To` becomes a plain dict, which gives {"loss": 0.5, "x": {3: a}}.
         items = {key: addressed.get(key, value) for key, value in others.items()}
         if "model" in update:
-            # The trained weights travel in `checked.model`. Every receiver already has the frozen
-            # weights, so it needs only their keys to complete the state dict.
+            # Every receiver already has the frozen weights, so only their keys are sent. If `state`
+            # has the frozen weight "embed.weight", this adds "model": {"embed.weight": None}.
             items["model"] = {key: None for key in model if key in frozen}
         if addressed:
-            # `addressing.delivered` reads this entry to give each receiver only its own values.
+            # This adds RECEIVERS: {"x": [3]}, from which the engine later learns that the item "x"
+            # is addressed, and that only client 3 gets a value of it.
             items[RECEIVERS] = {key: list(entries) for key, entries in addressed.items()}
-        # `hooks.pack` checks that a value can be sent. The result's `size` is in bytes.
+        # `hooks.pack` checks that a value can be sent, and measures it without copying its tensors.
+        # The result's `size` is in bytes. The two strings name the hook and the value in errors.
         checked.items = hooks.pack("client_update", items, "update")
 
-    # Count the bytes of the items besides the model.
+    # 5. Count the bytes by which the update differs from the dense model.
     if addressed:
-        # The ordinary items go to every receiver, so their size is a single number. The addressed
-        # items have a size for each receiver, which `links` holds.
+        # `checked.items` has the values of all receivers, so its size would be too large. The
+        # ordinary items are measured here, and `_links` measures the others for each receiver.
         ordinary = {key: value for key, value in others.items() if key not in addressed}
         checked.extra_bytes = hooks.pack("client_update", ordinary, "update").size
         has_item_for_all = len(update) > len(addressed)
@@ -162,9 +172,10 @@ def _checked_entries(runner: AlgorithmRunner, client: Client, key: Any, item: To
         raise runner.hooks.error("client_update", problem)
     sends_model_to_nobody = key == "model" and not entries
     if sends_model_to_nobody:
-        # The client's own `aggregate` still needs the model, so the client addresses it to itself,
-        # which costs no bytes. `fs.To.fromkeys([], state)` has no entries, but remembers `state` in
-        # `_value`. After a plain `fs.To({})`, that is None, and the client's current model is used.
+        # The client's own `aggregate` still needs a model, so the client addresses one to itself,
+        # which costs no bytes. The hook may have written the empty item in two ways:
+        # - `fs.To.fromkeys([], state)` remembers `state` in its attribute `_value`.
+        # - `fs.To({})` leaves `_value` at None, so the client's current weights are used.
         entries[client.id] = item._value or client.model.state_dict()
     return entries
 
@@ -178,8 +189,9 @@ def _addressing_problem(
     if not runner.has_custom_aggregate:
         return "fs.To needs a custom aggregate(), which may call super()"
     # An item may be addressed to any neighbour in the graph, even to one that the hook `select` has
-    # left out of this exchange. `neighbours` returns all of them.
-    step = client._step  # This is the plan of the current exchange, with its `mixing` weights.
+    # left out of this exchange. `step.mixing`, the exchange's mixing matrix, lacks the links to
+    # those neighbours. `step._position` also knows the whole graph, so its result includes them.
+    step = client._step  # This is the plan of the current exchange.
     neighbours = step._position.neighbours(step.mixing, client.id)
     reachable = {client.id, *neighbours.tolist()}
     for receiver in entries:
@@ -216,8 +228,8 @@ def _links(
 
     `reaches_all` means that the update also has an ordinary item, which every neighbour gets.
     """
-    # Only the neighbours that mix with this client in the current exchange receive anything. An
-    # entry for a neighbour that `select` has left out is allowed, but costs no bytes.
+    # `_receivers_of` returns the other clients that aggregate this client's update in the current
+    # exchange. It omits the neighbours that `select` has left out, so their entries cost no bytes.
     receivers = client._step.mixing._receivers_of(client.id).tolist()
     if not reaches_all:
         receivers = [
@@ -271,6 +283,7 @@ def as_updates(runner: AlgorithmRunner, arrivals: list[Arrival], receiver: int) 
 
 def model_updates(updates: list[Update]) -> list[Update]:
     """Return the updates that the default aggregation uses, in the order in which it adds them."""
+    # `updates` is the list that a custom `aggregate` hook has passed to `super().aggregate()`.
     if not all(isinstance(update, Update) for update in updates):
         raise TypeError("super().aggregate() needs the received updates; change them in place")
     with_model = [update for update in updates if "model" in update]
@@ -304,9 +317,10 @@ def replaces_weights(
         # The hook has called `super().aggregate()`, but it may first have left out some updates or
         # changed their weights.
         return any(weights != given for weights in applied)
-    # The hook has mixed the models by itself, so the weights that it used cannot be observed. It
-    # can learn the graph's weights only from `update.weight`. If the word "weight" is not among the
-    # names in the algorithm's code, it has therefore used weights of its own.
+    # The hook has mixed the models by itself, so the weights that it used cannot be observed. They
+    # are inferred from its code: to use the graph's weights, it would have to read `update.weight`.
+    # `declarations.names` returns all attribute and global names in the algorithm's methods. If
+    # "weight" is missing from them, the hook must have used weights of its own.
     algorithm_class: type = type(runner.algorithm)
     names_in_code = declarations.names(algorithm_class)
     return "weight" not in names_in_code

@@ -7,10 +7,14 @@ There are two variants, and `DirectPasses.choose` picks one from the model alone
 - Alone: other large models, and all but the smallest convolutional networks, run one client at a
   time.
 
-Both run the model inside `Kernels`, a context that replaces some of PyTorch's operators. The
-gradient of a linear layer's weight is the product of two factors: the gradient of the layer's
-output, and its input. `Kernels` hides the weight from autograd and records these `Factors`, so that
-`add_gradients` can add their product directly to its destination without a temporary tensor.
+`add_gradients` handles one training step. `_groups` divides the clients' mini-batches among forward
+passes, `_forward` and `_backward` run each pass, and the gradients are added to given tensors.
+`sgd_steps` builds plain SGD on that, by adding −lr times the gradients to the weights themselves.
+
+Both variants avoid a temporary tensor for the weight gradient of a linear layer y = x · Wᵀ. That
+gradient is (gradient of y)ᵀ · x. The model runs inside `Kernels`, a context that detaches W from
+autograd and records x and y, which are called the `Factors`. Autograd computes only the gradient of
+y, and one `baddbmm_` adds the product directly to its destination.
 """
 
 from __future__ import annotations
@@ -57,7 +61,8 @@ class _Pass(NamedTuple):
     Attributes:
         clients: the clients' positions among those of the step.
         params: their trainable parameters, as the leaves of autograd's graph.
-        factors: what `Kernels` has recorded, with one item for each use of a weight that it hid.
+        factors: one record (the weight's name, input x, output y) for each use of a weight that
+            `Kernels` has detached from autograd.
         losses: each client's sum of the losses in this pass, divided by the size of its whole
             mini-batch. If the mini-batch takes several passes, these add up to its mean loss.
     """
@@ -118,16 +123,21 @@ class DirectPasses:
     ) -> Tensor:
         """Take plain SGD steps in place, and return the sum of each client's losses.
 
-        The steps are divided into windows, and the clients into blocks. A block takes all steps of
-        a window before the next block starts, so that its weights stay in the CPU's cache.
+        The order of the work keeps a few clients' weights in the CPU's cache for many steps. A
+        window is a list of consecutive steps whose mini-batches are loaded in advance, and a block
+        is a range of clients. For example, with windows of 10 steps and blocks of 2 clients:
+
+            clients 0 and 1 take steps 1 to 10, then clients 2 and 3 take steps 1 to 10,
+            clients 0 and 1 take steps 11 to 20, then clients 2 and 3 take steps 11 to 20.
 
         Args:
             payload: the clients' parameters and buffers, sorted by decreasing number of steps.
             batches: (inputs, labels, counts) for each step, as `add_gradients` takes them. Clients
                 that have finished are missing from the end of `counts`.
             rates: the learning rate of each parameter to update.
-            chunk: the largest number of samples in one pass. The caller has checked that no
-                mini-batch is split, which allows each pass to update the parameters directly.
+            chunk: the largest number of samples in one pass. The caller has checked that each
+                mini-batch takes only one pass. Every pass updates the parameters at once, so the
+                second part of a split mini-batch would wrongly see the update of the first.
         """
         clients = len(next(iter(payload.values())))
         scales = {name: -rate for name, rate in rates.items()}
@@ -171,7 +181,8 @@ class DirectPasses:
             # block of clients 2 and 3 has the samples 16:25.
             start = sum(counts[:first])
             samples = slice(start, start + sum(block_counts))
-            # Adding −lr times the gradients to the parameters themselves is an SGD step.
+            # `state` is both the model that is differentiated (`payload`) and the destination of
+            # the gradients (`totals`). The `scales` are −lr, so this call takes an SGD step.
             loss = self.add_gradients(
                 totals=state,
                 scales=scales,
@@ -207,28 +218,30 @@ class DirectPasses:
         device = self.learner.device
         losses = torch.zeros(len(counts), device=device)
         groups = self._groups(counts, chunk)
+        # This generator runs each forward pass only when `parallel_map` asks for the next item.
         forward = (self._forward(payload, inputs, labels, counts, group) for group in groups)
         # `learner.random` says whether the model draws random numbers, as dropout does.
         with preserve_rng_state(device, needed=self.learner.random):
-            # `parallel_map` yields `_backward(done)` for each forward pass `done`, in order. With a
-            # thread pool, it works on up to two later passes while the loop's body runs.
+            # `parallel_map` yields `_backward(done)` for each forward pass `done`, in order. If the
+            # worker has a thread pool, up to two later backward passes run during the loop's body.
             for done, grads in passes.parallel_map(_backward, forward, device, ahead=2):
-                # Those later passes may use other clients' rows of the same tensors. Writing
-                # through `.data` keeps autograd from reporting an in-place change of their weights.
+                # `rows` has the destinations of this pass's clients, as views of `totals`. In an
+                # SGD step, these are rows of the tensors that hold the later passes' weights too.
+                # Autograd tracks in-place changes per tensor and not per row, so it would reject
+                # those passes. Writing through `.data` bypasses that tracking.
                 rows = {name: totals[name].data[done.clients] for name in scales}
                 # `grads` has one gradient per parameter, followed by one per item of `factors`.
                 num_params = len(done.params)
 
-                # First add the gradients that autograd has computed. A weight that `Kernels` has
-                # hidden from autograd has the gradient None here.
+                # First add the gradients that autograd has computed, such as those of biases. A
+                # weight that is used only in detached form has the gradient None here.
                 for name, grad in zip(done.params, grads, strict=False):
                     if grad is not None and name in rows:
                         rows[name].add_(grad, alpha=scales[name])
 
-                # Then add the gradients of those other weights. An item of `factors` holds a
-                # weight's name, its layer's input `x` (clients, samples, in) and the layer's
-                # output, whose gradient is `grad` (clients, samples, out). The weight's gradient is
-                # gradᵀ · x (clients, out, in).
+                # Then add the gradients of the detached weights. For a layer y = x · Wᵀ, `x` has
+                # the shape (clients, samples, in), and `grad`, the gradient of y, has the shape
+                # (clients, samples, out). The gradient of W is gradᵀ · x (clients, out, in).
                 for (name, x, _), grad in zip(done.factors, grads[num_params:], strict=True):
                     if grad is not None and name in rows:
                         matrix = rows[name].view(len(x), -1, x.shape[-1])
@@ -270,12 +283,12 @@ class DirectPasses:
                 pads_little = are_small or 2 * min(size, group_width) > joined_width
                 joins_group = may_share and fits and pads_little
 
-                if joins_group or not group:
-                    group_width = joined_width
-                else:  # The group is complete, and this slice starts the next one.
+                if group and not joins_group:  # The group is complete; this slice starts the next.
                     yield group
                     group = []
                     group_width = size
+                else:
+                    group_width = joined_width
                 start = batch_start + before
                 group.append(BatchSlice(client, start, start + size, before))
             batch_start += count
@@ -295,24 +308,26 @@ class DirectPasses:
         network = self.network
         first = group[0].client
         clients = slice(first, first + len(group))
-        # Clients that run together keep the client axis, and an integer index removes it otherwise.
+        # If clients run together, a linear layer gets all their weights, (clients, out, in), which
+        # `Kernels` applies client by client. A client that runs alone gets its ordinary (out, in).
         client_index = clients if self.together else first
         params = {
             name: value.detach()[client_index].contiguous().requires_grad_()
             for name, value in payload.trained.items()
         }
 
-        # A model whose buffers change in training has `uncut_batches`, so it never runs together.
-        # Only the buffers of client `first` are therefore needed. `stored` has views of them in the
-        # payload, by their paths in the module.
+        # The buffers are those of client `first`. That suffices because clients run together only
+        # if training leaves their buffers unchanged. `stored` has views of the client's buffers in
+        # the payload, by their paths in the module.
         stored = {
             path: payload[name].data[first]
             for name, path in network.buffers.items()
             if name in payload
         }
-        # The module gets each buffer in its own dtype. If that is the payload's dtype, `to` returns
-        # the view itself, so the pass updates the payload in place. For a buffer that the payload
-        # lacks, the module gets a temporary copy of its default.
+        # The module needs each buffer in the dtype of its default, which gives three cases:
+        # - The stored dtype is the same. `to` returns the view, so the pass updates the payload.
+        # - The stored dtype differs. `to` returns a copy, which is written back after the pass.
+        # - The payload lacks the buffer. The module gets a temporary copy of its default.
         buffers = {
             path: stored[path].to(default.dtype) if path in stored else default.clone()
             for path, default in self.default_buffers.items()
@@ -329,8 +344,7 @@ class DirectPasses:
             logits = logits.unflatten(0, y.shape[:2])  # (clients, batch, …)
             losses = self._losses(logits, y, group, counts[clients])
 
-        # A buffer of another dtype, such as BatchNorm's integer counter, was a copy of the stored
-        # one, so its new value must be written back.
+        # Write back the buffers whose dtype was converted, such as BatchNorm's integer counter.
         for path, value in stored.items():
             if buffers[path] is not value:
                 value.copy_(buffers[path])
@@ -349,8 +363,9 @@ class DirectPasses:
     ) -> tuple[Tensor, list[Factors]]:
         """Run the module with `Kernels`; return its outputs and the recorded factors."""
         kernels = Kernels(params, self.channels_last)
-        # `ClientDropout` draws each client's masks from its seed in `keys`. `place=None` tells it
-        # that the model runs without vmap, on the clients' concatenated, equally large batches.
+        # `ClientDropout` draws each client's masks from its seed in `keys`. Its argument `place` is
+        # needed only under vmap. With None, it takes the batch to be the concatenation of the
+        # clients' equally large batches.
         with ClientDropout(keys, place=None) if keys else nullcontext():
             outputs = self.network.call(params, buffers, x, kernels)
         return outputs.logits, kernels.factors
@@ -362,7 +377,8 @@ def _convolves_faster_alone(network: Network) -> bool:
     if not channels:
         return False
     activations = network.values  # the number of activations per sample
-    if 3 in channels:
+    has_colour_input = 3 in channels
+    if has_colour_input:
         return activations >= MIN_ACTIVATIONS_ALONE_IN_COLOUR
     return activations >= MIN_ACTIVATIONS_ALONE
 
