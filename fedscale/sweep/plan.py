@@ -99,7 +99,11 @@ class Plan:
     attempt: Attempt = field(default_factory=Attempt)
     """The state that the sweep shares with its other attempts if Slurm requeues its job."""
     _reports_other_runs = True
-    """Whether the sweep's report also shows saved runs that are not planned."""
+    """Whether the sweep's report also shows saved runs that are not planned.
+
+    The code that reproduces a paper sets it to False on its plan, because a paper's report shows
+    only the planned runs.
+    """
 
     @staticmethod
     def make(sweep: SweepSpec, request: Request) -> Plan:
@@ -156,8 +160,9 @@ class Plan:
         If no work is left, the list holds only `base`, so that it is never empty.
         """
         search_examples = self.space.examples() if self.space else []
-        runs = [*search_examples, *(config for config, _ in self.grid)]
-        return runs or [self.base]
+        grid_runs = [config for config, _label in self.grid]
+        remaining_runs = [*search_examples, *grid_runs]
+        return remaining_runs or [self.base]
 
     def _check_serializable(self) -> None:
         """Raise ConfigError if a custom component cannot be serialized for the workers."""
@@ -182,17 +187,19 @@ class Plan:
         for run in layouts.values():
             sessions.preflight(run, self.address)
 
-    # Tables rank the runs by the result column `objective`, while tuning and searches optimize the
-    # column `metric`. An empty `objective` leaves the tables at their default, the task's score.
-    # For a task whose score is the accuracy, the first row that applies determines both:
+    # The next members choose the metric. Every task has a score, such as the accuracy. Its mean
+    # over the clients is a column of the results, such as "accuracy_mean". By default, tables rank
+    # the runs by that column, and tuning and searches maximize it. There are three exceptions, of
+    # which the first that applies is used:
     #
-    #   condition                           objective              metric
-    #   the user gives --objective COLUMN   COLUMN                 COLUMN
-    #   the sweep defines metric=COLUMN     ""                     COLUMN
-    #   a method is personalized            "accuracy_own_mean"    "accuracy_own_mean"
-    #   otherwise                           ""                     "accuracy_mean"
+    # 1. With `--objective COLUMN`, tables, tuning and searches all use that column.
+    # 2. If the sweep's definition has `metric=COLUMN`, tuning and searches use that column, but
+    #    tables keep the default.
+    # 3. If a method is personalized, tables, tuning and searches all use the local score, such as
+    #    "accuracy_own_mean", which is measured on each client's own test data.
     #
-    # "accuracy_own_mean" is the local score, which is measured on each client's own test data.
+    # The property `objective` gives the column for tables, and `metric` the column for tuning and
+    # searches.
 
     @cached_property
     def _requested_objective(self) -> _Objective:
@@ -206,9 +213,9 @@ class Plan:
     @cached_property
     def objective(self) -> str:
         """The result column by which tables rank the runs, or "" for the task's score."""
-        if self.request.objective:
+        if self.request.objective:  # The user has given `--objective`.
             return self._requested_objective.column
-        if self.sweep.metric:
+        if self.sweep.metric:  # The metric in the sweep's definition does not apply to tables.
             return ""
         if self._ranks_by_local_score():
             score_name = self.every[0].task.main_measure.name  # All runs have the same score.
@@ -231,14 +238,17 @@ class Plan:
 
         It is "" if the user chose none and the runs' tasks have different primary metrics.
         """
-        if chosen := self.objective or self.sweep.metric:
-            return chosen
+        if self.objective:  # The user has given `--objective`, or a method is personalized.
+            return self.objective
+        if self.sweep.metric:
+            return self.sweep.metric
         # `mean` names the column of the score's mean over clients, such as "accuracy_mean".
         columns = {run.task.main_measure.mean for run in self.every}
-        return columns.pop() if len(columns) == 1 else ""
+        have_same_score = len(columns) == 1
+        return columns.pop() if have_same_score else ""
 
     @cached_property
-    def _direction(self) -> str | None:
+    def _implied_mode(self) -> str | None:
         """The mode that the metric itself implies, such as "max" for the accuracy.
 
         The value is None if that mode is unknown or differs between runs.
@@ -250,10 +260,11 @@ class Plan:
         # cluster its clients. Its column "score" then holds a convergence bound, to be minimized.
         if self.metric == "score" and not any(run.total_steps for run in self.every):
             return "min"
-        # The direction can depend on a run's components, because a custom metric declares its own.
+        # `measures.direction` returns a column's mode, or None if it is unknown. It needs a run's
+        # components, because a custom metric declares its own mode.
         components = dict.fromkeys(run.parts for run in self.every)
-        directions = {measures.direction(self.metric, parts) for parts in components}
-        return directions.pop() if len(directions) == 1 else None
+        modes = {measures.direction(self.metric, parts) for parts in components}
+        return modes.pop() if len(modes) == 1 else None
 
     @property
     def mode(self) -> str:
@@ -265,7 +276,7 @@ class Plan:
         is_sweep_metric_replaced = self.sweep.metric and self.objective
         if self.sweep.mode and not is_sweep_metric_replaced:
             return self.sweep.mode
-        return self._direction or "max"
+        return self._implied_mode or "max"
 
     @property
     def ranking(self) -> str:
@@ -300,13 +311,14 @@ class Plan:
 
     def _metric_notes(self) -> Iterator[str]:
         """Yield the notes that the user should see about the metric that ranks the runs."""
-        is_direction_known = self._requested_objective.mode or self.sweep.mode or self._direction
-        if not is_direction_known:
+        is_mode_known = self._requested_objective.mode or self.sweep.mode or self._implied_mode
+        if not is_mode_known:
             yield (
                 f"{self._metric_setting}: its direction is unknown, so it is maximized; use the "
                 f"objective {self.metric}:min or :max, or set greater_is_better on the metric"
             )
         score = self.base.task.main_measure.mean
+        # Without `--objective`, only a personalized method gives the plan an objective.
         uses_local_score = self.objective and not self.request.objective
         if uses_local_score:
             yield (
@@ -338,6 +350,9 @@ class Plan:
         return Ledger(
             request.results, self.sweep.name, fresh=request.fresh, fresh_since=request.fresh_since
         )
+
+    # Suppose that a sweep with 3 seeds has a search of 20 trials and one baseline. Then `samples`
+    # is 20, `searched` is 60, the field `planned` is 3, and `count` is 63.
 
     @cached_property
     def samples(self) -> int:
@@ -412,7 +427,9 @@ class Plan:
 
     def _on_lock_lost(self) -> None:
         """Stop the sweep gracefully because another process has locked its results folder."""
-        self.ledger.lost = True  # The ledger then does not pack the folder's result files.
+        # The ledger normally combines the small result files of finished runs into larger ones.
+        # This flag stops it from doing so in a folder that now belongs to the other process.
+        self.ledger.lost = True
         self.reasons["stopped"] = "another sweep has taken over the results folder"
         # The sweep stops as it does after Ctrl-C. This method runs in the lock's background thread,
         # so it sends the signal to the main thread, which alone handles signals.
@@ -495,12 +512,17 @@ class Plan:
 
         still_missing = [config for config in missing if config.run_id not in copied]
         if only_reports:
-            # A report also shows the runs that have diverged, so their results are copied too.
-            self.ledger._copy_incomplete(still_missing, self.labels, ended=["diverged"])
-            return
-        # Without `ended`, this call copies the runs that have a checkpoint, and counts them.
-        if count := self.ledger._copy_incomplete(still_missing, self.labels):
+            self._copy_diverged_runs(still_missing)
+        elif count := self._copy_resumable_runs(still_missing):
             console.print(f"{count} runs resume from the checkpoints of other sweeps in {place}")
+
+    def _copy_diverged_runs(self, runs: list[RunConfig]) -> None:
+        """Copy those of `runs` that have diverged in another sweep, so that reports show them."""
+        self.ledger._copy_incomplete(runs, self.labels, ended=["diverged"])
+
+    def _copy_resumable_runs(self, runs: list[RunConfig]) -> int:
+        """Copy those of `runs` that have a checkpoint in another sweep, and return their number."""
+        return self.ledger._copy_incomplete(runs, self.labels)
 
     def clear(self, console: Console) -> None:
         """Delete the saved results that the planned runs will replace, before those runs start.
@@ -509,17 +531,23 @@ class Plan:
         planned runs. Deletion is permanent, so validate the sweep first.
         """
         runs = [config for config, _ in self.grid]
-        if self.request.fresh and self.space is not None:
-            # The search starts anew, so the runs of the saved search are deleted too.
-            # `study.replaced` has the hyperparameter values of each of its trials.
-            runs += [run for values in self.study.replaced for run in self.runs(values)]
-            self.study.forget()  # This deletes the saved log of those trials.
-        # `ledger.ready` makes the runs ready to start, which includes deleting their unusable
-        # results. It also lets a run of, say, 100 rounds continue a completed run of 50 rounds with
-        # the same settings, and returns the number of runs that do so.
+        restarts_search = self.request.fresh and self.space is not None
+        if restarts_search:
+            runs += self._discard_saved_search()
+        # `ledger.ready` finds the checkpoints from which runs can resume, and deletes the results
+        # of the other runs. It also lets a run of, say, 100 rounds continue a completed run of 50
+        # rounds with the same settings, and returns the number of runs that do so.
         num_extended = self.ledger.ready(runs, self.done)
         self._report_extended_runs(num_extended, console)
         self.started |= {run.run_id for run in runs}
+
+    def _discard_saved_search(self) -> list[RunConfig]:
+        """Delete the log of the search that `--fresh` replaces, and return its trials' runs."""
+        # `study.replaced` has the hyperparameter values of each saved trial, and `self.runs` builds
+        # one run per seed from them.
+        runs = [run for values in self.study.replaced for run in self.runs(values)]
+        self.study.forget()  # This deletes the log.
+        return runs
 
     def _report_extended_runs(self, num_extended: int, console: Console) -> None:
         """Print how many runs continue a shorter run, and why others with a shorter run cannot."""
@@ -588,7 +616,8 @@ class Plan:
             startup=startup_trials(self.request.num_samples),  # the initial random trials
         )
         # `told` maps the numbers of the finished trials to their scores. Only a resumed search has
-        # any at this point.
+        # any at this point. Their runs are added to the plan, and any stored status that a crash
+        # has left out of date is corrected. This happens only once, since the property is cached.
         if study.told:
             self.restore_search_runs(study, self.runs, self.recorded())
         return study

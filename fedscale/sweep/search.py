@@ -35,6 +35,8 @@ MAX_UNTRIED = 200
 """The last attempt picks a point at random from at most this many untried ones."""
 DEFAULT_STARTUP = 10
 """Optuna's number of random start-up trials; assumed for journals that do not store one."""
+_STORED_MEDIAN_RULE = True
+"""The value with which the journal stores the pruning rule "median"; it stores others by name."""
 
 
 def startup_trials(samples: int) -> int:
@@ -81,13 +83,19 @@ def _search_settings(
     settings = {**other_settings, "mode": mode, "seed": seed, "space": axes}
     # The round trip gives the same types as a saved search has, such as lists for tuples.
     stored: dict[str, Any] = json.loads(json.dumps(settings))
-    if prune:  # The journal stores the rule "median" as true, and other rules by name.
-        stored["prune"] = True if prune == "median" else prune
+    if prune == "median":
+        stored["prune"] = _STORED_MEDIAN_RULE
+    elif prune:
+        stored["prune"] = prune
     return stored
 
 
 _SavedSearch = dict[str, Any]
-"""One search in the journal: {"about": its settings, "events": its log}."""
+"""One search in the journal, which is the dict {"about": its settings, "events": its log}.
+
+Each event is a list [kind, trial number, value], such as ["ask", 0, {"local.lr": 0.1}] for the
+suggestion of the first trial, or ["tell", 0, 0.85] for its final score.
+"""
 
 
 def _identity(search: _SavedSearch) -> dict[str, Any]:
@@ -105,17 +113,41 @@ def _suggested_points(searches: Sequence[_SavedSearch]) -> list[Point]:
     return [point for kind, _, point in events if kind == "ask"]
 
 
-def _shared_startup_events(by_startup: Mapping[int, _SavedSearch], startup: int) -> list[list[Any]]:
-    """Return the saved events with which a new search with `startup` random trials can begin.
+def _new_search(settings: dict[str, Any], startup: int) -> _SavedSearch:
+    """Return a search that has no events yet, and will begin with `startup` random trials."""
+    if startup == DEFAULT_STARTUP:  # The journal omits the default number.
+        return {"about": settings, "events": []}
+    return {"about": {**settings, "startup": startup}, "events": []}
 
-    `by_startup` has saved searches that differ from the new one only in their number of random
-    trials. They have the same seed, and so begin with the same trials, which need not run again.
-    For example, a search with 8 random trials takes over the first 5 trials of one that had 5.
+
+def _by_startup(searches: Sequence[_SavedSearch]) -> dict[int, _SavedSearch]:
+    """Return saved searches by their number of random start-up trials."""
+    return {search["about"].get("startup", DEFAULT_STARTUP): search for search in searches}
+
+
+def _search_with_startup(matching: Sequence[_SavedSearch], startup: int) -> _SavedSearch:
+    """Return the saved search that has `startup` random trials, or else derive one that has.
+
+    The `matching` searches differ only in their number of random trials. A random trial depends on
+    the seed but not on earlier scores, so all of these searches begin with the same trials. For
+    example, a new search with 8 random trials takes over the first 5 trials of a saved search with
+    5 random trials. It cannot take over the sixth, which was chosen from the scores.
     """
-    largest_startup = max(by_startup)
+    by_startup = _by_startup(matching)
+    if startup in by_startup:
+        return by_startup[startup]
+    largest_startup = max(by_startup)  # This search has the most random trials to offer.
     num_shared = min(startup, largest_startup)
     events = by_startup[largest_startup]["events"]
-    return [[kind, number, value] for kind, number, value in events if number < num_shared]
+    shared_events = [[kind, number, value] for kind, number, value in events if number < num_shared]
+    return {"about": {**matching[-1]["about"], "startup": startup}, "events": shared_events}
+
+
+def _searches_with_other_startup(
+    matching: Sequence[_SavedSearch], startup: int
+) -> list[_SavedSearch]:
+    """Return the searches whose number of random trials is not `startup`."""
+    return [search for count, search in _by_startup(matching).items() if count != startup]
 
 
 class Study:
@@ -167,26 +199,28 @@ class Study:
             StoreError: The search log is unreadable or from an incompatible Optuna version.
         """
         self.place = place
-        self.space = dict(space)
         self.applies = applies
-        self.about: dict[str, Any] = _search_settings(about, space, mode, seed, prune)
-        """The settings of this search, which the journal stores together with its events."""
 
-        # Find the saved search to resume, if there is one.
+        # The journal may hold several searches. Only those with the same settings can be resumed.
+        settings = _search_settings(about, space, mode, seed, prune)
         searches = self._read_journal(fresh)
-        matching = [search for search in searches if _identity(search) == self.about]
-        self.others = [search for search in searches if _identity(search) != self.about]
+        matching = [search for search in searches if _identity(search) == settings]
+        self.others = [search for search in searches if _identity(search) != settings]
         """Saved searches with other settings, which stay in the journal."""
-        saved_events: list[list[Any]] = []
-        if matching and not fresh:
-            resumed = self._choose_by_startup(matching, startup) if reproducible else matching[-1]
-            self.about = resumed["about"]  # These are the same settings, plus any saved "startup".
-            # The sampler must draw the hyperparameters in the same order as in the saved search.
-            self.space = {key: self.space[key] for key in self.about["space"]}
-            saved_events = list(resumed["events"])
-        elif startup != DEFAULT_STARTUP:
-            # The search starts anew. The journal stores this number only if it is not the default.
-            self.about["startup"] = startup
+
+        # Choose the search that this object continues.
+        if fresh or not matching:
+            current = _new_search(settings, startup)
+        elif reproducible:  # The search must have exactly `startup` random trials.
+            current = _search_with_startup(matching, startup)
+            self.others += _searches_with_other_startup(matching, startup)
+        else:  # The last saved search continues, whatever its number of random trials.
+            current = matching[-1]
+        self.about: dict[str, Any] = current["about"]
+        """The settings of this search, which the journal stores together with its events."""
+        saved_events: list[list[Any]] = list(current["events"])
+        # The sampler must draw the hyperparameters in the order in which the journal lists them.
+        self.space = {key: space[key] for key in self.about["space"]}
 
         # Create a study without any trials.
         self.startup: int = self.about.get("startup", DEFAULT_STARTUP)
@@ -225,21 +259,6 @@ class Study:
                 return []
             raise
 
-    def _choose_by_startup(self, matching: list[_SavedSearch], startup: int) -> _SavedSearch:
-        """Return the search with `startup` random trials, and keep the rest in `self.others`.
-
-        The `matching` searches differ only in their number of random trials. If none of them has
-        the wanted number, the result is a new search.
-        """
-        by_startup = {
-            search["about"].get("startup", DEFAULT_STARTUP): search for search in matching
-        }
-        self.others += [search for count, search in by_startup.items() if count != startup]
-        if startup in by_startup:
-            return by_startup[startup]
-        events = _shared_startup_events(by_startup, startup)
-        return {"about": {**matching[-1]["about"], "startup": startup}, "events": events}
-
     def forget(self) -> None:
         """Delete this search's saved history, as `--fresh` requires, keeping other searches."""
         journal.write(self.place, self.others)
@@ -267,7 +286,8 @@ class Study:
     def _ask_again(self, saved_point: Point) -> None:
         """Repeat the call of `_ask` that gave `saved_point` in the saved search.
 
-        The sampler has the same seed, so it first suggests the same repeated points as it did then.
+        The sampler has the same seed, so it suggests the same candidates as it did then. Any that
+        repeat an earlier point are discarded again, and the first new one must be `saved_point`.
 
         Raises:
             StoreError: The installed Optuna does not reproduce the saved point.
@@ -338,6 +358,8 @@ class Study:
         Args:
             busy: Indices of running trials; a trial with the same values has to wait for them.
         """
+        # New points never repeat, but a saved log is replayed as it is, even if two of its trials
+        # have the same point. Such trials have the same runs, so they must not run together.
         running = [self.points[number] for number in busy]
         for number in self.waiting:
             if self.points[number] not in running:
@@ -368,12 +390,14 @@ class Study:
             return False
         # `_apply` passes an event to Optuna, and `_write` appends it to the journal.
         should_prune = self._apply("report", number, [step, value])
-        if should_prune:
-            self._apply("prune", number, value)
+        if not should_prune:
+            self._write("report", number, [step, value])
+            return False
+        # Stopping the trial is a second event, so the journal gets both.
+        self._apply("prune", number, value)
         self._write("report", number, [step, value])
-        if should_prune:
-            self._write("prune", number, value)
-        return should_prune
+        self._write("prune", number, value)
+        return True
 
     def reached(self, number: int) -> int:
         """Return the last round for which trial `number` has reported a score."""
@@ -383,7 +407,7 @@ class Study:
         """Return a message that explains why trial `number` was stopped early."""
         value = self.told[number]
         metric = self.about["metric"]
-        uses_median_rule = self.about["prune"] is True  # Other rules are stored by name.
+        uses_median_rule = self.about["prune"] is _STORED_MEDIAN_RULE
         verdict = "worse than the median" if uses_median_rule else "not among the best"
         return f"round {self.reached(number)}: {metric} {value:.4f} is {verdict}"
 

@@ -53,13 +53,22 @@ class Search:
     """The plan of the test runs. `final.sweep` is the sweep's definition, and `final.request` holds
     its command-line options."""
     point: Point
-    """The grid point: a method and its overrides, with a label if it is a named baseline."""
+    """The grid point at which the search takes place, such as fedavg with `data.alpha=0.1`. It has
+    a `method`, its `overrides`, and a `label` if it is a named baseline."""
     base: RunConfig
     """The configuration of the test runs before tuning."""
     space: TuningSpace
     """The search ranges. `space.run` builds a validation run from one trial's values."""
     _repetition: int = 0
-    """Added to the sampler's seed, so that a repeated search tries other values."""
+    """A number that is added to the sampler's seed.
+
+    It is normally 0. The module `_second_search` sets it to 1 to repeat a search with other values.
+    """
+
+    @property
+    def _untuned_test_run(self) -> RunConfig:
+        """The configuration of the test runs before the best trial's values are applied."""
+        return self.base
 
     @property
     def _untuned_validation_run(self) -> RunConfig:
@@ -70,7 +79,8 @@ class Search:
     def condition(self) -> str:
         """Text naming the grid point at which the method is tuned, such as "data.alpha=0.1"."""
         # A case is a named group of settings that the sweep compares.
-        parts = [self.base.case] if self.base.case else []
+        case = self._untuned_test_run.case
+        parts = [case] if case else []
         if not self.point.label:  # The overrides of a named baseline are not grid values.
             for key, value in self.point.overrides.items():
                 if key in self.final.sweep.axes:
@@ -109,33 +119,43 @@ class Search:
         The argument holds these values, such as {"local.lr": 0.1}, which Optuna calls a point of
         the search space. The list is empty if they are not a valid combination.
         """
-        if self.space.error(point):  # `error` returns the reason why the values are invalid.
+        values = point  # The argument is unrelated to the grid point `self.point`.
+        if self.space.error(values):  # `error` returns the reason why the values are invalid.
             return []
-        return [self.space.run(point, seed) for seed in self.seeds]
+        return [self.space.run(values, seed) for seed in self.seeds]
 
     @property
     def test_space(self) -> TuningSpace:
         """The search space used to build the final test runs, which hold out no validation data."""
-        # The arguments are the untuned configuration of each method, and the search ranges.
-        return TuningSpace({self.base.method: self.base}, self.space.axes)
+        # This space has the same ranges (`axes`) as `self.space`, but its method `run` applies a
+        # trial's values to the test run instead of the validation run.
+        test_run = self._untuned_test_run
+        return TuningSpace({test_run.method: test_run}, self.space.axes)
 
-    def _journal(self, metric: str, sweep: str = "") -> tuple[str, dict[str, Any]]:
+    def _journal(self, metric: str, sweep_name: str = "") -> tuple[str, dict[str, Any]]:
         """Return the folder of this search's log, and the settings that identify the search.
 
-        The log records the trials and their scores, so that the search can resume. Its folder is
-        RESULTS/SWEEP/_searches/METHOD-HASH, where the hash covers the objective `metric`, the seeds
-        and the untuned settings. The hash omits the ranges, so searches that differ in their ranges
-        share a folder. By default, `sweep` is the name of this sweep's validation runs.
+        The log, or journal, records the trials and their scores, so that the search can resume.
+
+        Args:
+            metric: The result column that the search optimizes.
+            sweep_name: The sweep in whose results the log lies. The default is the sweep of this
+                search's validation runs.
         """
-        plan = self.final
         validation_run = self._untuned_validation_run
         # `content()` returns the settings that determine a run's results.
-        about = {"metric": metric, "seeds": list(self.seeds), **validation_run.content()}
-        identity = json.dumps([self.base.run_id, about], sort_keys=True)
+        settings = {"metric": metric, "seeds": list(self.seeds), **validation_run.content()}
+        # The folder is RESULTS/SWEEP/_searches/METHOD-HASH. The hash omits the search ranges, so
+        # searches that differ only in their ranges share a folder.
+        identity = json.dumps([self._untuned_test_run.run_id, settings], sort_keys=True)
         digest = hashlib.sha256(identity.encode()).hexdigest()[:12]
-        name = f"{validation_run.method}-{digest}"
-        sweep = sweep or validation_name(plan)
-        return files.join(plan.request.results, sweep, "_searches", name), about
+        folder = files.join(
+            self.final.request.results,
+            sweep_name or validation_name(self.final),
+            "_searches",
+            f"{validation_run.method}-{digest}",
+        )
+        return folder, settings
 
     def resume_hint(self) -> str:
         """Return the command-line arguments with which a similar stored search would be resumed.
@@ -144,12 +164,13 @@ class Search:
         remove these differences. The result is "" if no search is stored, or if one matches as is.
         """
         hints: list[str] = []
-        default_metric = self.base.task.main_measure.mean  # For example, "accuracy_mean".
+        default_metric = self._untuned_test_run.task.main_measure.mean  # such as "accuracy_mean"
         # Each objective has its own log. The current and the default one are tried, once each.
         for metric in dict.fromkeys([self.final.metric, default_metric]):
             with suppress(files.StoreError):  # Resuming reports a damaged log.
                 hints += self._hints_for_objective(metric)
-        # The shortest hint belongs to the most similar search. An exact match has the hint "".
+        # There is one hint per stored search, and the shortest is the easiest for the user to add.
+        # A stored search that already matches needs no arguments, so its hint "" always wins.
         return min(hints, key=len, default="")
 
     def _hints_for_objective(self, metric: str) -> Iterator[str]:
@@ -176,7 +197,7 @@ class Search:
         for key in self.space.axes:
             if key in stored_keys:
                 continue
-            value = setting_value(self.base, key)
+            value = setting_value(self._untuned_test_run, key)
             if value is None:  # The untuned run lacks the whole component.
                 component = key.partition(".")[0]
                 words.append(f"{component}.name=none")
@@ -189,18 +210,18 @@ class Search:
         """The Optuna study of this search, resumed from its saved event log if there is one."""
         return self._load_study(validation_name(self.final))
 
-    def _load_study(self, sweep: str) -> Study:
-        """Return this search's study as the sweep named `sweep` has stored it."""
+    def _load_study(self, sweep_name: str) -> Study:
+        """Return this search's study as the sweep with the given name has stored it."""
         from fedscale.sweep.search import Study, startup_trials
 
         plan = self.final
-        place, about = self._journal(plan.metric, sweep)
+        folder, settings = self._journal(plan.metric, sweep_name)
         return Study(
-            place=place,
+            place=folder,
             space=self.space.distributions(),
             mode=plan.mode,  # "max" or "min"
             seed=self.seeds[0] + self._repetition,
-            about=about,
+            about=settings,
             fresh=plan.request.fresh,
             prune=plan.request.prune,
             rounds=self._untuned_validation_run.total_steps,
@@ -221,25 +242,16 @@ class Search:
             return None
 
         winning_values = self.study.points[winner]
-        run = self.test_space.run(winning_values)
-        untuned = self.base.flat()
-        # `defaults` has the untuned value of each setting that tuning has changed. `LAYOUT_KEYS`
-        # are the resource settings, such as the number of workers, which are left out.
-        defaults = {
-            key: untuned.get(key)
-            for key, value in run.flat().items()
-            if value != untuned.get(key) and key not in LAYOUT_KEYS
-        }
+        tuned_run = self.test_space.run(winning_values)
+        defaults = self._replaced_defaults(tuned_run)
         chosen = dict(winning_values)
-        # In protocols such as SSD-FL, `rounds` counts cycles of several training steps. Tuning the
-        # cycle length also changes `rounds`, to keep the total, so the new value is reported too.
+        # Tuning can change `rounds` indirectly. In protocols such as SSD-FL, `rounds` counts cycles
+        # of several training steps. If the best trial has longer cycles, it gets fewer of them, to
+        # keep the total number of steps. The new `rounds` is then reported as a chosen value too.
         if "rounds" in defaults:
-            chosen["rounds"] = run.rounds
-        trial_runs = []
-        num_trials = len(best_scores)
-        for values in self.study.points[:num_trials]:
-            trial_runs += [trial_run.run_id for trial_run in self.runs(values)]
-        return run, Selection(
+            chosen["rounds"] = tuned_run.rounds
+        trial_run_ids = self._validation_run_ids(num_trials=len(best_scores))
+        return tuned_run, Selection(
             name=self.point.label or self.point.method,
             condition=self.condition,
             chosen=chosen,
@@ -247,10 +259,25 @@ class Search:
             metric=self.final.metric,
             best=best_scores,
             defaults=defaults,
-            content=run.content(),
+            content=tuned_run.content(),
             ranges=self.space.ranges,
-            trial_runs=trial_runs,
+            trial_runs=trial_run_ids,
         )
+
+    def _replaced_defaults(self, tuned_run: RunConfig) -> dict[str, Any]:
+        """Return the untuned value of each setting that has another value in `tuned_run`."""
+        untuned = self._untuned_test_run.flat()  # `flat` returns a run's settings by dotted key.
+        # `LAYOUT_KEYS` are the resource settings, such as the number of workers.
+        return {
+            key: untuned.get(key)
+            for key, value in tuned_run.flat().items()
+            if value != untuned.get(key) and key not in LAYOUT_KEYS
+        }
+
+    def _validation_run_ids(self, num_trials: int) -> list[str]:
+        """Return the IDs of the validation runs of the first `num_trials` trials."""
+        trials = self.study.points[:num_trials]
+        return [run.run_id for values in trials for run in self.runs(values)]
 
     def _best_trial(self) -> tuple[int | None, list[float | None]]:
         """Return the best trial's number, and the best score so far after each trial.
@@ -353,9 +380,7 @@ class TuningPlan(Plan):
         """With `--fresh`, delete a search's log and the validation runs of its saved trials."""
         validation_runs = [run for values in saved_trials for run in search.runs(values)]
         search.study.forget()  # This deletes the log.
-        # A plan's `ledger` manages its stored results. `ready` prepares runs to start, which with
-        # `--fresh` means deleting their results. `done` has the IDs of the completed runs to reuse.
-        self.ledger.ready(validation_runs, self.done)
+        _delete_results(self, validation_runs, done=self.done)
         # `started` has the IDs of the prepared runs. If a new trial has the same values as a saved
         # one, its runs are thus not prepared a second time.
         self.started |= {run.run_id for run in validation_runs}
@@ -395,8 +420,15 @@ def _delete_test_runs(search: Search, saved_trials: Sequence[Mapping[str, Any]])
     space = search.test_space
     valid = [values for values in saved_trials if not space.error(values)]
     test_runs = [space.run(values, seed) for values in valid for seed in final.request.seeds]
-    # With `--fresh`, preparing runs to start deletes their stored results.
-    final.ledger.ready(test_runs, done=())
+    _delete_results(final, test_runs, done=())
+
+
+def _delete_results(plan: Plan, runs: Sequence[RunConfig], done: Collection[str]) -> None:
+    """With `--fresh`, delete the stored results of some of a plan's runs."""
+    # A plan's `ledger` manages its stored results. Its method `ready` prepares runs to start, given
+    # the IDs of the completed runs in `done`. With `--fresh`, no run may resume from a checkpoint,
+    # so that preparation deletes everything that is stored of the runs.
+    plan.ledger.ready(runs, done)
 
 
 def _plan_searches(final: Plan, ranges: Mapping[str, Axis]) -> list[Search]:
@@ -408,11 +440,12 @@ def _plan_searches(final: Plan, ranges: Mapping[str, Axis]) -> list[Search]:
     sweep = final.sweep
     request = final.request
     by_run_id: dict[str, Search] = {}
-    unused_keys: list[str] = []
+    unused_keys: list[str] = []  # It collects the keys of `tune_overrides` that a method lacks.
     with fingerprint.cache_fingerprints():  # The code of each custom component is hashed only once.
         for point in [*sweep.reference_points(), *sweep.points(request.scale)]:
-            # `config` builds the point's untuned test run. Settings that the method lacks are
-            # appended to `spare` instead of raising an error.
+            # `config` builds the point's untuned test run. A setting that the method lacks is
+            # normally an error. If `spare` is a list, the setting is skipped instead, and its key
+            # is appended to that list. Here the keys are not needed.
             test_run = sweep.config(request, point, spare=[])
             # `changes` returns all settings that the user has chosen for this point, by key.
             overrides = sweep.changes(request, point)
@@ -427,14 +460,25 @@ def _plan_searches(final: Plan, ranges: Mapping[str, Axis]) -> list[Search]:
             # the settings in `overrides`, and adds the user's `ranges`.
             space = TuningSpace.around(validation_run, overrides, ranges, request.benchmark)
             by_run_id[test_run.run_id] = Search(final, point, base=test_run, space=space)
-    for key, value in sweep.tune_overrides.items():
-        # `unused_keys` contains a key once for each search whose method lacks it.
-        if unused_keys.count(key) >= len(by_run_id):
+    _check_tune_overrides(sweep.tune_overrides, unused_keys, num_searches=len(by_run_id))
+    return list(by_run_id.values())
+
+
+def _check_tune_overrides(
+    tune_overrides: Mapping[str, Any], unused_keys: Sequence[str], num_searches: int
+) -> None:
+    """Raise ConfigError if a setting in `tune_overrides` applies to none of the searches.
+
+    Each search has added to `unused_keys` the keys that its method lacks. With three searches, for
+    example, a key that is listed three times is lacking in all of them.
+    """
+    for key, value in tune_overrides.items():
+        is_unused_by_all = unused_keys.count(key) >= num_searches
+        if is_unused_by_all:
             raise ConfigError(
                 f"{key}={value}: no method in this sweep has this setting; check its spelling "
                 "or remove it from tune_overrides"
             )
-    return list(by_run_id.values())
 
 
 def _describe_ranges(space: TuningSpace) -> str:
