@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Annotated, Any, ClassVar, Literal, cast
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, cast
 
 import numpy as np
 from pydantic import Field
@@ -60,10 +60,11 @@ CLIP_TOO_LARGE = (
 def _releases(run: RunSettings, round: int) -> tuple[int, int]:
     """Return upper bounds on the (training rounds, feature-statistics rounds) up to `round`."""
     protocol: Any = run.regime  # The communication protocol plans the rounds, and counts them.
-    # `custom_hooks` returns those of the named methods that a user's subclass overrides. If such a
-    # subclass plans the rounds itself, the counts that it inherits may be too low. The method of
-    # the base class `Regime` is safe, because it counts every round as both kinds.
-    if custom_hooks(protocol, "steps", "_cohort_step"):
+    # `custom_hooks` returns those of the named methods that a user's subclass overrides.
+    plans_own_rounds = custom_hooks(protocol, "steps", "_cohort_step")
+    if plans_own_rounds:
+        # The counts that such a subclass inherits from a built-in protocol may be too low. The base
+        # class `Regime` is asked instead. It returns (round, round), which is always safe.
         return Regime._releases(protocol, run, round)
     return protocol._releases(run, round)
 
@@ -76,9 +77,10 @@ def count_releases(run: RunSettings, round: int) -> int:
     custom communication protocol is assumed to use the data in every round.
     """
     training_rounds, statistics_rounds = _releases(run, round)
-    # `run.trains` says whether clients train at all, and `run.head.from_statistics` whether the
-    # classifier head is fitted from feature statistics. A false flag turns its count into 0.
-    return int(training_rounds * run.trains + statistics_rounds * run.head.from_statistics)
+    num_updates = training_rounds if run.trains else 0  # Some methods do not train at all.
+    # Clients send feature statistics only if the classifier head is fitted from them.
+    num_statistics = statistics_rounds if run.head.from_statistics else 0
+    return int(num_updates + num_statistics)
 
 
 def _norm(update: torch.Tensor) -> torch.Tensor:
@@ -143,6 +145,15 @@ class _Mechanism:
             return update
         rng = self.rngs[client]
         return update + self.noise_std * self.privacy._call(hooks, "sample_noise", update, rng)
+
+
+class _Release(NamedTuple):
+    """The averaged tensors to which a trusted server adds one vector of noise."""
+
+    names: list[str]
+    noise_std: float
+    is_model_update: bool
+    """True for the model's parameters, and False for feature statistics."""
 
 
 class Privacy(UpdateTransform):
@@ -226,8 +237,12 @@ class Privacy(UpdateTransform):
         if not self.is_central(run):
             return 1.0
         server = cast(Server, run.regime)
-        # `clients_per_round` is 0 if the cohort's size is given as the fraction `participation`.
-        return float(server.clients_per_round / run.data.clients or server.participation)
+        # The user gives the cohort's size either as the number `clients_per_round`, or as the
+        # fraction `participation`. In the second case, `clients_per_round` is 0.
+        rate_from_count = server.clients_per_round / run.data.clients
+        if rate_from_count:
+            return float(rate_from_count)
+        return float(server.participation)
 
     def sample_cohort(self, run: RunSettings, round: int) -> SparseVector:
         """Sample each client independently for a round and return a mask of those selected.
@@ -295,8 +310,10 @@ class Privacy(UpdateTransform):
                 f"privacy.epsilon={self.epsilon:g}: the privacy accountant cannot certify such a "
                 f"small budget; set privacy.epsilon to at least {accounting.MIN_EPSILON}"
             )
-        # Clients may exchange models after every mini-batch, instead of once per round. In that
-        # case, `_batches_per_round` is positive even if the largest client has just one sample.
+        # Clients may exchange (mix) their models after every mini-batch, instead of once per round.
+        # `_batches_per_round` returns the number of such mini-batches, or 0 if clients mix once per
+        # round. Its second argument is the size of the largest client. That size is not known yet,
+        # but any positive number tells the two cases apart.
         mixes_after_each_batch = run.trains and run.regime._batches_per_round(run, 1) > 0
         if mixes_after_each_batch:
             raise ValueError(
@@ -333,7 +350,11 @@ class Privacy(UpdateTransform):
             )
 
     def _needs_average(self, run: RunSettings) -> str:
-        """Return why an algorithm may not have its own `aggregate` method, or "" if it may."""
+        """Return the reason why this run needs the default averaging, or "" if it does not.
+
+        If there is a reason, an algorithm with its own `aggregate` method is rejected. The reason
+        becomes a part of the error message, in which "it" is that method.
+        """
         if self.is_central(run):
             return "it would see the updates before the server adds noise; set privacy.mode=local"
         return ""
@@ -361,11 +382,11 @@ class Privacy(UpdateTransform):
         rngs = {client: run.rng(self, step.round, client) for client in noisy_clients}
         if step.train:
             self._protect_updates(outgoing, rngs)
-        computes_statistics = step.describe
-        if computes_statistics:
+        if step.describe:  # This flag says that clients compute feature statistics in this round.
             self._protect_statistics(outgoing, rngs)
-        # `outgoing.altered` marks the clients whose messages have been changed. Clearing it here
-        # lets the server see which ones an attack or compression changes after the clipping.
+        # Every component that changes a client's message marks the client in `outgoing.altered`.
+        # The marks are cleared now that the updates are clipped. An attack or compression may then
+        # set new marks, and `_on_arrival` clips the updates of only those clients again.
         outgoing.altered = np.zeros(len(clients.ids), bool)
 
     def _check_personalized_layers(self, outgoing: Outgoing) -> None:
@@ -377,9 +398,10 @@ class Privacy(UpdateTransform):
         step = outgoing.clients.step
         if not any(has_custom_hook(part, "not_sent") for part in run.parts):
             return
-        # This plan has the current round's mixing weights and clients, but the number 1. `sent_in`
-        # returns the names of the tensors that the clients would send under that plan.
+        # `first_step` is a plan with this round's aggregation weights and active clients, but with
+        # the round number 1. `mixing` and `cohort` are the sparse forms of `weights` and `active`.
         first_step = Step(round=1, weights=step.mixing, active=step.cohort)
+        # `sent_in` returns the names of the tensors that the clients would send under a plan.
         sent_in_first_round = parameters(outgoing.sent_in(first_step))
         if sent_in_first_round != parameters(outgoing.sent):
             raise ConfigError(
@@ -400,6 +422,7 @@ class Privacy(UpdateTransform):
 
         norms = np.zeros(len(clients.ids))  # A client that was not sampled has the norm 0.
         if mechanism.norms:
+            # `replace` has visited the active clients in order, so their norms are in that order.
             norms[clients.active] = torch.stack(list(mechanism.norms.values())).tolist()
         self._observe(outgoing, norms)
         if self._noise_to_signal(outgoing) > 1:
@@ -408,7 +431,7 @@ class Privacy(UpdateTransform):
     def _protect_statistics(self, outgoing: Outgoing, rngs: dict[int, np.random.Generator]) -> None:
         """Clip every client's feature statistics, and add noise for the clients in `rngs`."""
         clients = outgoing.clients
-        bound = self.statistics_clip or self.clip
+        bound = self.statistics_clip or self.clip  # `statistics_clip` is 0 unless the user sets it.
         mechanism = _Mechanism(self, outgoing, bound, self.multiplier(clients.run), rngs)
         everyone = np.ones(len(clients.ids), bool)
         outgoing.replace(self, statistics(list(outgoing.after)), everyone, mechanism.protect)
@@ -436,23 +459,31 @@ class Privacy(UpdateTransform):
     def _observe(self, outgoing: Outgoing, norms: np.ndarray) -> None:
         """Warn if all updates of round 1 are so short that the noise swamps them.
 
-        `norms` has the norms before clipping of one group of clients. The round may have several
-        groups, and `outgoing.cache` keeps the largest norm from one group to the next.
+        `norms` has the norms before clipping of one group of clients. The engine may divide a round
+        into several groups, and this method is then called once for each of them.
         """
         if outgoing.clients.step.round != 1:
             return
-        largest = max(outgoing.cache.get("largest update", 0.0), norms.max())
-        outgoing.cache["largest update"] = largest
-
-        # With the ratio 0.1, for example, the noise is a tenth of updates that reach the clip norm.
-        # It then exceeds all updates that are shorter than a tenth of the clip norm.
-        ratio = self._noise_to_signal(outgoing)
-        noise_exceeds_updates = 0 < largest < ratio * self.clip
-        # A ratio above 1 gets the warning `TOO_MUCH_NOISE` instead, since no clip norm would help.
-        if noise_exceeds_updates and ratio <= 1:
+        # `outgoing.cache` carries the largest norm so far from one group to the next.
+        largest_norm = max(outgoing.cache.get("largest update", 0.0), norms.max())
+        outgoing.cache["largest update"] = largest_norm
+        # Each group repeats the decision with the largest norm so far, so that the last decision
+        # covers all clients. A group with longer updates thus withdraws an earlier group's warning.
+        if self._is_clip_too_large(largest_norm, self._noise_to_signal(outgoing)):
             outgoing.warnings.add(CLIP_TOO_LARGE)
-        else:  # An earlier group with shorter updates may have added the warning.
+        else:
             outgoing.warnings.discard(CLIP_TOO_LARGE)
+
+    def _is_clip_too_large(self, largest_norm: float, noise_to_signal: float) -> bool:
+        """Return whether the noise exceeds all updates, but would not with a smaller clip norm.
+
+        With `noise_to_signal` = 0.1, for example, the noise is a tenth as long as an update that
+        reaches the clip norm. It then exceeds every update that is shorter than 0.1 · `clip`.
+        """
+        if noise_to_signal > 1:  # No clip norm would help, and `TOO_MUCH_NOISE` is shown instead.
+            return False
+        noise_norm = noise_to_signal * self.clip
+        return bool(0 < largest_norm < noise_norm)
 
     # The following methods act on the receivers, in this order. "Merge" means aggregation.
 
@@ -502,15 +533,18 @@ class Privacy(UpdateTransform):
         # A round may have no training, or no computation of statistics (`step.describe`).
         update_names = parameters(list(merged)) if step.train else []
         statistics_names = statistics(list(merged)) if step.describe else []
-        releases = (update_names, update_std), (statistics_names, statistics_std)
+        releases = (
+            _Release(update_names, update_std, is_model_update=True),
+            _Release(statistics_names, statistics_std, is_model_update=False),
+        )
         # `seed_hook` seeds the global random generators, which a custom `sample_noise` may use.
         with hooks.seed_hook(self, "sample_noise", neighbourhood):
-            for names, noise_std in releases:
+            for names, noise_std, is_model_update in releases:
                 if not names:
                     continue
                 # `flatten` joins the named tensors into a matrix with one row per receiver, and
                 # `unflatten` reverses that. All rows get the same vector of noise.
-                origin = 0 if names is statistics_names else flatten(neighbourhood.before, names)
+                origin = flatten(neighbourhood.before, names) if is_model_update else 0
                 num_sampled = len(step.cohort.ids)
                 total = (flatten(merged, names) - origin) * num_sampled
                 noise = self._call(hooks, "sample_noise", total[0], rng)

@@ -2,7 +2,8 @@
 
 There are two stages. `read_pairs` pairs the image and mask files of a folder without decoding them.
 `encode_masks` later decodes the masks of all splits to one integer value per pixel, resolves
-palettes and 1-bit images, and maps the values to classes.
+palettes and 1-bit images, and maps the values to classes. Each of these two functions is followed
+by its helpers.
 
 The user may state which values form each class with `data.mask_classes`, and which to ignore with
 `data.mask_ignore`. The argument `encoding` holds these two settings as `classes` and `ignore`.
@@ -16,7 +17,7 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -72,6 +73,8 @@ _IMAGE_FOLDERS = {"images", "image", "imgs", "img"}
 _MASK_FOLDERS = {"masks", "mask", "labels", "annotations"}
 _PAIR_FOLDERS = _IMAGE_FOLDERS | _MASK_FOLDERS
 _MASK_SUFFIX = re.compile(r"[_.-](mask|seg|segmentation|label|gt)$")
+_FIRST_FOLDER = "1"
+"""The value of `data.client` that makes the first level of folders the clients."""
 
 _FilesBySample = dict[tuple[str, ...], list[File]]
 """Files by the parts of the path that an image shares with its mask."""
@@ -106,12 +109,14 @@ def read_pairs(
     # Each key now has exactly one image and one mask.
     mask_of_image = {image.path: masks[key][0] for key, (image,) in images.items()}
     image_files = [image for (image,) in images.values()]
-    # `assign_roles` matches the images' paths against `layout`. Without a layout, it calls `_guess`
-    # instead. Its result has an `Entry` with the split and the client of each image. The argument
-    # "unlabelled" says that the paths name no classes.
-    assignment = assign_roles(
-        image_files, "unlabelled", layout, lambda: _guess(image_files, client)
-    )
+
+    def guess_roles() -> Assignment:
+        return _guess(image_files, client)
+
+    # `assign_roles` returns an `Entry` with the split and the client of each image. It reads them
+    # from the images' paths according to `layout`, or calls `guess_roles` if there is no layout.
+    # The kind "unlabelled" says that no part of a path is a class, since the masks hold the labels.
+    assignment = assign_roles(image_files, kind="unlabelled", layout=layout, guess=guess_roles)
 
     def read_split(entries: Sequence[Entry]) -> tuple[RawSplit, Sequence[int]]:
         """Return the split of the given images, and the index in `entries` of each sample."""
@@ -180,9 +185,7 @@ def _guess(images: Sequence[File], client: str) -> Assignment:
     was read. For the first example, it is clients/{client}/{split}/images/*.
     """
     clients_folder = CLIENTS_FOLDER.strip("/")
-    # Outer folders that enclose the whole dataset cannot name a client. If all files lie in
-    # archive/data/, that text is the enclosing pattern, and there are two such folders.
-    num_enclosing = enclosing_pattern(images, strip_enclosing_folders(images)).count("/")
+    num_enclosing = _count_enclosing_folders(images)  # These folders cannot name a client.
     entries = []
     for file in images:
         # A folder's depth is its index in `folders`. The comments follow the file
@@ -209,9 +212,9 @@ def _guess(images: Sequence[File], client: str) -> Assignment:
             pattern[split_depths[0]] = SPLIT
 
         # 3. With `client="1"`, the first free folder is the client: {client}/{split}/images.
-        # Otherwise, the client is the folder directly below clients/, if there is one.
+        # Otherwise, the client is the folder directly below one that is spelled exactly "clients".
         client_depth = None
-        if client == "1":
+        if client == _FIRST_FOLDER:
             client_depth = free_depths[0] if free_depths else None
         elif clients_folder in folders[:-1]:
             client_depth = folders.index(clients_folder) + 1
@@ -225,13 +228,96 @@ def _guess(images: Sequence[File], client: str) -> Assignment:
     if not any(entry.split in TRAINS for entry in entries):
         raise LayoutError("there are only test images and masks; add a train folder")
     # `level` records the value of `data.client` if that setting has found any clients.
-    uses_client_level = client == "1" and any(entry.client for entry in entries)
-    return Assignment(entries, level="1" if uses_client_level else "")
+    uses_client_level = client == _FIRST_FOLDER and any(entry.client for entry in entries)
+    return Assignment(entries, level=_FIRST_FOLDER if uses_client_level else "")
+
+
+def _count_enclosing_folders(files: Sequence[File]) -> int:
+    """Return the number of outer folders that enclose the whole dataset, as after unpacking it."""
+    # If all files lie in archive/data/, `stripped` has their names without that prefix, and
+    # `enclosing_pattern` returns the prefix itself, which has one slash per folder.
+    stripped = strip_enclosing_folders(files)
+    prefix = enclosing_pattern(files, stripped)
+    return prefix.count("/")
 
 
 def are_masks(labels: Any) -> bool:
     """Return whether a split's labels are mask files or have a value per pixel."""
     return isinstance(labels, EncodedImages) or np.ndim(labels) > 2
+
+
+def encode_masks(
+    splits: Sequence[RawSplit], side: int, encoding: MaskEncoding = UNSTATED
+) -> EncodedLabels:
+    """Convert the masks of all splits to int16 class indices, with `NO_LABEL` for ignored pixels.
+
+    `splits` holds the training split, followed by any test split. Partitioning needs one class per
+    image, so each image is also assigned the class that is most over-represented in it.
+
+    Raises:
+        BadDataError: the masks are invalid, or their classes are unclear.
+    """
+    if any(isinstance(split.labels, EncodedImages) for split in splits):
+        masks, palettes = _decode(splits, side)
+    else:  # The masks are arrays, which have no palettes.
+        masks = _join(splits)
+        palettes = {}
+    # Image files store a mask in several formats. The next two calls replace entries of `masks`, so
+    # that equal pixel values mean the same in all masks. Their results serve only the dataset's
+    # hash, at the end of this function.
+    corrected_palettes = _resolve_palettes(masks, palettes, encoding)
+    corrected_bits = _resolve_bits(masks, encoding)
+    # `class_map` gives each distinct pixel value a class. For example, the values [0, 128, 255] may
+    # have the `classes` [0, 1, 2]. Its method `apply` converts a whole mask.
+    class_map = find_classes(masks, encoding)
+    # `data.mask_classes` may list classes that no mask contains, and these count too. It separates
+    # its classes with +, so that "0+128+255" lists three.
+    listed_count = encoding.classes.count("+") + 1
+    num_classes = max(2, int(class_map.classes.max()) + 1, listed_count)
+    targets = np.empty((len(masks), *masks[0].pixels.shape), np.int16)
+    for target, mask in zip(targets, masks, strict=True):
+        target[:] = class_map.apply(mask)
+
+    # areas[n, k] is the number of pixels of class k in mask n.
+    areas = np.stack(
+        [np.bincount(mask[mask != NO_LABEL], minlength=num_classes) for mask in targets]
+    )
+    # Each area is divided by its class's total area in the training set. An image thus gets the
+    # class of which it holds the largest share, rather than the ubiquitous background.
+    training_areas = areas[: len(splits[0].items)].sum(0).clip(min=1)
+    image_classes = (areas / training_areas).argmax(1)
+
+    notes = [class_map.note]
+    if not encoding.classes:  # The check warns if class 0 does not seem to be the background.
+        notes.append(check_background(masks, targets, areas, class_map, encoding))
+    notes += _coverage_notes(areas, num_classes)
+
+    # The dataset's own class names apply only if the user has not redefined the classes.
+    has_names = len(splits[0].classes) == num_classes and not encoding.classes
+    names = splits[0].classes if has_names else tuple(str(label) for label in range(num_classes))
+    # Each of these flags says that earlier releases gave these masks other classes. A nonzero
+    # revision then changes the dataset's hash, so that their stored runs are not reused.
+    corrected = corrected_palettes or corrected_bits or class_map.corrected
+    revision = REVISION if corrected else 0
+    return EncodedLabels(names, image_classes, tuple(notes), targets=targets, revision=revision)
+
+
+def _coverage_notes(areas: np.ndarray, num_classes: int) -> list[str]:
+    """Warn of absent classes and empty masks, given the pixel counts (masks, classes)."""
+    notes = []
+    present = np.count_nonzero(areas.any(0))
+    if 2 * present < num_classes:
+        notes.append(
+            f"only {present} of the classes 0 to {num_classes - 1} occur in the masks; list their "
+            "values in data.mask_classes, and those to ignore in data.mask_ignore"
+        )
+    empty = int((areas[:, 1:].sum(1) == 0).sum())
+    if empty > len(areas) / 10:
+        notes.append(
+            f"{empty:,} of {len(areas):,} masks have no foreground, and score a Dice of 1 when "
+            "none is predicted; compare mean IoU too"
+        )
+    return notes
 
 
 def _sites(splits: Sequence[RawSplit]) -> list[str]:
@@ -335,17 +421,23 @@ def _unreadable(image: str, mask: str) -> BadDataError:
     return BadDataError(f"{image} or {mask} is not a readable image; replace or remove both")
 
 
-def _resolve_palettes(
-    masks: list[Mask], palettes: dict[int, list[int]], encoding: MaskEncoding
-) -> bool:
-    """Decide whether the indices or the colours of masks with a palette determine the classes.
+class _PaletteUsage(NamedTuple):
+    """The palette entries that the pixels of a dataset's masks use.
 
-    A pixel of such a mask holds an index into the mask's palette of colours. The pixels normally
-    remain indices. In the cases 1 and 2 below, the entries of the list `masks` are replaced.
-
-    Return whether earlier releases, which took the indices for the classes, read the masks
-    differently. The caller then changes the dataset's hash.
+    Each pixel of a mask with a palette holds an index into that mask's own list of colours. Two
+    masks may therefore show the same index in different colours.
     """
+
+    colours: set[int]
+    """All colours that the masks show."""
+    colour_of_index: dict[int, int]
+    """The colour of each index in the first mask that uses the index."""
+    conflicting: list[int]
+    """The positions of the masks that show an index in another colour than an earlier mask."""
+
+
+def _palette_usage(masks: Sequence[Mask], palettes: dict[int, list[int]]) -> _PaletteUsage:
+    """Find the colours that the masks with a palette show, and any conflicts among them."""
     # `used_palettes[n][i]` is the colour of the index i in mask n, for the indices that occur in
     # that mask. Those are the keys of `Mask.counts`, which counts the pixels of each value.
     used_palettes = {
@@ -353,33 +445,75 @@ def _resolve_palettes(
         for position, palette in palettes.items()
     }
     colours = {colour for palette in used_palettes.values() for colour in palette.values()}
-    colour_of_index, conflicting = _compare_palettes(used_palettes)
+    colour_of_index: dict[int, int] = {}
+    conflicting = []
+    for position, used_palette in used_palettes.items():
+        for index, colour in used_palette.items():
+            first_colour = colour_of_index.setdefault(index, colour)
+            if colour != first_colour:
+                conflicting.append(position)
+                break
+    return _PaletteUsage(colours, colour_of_index, conflicting)
 
-    # 1. The user's classes refer to colours if the settings list all of them. They must also do so
-    # if the palettes conflict, because an index then has no fixed meaning.
-    if encoding.classes and (conflicting or encoding.lists(colours)):
+
+def _resolve_palettes(
+    masks: list[Mask], palettes: dict[int, list[int]], encoding: MaskEncoding
+) -> bool:
+    """Replace the masks that have a palette if their colours determine the classes.
+
+    Otherwise, their indices determine the classes, and the list `masks` stays as it is.
+
+    Returns:
+        Whether earlier releases, which took the indices for the classes, read the masks
+        differently.
+    """
+    usage = _palette_usage(masks, palettes)
+    if _states_colours(encoding, usage):
         _convert_to_colours(masks, palettes)
         return False
 
-    # 2. Without stated classes, masks that show a white foreground on black become 1-bit masks.
-    is_black_and_white = colours <= {_BLACK, _WHITE}
-    if not encoding.classes and is_black_and_white:
-        is_white_foreground = _is_white_foreground(
-            [masks[position] for position in palettes], colour_of_index, bool(conflicting)
-        )
-        if is_white_foreground:
-            _convert_to_bits(masks, palettes)
-            return not _indices_equal_bits(colour_of_index)
+    if not encoding.classes and _is_white_on_black([masks[n] for n in palettes], usage):
+        _convert_to_bits(masks, palettes)
+        return not _indices_equal_bits(usage.colour_of_index)
 
-    # 3. The indices remain, so each one must have the same colour in all masks.
-    if conflicting:
+    # The pixels remain indices, so each index must have the same colour in all masks.
+    if usage.conflicting:
         raise AmbiguousMasksError(
-            f"{masks[conflicting[0]].name} has a different palette, so its classes are unknown; "
-            f"the masks show {format_values(sorted(colours))}; list these colours in "
-            "data.mask_classes, background first and joined by +, or save all masks with one "
+            f"{masks[usage.conflicting[0]].name} has a different palette, so its classes are "
+            f"unknown; the masks show {format_values(sorted(usage.colours))}; list these colours "
+            "in data.mask_classes, background first and joined by +, or save all masks with one "
             "palette"
         )
     return False
+
+
+def _states_colours(encoding: MaskEncoding, usage: _PaletteUsage) -> bool:
+    """Return whether `data.mask_classes` names colours, as in black+red, and not indices."""
+    if not encoding.classes:  # The user has not stated any classes.
+        return False
+    if usage.conflicting:  # An index has no fixed meaning, so only the colours can be meant.
+        return True
+    # `lists` returns whether the user's settings mention every one of the given values.
+    return encoding.lists(usage.colours)
+
+
+def _is_white_on_black(masks: Sequence[Mask], usage: _PaletteUsage) -> bool:
+    """Return whether masks with a palette show a white foreground on a black background."""
+    has_other_colours = bool(usage.colours - {_BLACK, _WHITE})
+    if has_other_colours:
+        return False
+    # By convention, the index 255 (`VOID`) marks ignored pixels, so it is not taken as foreground.
+    if usage.colour_of_index.get(VOID) == _WHITE:
+        return False
+    if usage.conflicting:  # The indices have no fixed meaning, so white is taken as the foreground.
+        return True
+    # By convention, the index 0 is the background. If that index is white, the masks may instead
+    # have a black foreground on white, which is assumed if white covers most of their borders.
+    if usage.colour_of_index.get(0) == _WHITE:
+        # `border` returns the outermost pixels of a mask, which are still indices here.
+        white_border_share = np.mean([border(mask.pixels) == 0 for mask in masks])
+        return bool(white_border_share <= 0.5)
+    return True
 
 
 def _convert_to_colours(masks: list[Mask], palettes: dict[int, list[int]]) -> None:
@@ -398,73 +532,50 @@ def _convert_to_bits(masks: list[Mask], palettes: dict[int, list[int]]) -> None:
 
 def _indices_equal_bits(colour_of_index: dict[int, int]) -> bool:
     """Return whether the masks use only the index 0 for black and the index 1 for white."""
-    return colour_of_index.items() <= {(0, _BLACK), (1, _WHITE)}
-
-
-def _compare_palettes(palettes: dict[int, dict[int, int]]) -> tuple[dict[int, int], list[int]]:
-    """Find the masks whose palettes conflict with those of earlier masks.
-
-    Return the colour of each index in the first mask that uses it, and the positions of the masks
-    that give some index another colour.
-    """
-    first_colours: dict[int, int] = {}
-    conflicting = []
-    for position, palette in palettes.items():
-        for index, colour in palette.items():
-            if first_colours.setdefault(index, colour) != colour:
-                conflicting.append(position)
-                break
-    return first_colours, conflicting
-
-
-def _is_white_foreground(
-    masks: Sequence[Mask], colour_of_index: dict[int, int], palettes_conflict: bool
-) -> bool:
-    """Return whether white is the foreground of masks whose palettes show only black and white."""
-    # If white has the index 255, it may mark ignored pixels, as that index does by convention.
-    if colour_of_index.get(VOID) == _WHITE:
-        return False
-    # If the palettes conflict, the indices have no fixed meaning, and only the colours can decide.
-    if palettes_conflict:
-        return True
-    # The index 0 is the background by convention. If it is not white, white is the foreground.
-    if colour_of_index.get(0) != _WHITE:
-        return True
-    # White has the index 0. It is indeed the background if it covers most of the masks' borders.
-    # `border` returns the outermost pixels of a mask, which are still indices here.
-    white_border_share = np.mean([border(mask.pixels) == 0 for mask in masks])
-    return bool(white_border_share <= 0.5)
+    colour_of_bit = {0: _BLACK, 1: _WHITE}
+    return all(colour_of_bit.get(index) == colour for index, colour in colour_of_index.items())
 
 
 def _resolve_bits(masks: list[Mask], encoding: MaskEncoding) -> bool:
     """Replace the 1-bit masks in `masks` by integer masks that agree with the rest of the dataset.
 
-    Beside masks with the values {0, 255}, where 255 is a class, white pixels become 255. Beside
-    class indices such as {0, 1, 255}, where 255 marks ignored pixels, they become 1.
+    A 1-bit mask is True on its white foreground. These pixels must get the value with which the
+    other masks mark their foreground:
 
-    Return whether they became 255, in which case earlier releases read these masks differently.
+    - If the other masks have the grey levels {0, 255}, the pixels become 255.
+    - If they have class indices such as {0, 1, 255}, where 255 is ignored, the pixels become 1.
+
+    Returns:
+        Whether the pixels became 255, in which case earlier releases read the masks differently.
     """
     one_bit = [position for position, mask in enumerate(masks) if mask.pixels.dtype == bool]
     if not one_bit:
         return False
     others = [mask for mask in masks if mask.pixels.dtype != bool]
-    white_is_255 = _is_255_a_class(others, encoding)
-    white = np.uint8(_WHITE if white_is_255 else 1)
+    foreground_is_255 = _is_255_a_class(others, encoding)
+    foreground = np.uint8(_WHITE if foreground_is_255 else 1)
     for position in one_bit:
-        masks[position] = replace(masks[position], pixels=masks[position].pixels * white)
-    return white_is_255
+        masks[position] = replace(masks[position], pixels=masks[position].pixels * foreground)
+    return foreground_is_255
 
 
 def _is_255_a_class(masks: Sequence[Mask], encoding: MaskEncoding) -> bool:
     """Return whether the value 255 denotes a class, rather than being ignored or unused."""
     if encoding.classes:  # `lookup` gives a value's class, and a negative number if it has none.
         return bool(encoding.lookup(np.array([_WHITE]))[0] >= 0)
-    # Among class indices, as in {0, 1, 2, 255}, the value 255 marks ignored pixels. A mask is taken
-    # to hold class indices if its largest value apart from 255 lies between 1 and 127. JPEG masks
-    # (`lossy`) are left out, because compression noise also produces such values.
+    if _have_class_indices(masks):  # Among indices, as in {0, 1, 2, 255}, 255 marks ignored pixels.
+        return False
+    return any(_WHITE in mask.counts for mask in masks)
+
+
+def _have_class_indices(masks: Sequence[Mask]) -> bool:
+    """Return whether any mask holds class indices, such as {0, 1, 2}, rather than grey levels.
+
+    A mask is taken to hold indices if its largest value apart from 255 lies between 1 and 127.
+    """
+    # JPEG masks (`lossy`) are left out, because compression noise also produces such values.
     maxima = [max(mask.counts.keys() - {VOID}, default=0) for mask in masks if not mask.lossy]
-    has_indices = any(1 <= maximum < 128 for maximum in maxima)
-    return any(_WHITE in mask.counts for mask in masks) and not has_indices
+    return any(1 <= maximum < 128 for maximum in maxima)
 
 
 def fit_masks(masks: np.ndarray, height: int, width: int) -> np.ndarray:
@@ -559,74 +670,3 @@ def _integers(masks: np.ndarray) -> np.ndarray:
         "the masks have fractional or missing values; store class indices, and resize masks with "
         "nearest-neighbour interpolation"
     )
-
-
-def encode_masks(
-    splits: Sequence[RawSplit], side: int, encoding: MaskEncoding = UNSTATED
-) -> EncodedLabels:
-    """Convert the masks of all splits to int16 class indices, with `NO_LABEL` for ignored pixels.
-
-    `splits` holds the training split, followed by any test split. Partitioning needs one class per
-    image, so each image is also assigned the class that is most over-represented in it.
-
-    Raises:
-        BadDataError: the masks are invalid, or their classes are unclear.
-    """
-    if any(isinstance(split.labels, EncodedImages) for split in splits):
-        masks, palettes = _decode(splits, side)
-    else:  # The masks are arrays, which have no palettes.
-        masks = _join(splits)
-        palettes = {}
-    # Both calls change `masks` in place, and return whether earlier releases read them differently.
-    corrected_palettes = _resolve_palettes(masks, palettes, encoding)
-    corrected_bits = _resolve_bits(masks, encoding)
-    # `reading.classes` has the class of each distinct pixel value, and `apply` converts a mask.
-    reading = find_classes(masks, encoding)
-    # `data.mask_classes` may list classes that no mask contains, and these count too. It separates
-    # its classes with +, so that "0+128+255" lists three.
-    listed_count = encoding.classes.count("+") + 1
-    num_classes = max(2, int(reading.classes.max()) + 1, listed_count)
-    targets = np.empty((len(masks), *masks[0].pixels.shape), np.int16)
-    for target, mask in zip(targets, masks, strict=True):
-        target[:] = reading.apply(mask)
-
-    # areas[n, k] is the number of pixels of class k in mask n.
-    areas = np.stack(
-        [np.bincount(mask[mask != NO_LABEL], minlength=num_classes) for mask in targets]
-    )
-    # Each area is divided by its class's total area in the training set. An image thus gets the
-    # class of which it holds the largest share, rather than the ubiquitous background.
-    training_areas = areas[: len(splits[0].items)].sum(0).clip(min=1)
-    image_classes = (areas / training_areas).argmax(1)
-
-    notes = [reading.note]
-    if not encoding.classes:  # The check warns if class 0 does not seem to be the background.
-        notes.append(check_background(masks, targets, areas, reading, encoding))
-    notes += _coverage_notes(areas, num_classes)
-
-    # The dataset's own class names apply only if the user has not redefined the classes.
-    has_names = len(splits[0].classes) == num_classes and not encoding.classes
-    names = splits[0].classes if has_names else tuple(str(label) for label in range(num_classes))
-    # The revision enters the dataset's hash. If earlier releases read these masks differently, a
-    # nonzero revision keeps their stored runs from being reused.
-    corrected = corrected_palettes or corrected_bits or reading.corrected
-    revision = REVISION if corrected else 0
-    return EncodedLabels(names, image_classes, tuple(notes), targets=targets, revision=revision)
-
-
-def _coverage_notes(areas: np.ndarray, num_classes: int) -> list[str]:
-    """Warn of absent classes and empty masks, given the pixel counts (masks, classes)."""
-    notes = []
-    present = np.count_nonzero(areas.any(0))
-    if 2 * present < num_classes:
-        notes.append(
-            f"only {present} of the classes 0 to {num_classes - 1} occur in the masks; list their "
-            "values in data.mask_classes, and those to ignore in data.mask_ignore"
-        )
-    empty = int((areas[:, 1:].sum(1) == 0).sum())
-    if empty > len(areas) / 10:
-        notes.append(
-            f"{empty:,} of {len(areas):,} masks have no foreground, and score a Dice of 1 when "
-            "none is predicted; compare mean IoU too"
-        )
-    return notes
