@@ -84,6 +84,8 @@ class Method:
     @staticmethod
     def _from_algorithm(kind: type[Algorithm]) -> Method:
         """Return the `Method` of an `Algorithm` class, which is written in ordinary PyTorch."""
+        # `fedscale.preset` calls this method for a user's class. The work is done near the end of
+        # this file, because it needs the definitions of the built-in methods.
         return _method_of_algorithm(kind)
 
 
@@ -112,10 +114,15 @@ PRETRAINED_SETUP: dict[str, Any] = {
 }
 """The model and data of the `pretrained` scale: DINOv2 on a CIFAR-10 subset."""
 
-# `SCALES[family][scale]` is the first of three layers of a run's settings. The method's `parts` are
-# the second layer, and its `at[scale]` is the third. A component in a later layer keeps the shared
-# settings of the one that it replaces, unless it sets them itself. For example, `Train(lr=0.03)` on
-# top of `Train(lr=0.1, epochs=5)` gives `Train(lr=0.03, epochs=5)`.
+# A run's settings are applied in three layers, of which the later ones take precedence. For the
+# method dfedavgm at the scale "offline", these layers have the following local updates:
+#
+#     1. `SCALES["networks"]["offline"]`, for the whole family:    Train(lr=0.05, batch_size=20, …)
+#     2. the method's `parts`, for all scales:                     Train(lr=0.01)
+#     3. the method's `at["offline"]`, for this scale only:        Train(lr=0.03)
+#
+# A component keeps the settings that it does not set itself from the one that it replaces. The run
+# therefore has the learning rate 0.03 and the batch size 20.
 #
 # The slot `backbone` holds the model, `local` the local update, `regime` the communication
 # protocol, and `graph` the network of clients in a protocol without a server.
@@ -238,16 +245,22 @@ def _method(family: str, common: Mapping[str, Any]) -> Callable[..., Method]:
     return make
 
 
-# Each family has one constructor from `_method`. `partial` derives others with further defaults,
-# which a method's own arguments replace. For example, `with_adam(merge=OT())` takes `regime` and
-# `head` from `gossip`, takes `optimizer` from `with_adam`, and adds `merge`. The slot `head` holds
-# the classifier, and the slot `merge` holds the aggregation rule.
+# Each family has one constructor from `_method`, and `partial` derives others with further default
+# arguments. An argument of the same name replaces such a default as a whole. This also holds for
+# the dicts `offline` and `pretrained`, which are never merged with their defaults.
+#
+# The slot `head` holds the classifier, and the slot `merge` holds the aggregation rule.
 
 # The family "prompts" tunes prompts on a frozen model, by default without a server.
 gossip = _method("prompts", {"regime": Gossip(), "head": Trained()})
+_with_server = partial(gossip, regime=Server())  # The server replaces the gossip protocol.
+
+# `with_adam` builds methods that gossip and train with Adam. Each chooses its own aggregation rule.
 CARRY_MOMENTS = {"optimizer": Adam(carry=True)}  # Adam keeps its state between rounds.
 with_adam = partial(gossip, optimizer=Adam(), offline=CARRY_MOMENTS, pretrained=CARRY_MOMENTS)
-_with_server = partial(gossip, regime=Server())  # The server replaces the gossip protocol.
+
+# `with_mean` builds methods that gossip and average. The three constructors after it do the same,
+# and each adds its own variant of SGD with suitable learning rates.
 with_mean = partial(gossip, merge=Mean())
 # In `Train`, `lr` is the learning rate of the head and `prompt_lr` that of the prompts. Compared
 # with the scale "offline", the pretrained model needs about 1/10 of the former, and 1/100 or less
@@ -325,11 +338,13 @@ _CYCLE_METHODS = {
 }
 
 # The family "oneshot" adapts a frozen model with a server, by default in one round.
-# Methods built with `prompt_server` use the family's datasets and models, but for several rounds.
 one_shot = _method("oneshot", {"rounds": 1, "merge": Mean(), "regime": Server()})
+# Methods built with `prompt_server` are not one-shot methods, but run for 10 rounds. They belong to
+# this family only because they use its datasets and models.
 prompt_server = partial(
     one_shot, rounds=10, eval_every=5, offline={"local": Train(lr=0.02, prompt_lr=0, epochs=1)}
 )
+# Methods built with `training_free` have no prompts, and fit only the head to the frozen features.
 training_free = partial(one_shot, prompts=Prompts(count=0), regime=Server(average="uniform"))
 STRONG_RIDGE = {"head.lam": 1e3}
 """Stronger ridge regularization, for 384 features with only 1,000 training images."""
@@ -440,7 +455,10 @@ _DEFINITIONS = {
     **_NETWORK_METHODS,
 }
 
-# The next two tables describe the methods for `fedscale methods`, and do not affect training.
+# The definitions above contain everything that affects training. The next two tables only describe
+# the methods for the command `fedscale methods`, and `_with_description` copies their entries into
+# each `Method`.
+#
 # This table maps each paper to the one-line summaries of its methods; "" means no paper.
 _SUMMARIES_BY_PAPER = {
     "D-FROST, arXiv:2609.01802": {
@@ -526,8 +544,9 @@ _SUMMARIES_BY_PAPER = {
 }
 
 
-# This table maps (mechanism, what clients send) to method names, separated by spaces. It lists only
-# the methods that differ from the defaults in `_with_description`.
+# This table maps (mechanism, what clients send) to method names, separated by spaces. A method that
+# is not listed has ("averaging", "model"), or ("prompts", "prompts, head") if it belongs to the
+# family "prompts" or "oneshot".
 _NAMES_BY_MECHANISM = {
     ("averaging", "training data"): "centralized",
     ("update correction", "model, control variate"): "scaffold tracking",
@@ -563,38 +582,32 @@ def _with_description(name: str, method: Method) -> Method:
     return method
 
 
-def _movable_settings(preset: Mapping[str, Any], kind: type[Any]) -> list[str]:
-    """Return the names of the dotted settings in `preset` that a new `kind` component should hold.
-
-    For {"data.clients": 20, "data.alpha": 0.5} and `Dirichlet`, these are "clients" and "alpha".
-    """
-    slot = kind.slot
-    # `kind.selector` names the setting that chooses the class in a slot, as in "data.partition".
-    preset_chooses_class = f"{slot}.{kind.selector}" in preset
-    # A preset with {"data.partition": "iid"} replaces the `Dirichlet` component later, and the new
-    # class inherits only the settings of the slot's base class, `Data`. Only those can be moved.
-    owner = slot_base_class(kind) if preset_chooses_class else kind
-    return [name for name in owner.model_fields if f"{slot}.{name}" in preset]
+# The rest of this file builds the `Method` of an `Algorithm` class. Such a class may have the
+# attribute `preset`, a dict of its default settings, such as {"data.clients": 20}.
 
 
 def _with_components(preset: Mapping[str, Any], base: Method) -> dict[str, Any]:
     """Return an algorithm's `preset` with its data, graph and server settings inside components.
 
-    For example, {"data.clients": 20} becomes {"data": Dirichlet(clients=20)}. The two forms differ
-    if a user selects another class, as with `data.partition=iid`. A dotted key of the preset is
-    then dropped, whereas a component passes `clients=20` on to the one that replaces it.
+    For example, {"data.clients": 20} becomes {"data": Dirichlet(clients=20)}. This keeps the 20
+    clients if a user then selects another class with `data.partition=iid`. The reason is that
+    `fedscale.preset` drops the preset's dotted keys for a component that the user replaces, whereas
+    the component itself passes its settings on to its replacement.
 
     `base` is the built-in method from which the algorithm starts, such as fedavg.
     """
     settings = dict(preset)
-    base_parts = {**SCALES[base.family]["offline"], **base.parts}
+    base_parts = {**SCALES[base.family]["offline"], **base.parts}  # the base's components, by slot
     # A protocol lists the slots that it does not need. For example, a server needs no "graph".
     unused_slots = base_parts["regime"].unused_slots(base_parts)
     for kind in (Dirichlet, Regular, Server):
         slot = kind.slot  # "data", "graph" or "regime"
         names = _movable_settings(preset, kind)
-        preset_has_component = slot in preset
-        if not names or preset_has_component or slot in unused_slots:
+        if not names:
+            continue
+        if slot in preset:  # The preset already has a whole component for this slot.
+            continue
+        if slot in unused_slots:
             continue
         # The new component must not change the class in the slot, such as `Gossip` to `Server`.
         if type(base_parts[slot]) is kind:
@@ -603,14 +616,33 @@ def _with_components(preset: Mapping[str, Any], base: Method) -> dict[str, Any]:
     return settings
 
 
+def _movable_settings(preset: Mapping[str, Any], kind: type[Any]) -> list[str]:
+    """Return the names of the dotted settings in `preset` that a new `kind` component should hold.
+
+    For {"data.clients": 20, "data.alpha": 0.5} and `Dirichlet`, these are "clients" and "alpha".
+    """
+    slot = kind.slot
+    # `kind.selector` names the setting that chooses the class in a slot, as in "data.partition".
+    preset_chooses_class = f"{slot}.{kind.selector}" in preset
+    candidates = kind.model_fields
+    if preset_chooses_class:
+        # With {"data.partition": "iid"}, the preset itself will replace the `Dirichlet` component.
+        # The replacement inherits only the settings of their common base class, `Data`, such as
+        # `clients`. Any other setting would be lost in the component, so it stays a dotted key.
+        candidates = slot_base_class(kind).model_fields
+    return [name for name in candidates if f"{slot}.{name}" in preset]
+
+
 def _method_of_algorithm(kind: type[Algorithm]) -> Method:
     """Build the `Method` of an `Algorithm` class from the built-in method of the same protocol."""
     # `protocol` returns the communication protocol that the class declares, or "" if it declares
     # none. `PROTOCOLS` maps "server" to fedavg and "gossip" to dpsgd, for example.
     base_name = PROTOCOLS[protocol(kind) or "server"]
     base = _DEFINITIONS[base_name]
-    # The class's optional attribute `preset` is a dict of settings that apply at every scale.
     settings = _with_components(getattr(kind, "preset", {}), base)
+    # The preset applies at every scale of the base's family, which is always "networks". It goes
+    # into `at`, the last layer of settings, so that its components inherit from those in `parts`.
+    settings_by_scale = dict.fromkeys(SCALES["networks"], settings)
     parts = base.parts
     # The slot `algorithm` holds an instance of the class. For a user's class, `fedscale.preset`
     # fills that slot itself.
@@ -619,7 +651,7 @@ def _method_of_algorithm(kind: type[Algorithm]) -> Method:
     return replace(
         base,
         parts=parts,
-        at=dict.fromkeys(SCALES["networks"], settings),  # Every base is of the family "networks".
+        at=settings_by_scale,
         summary=(kind.__doc__ or "").partition("\n")[0].removesuffix("."),
         paper=kind.paper,
         mechanism=kind.mechanism,
@@ -645,9 +677,11 @@ class _LazyMethod(Method):
         return Method._from_algorithm(Algorithm._import(self._name))
 
     def __getattribute__(self, name: str) -> Any:
-        # Every field but `family` is read from the imported method. `__getattr__` cannot do this,
-        # because Python would first find the defaults of fields such as `summary` on the class.
-        if name in Method.__dataclass_fields__ and name != "family":
+        # Python calls this method for every attribute that is read. The usual `__getattr__` would
+        # not do, because it is called only for missing attributes, and fields such as `summary` are
+        # never missing: they have a default on the class `Method`.
+        is_field = name in Method.__dataclass_fields__
+        if is_field and name != "family":  # The family is known without the import.
             return getattr(self._imported_method, name)
         return super().__getattribute__(name)
 

@@ -60,30 +60,37 @@ UNRESERVED = {
         ("Task", "target_type"),
     )
 }
-"""Current name → earlier name, for the hooks whose current name is not reserved for them.
+"""The hooks that the engine still calls by their earlier names, as current name → earlier name.
 
-A hook is a component's method that the engine calls. The engine calls most hooks by their current
-names, but it calls these by their earlier names. For example, the hook `share` became `split`:
+A hook is a component's method that the engine calls. The hook `Data.share`, for example, is now
+named `split`. But an older custom class may already have an unrelated field or helper named
+`split`, which the engine must not call. The current name thus cannot be reserved for the hook, and
+the engine keeps calling `share`.
 
-- An older custom class may have an unrelated field or helper named `split`. The engine must not
-  call that, so it still calls `share`.
-- A newer custom class may override `split` as the hook. `compat.members` then copies the override
-  to `share` when the class is created, so that the engine finds it.
+A newer custom class can still override the hook as `split`. When such a class is created,
+`compat.members` copies its `split` to `share`, where the engine finds it.
 
-These earlier names therefore remain in use, and are not deprecated like the others.
+The engine calls all other renamed hooks by their current names, and only the earlier names of those
+other hooks are deprecated.
 """
 
 EARLIER_ARGUMENTS = {"clients": "me", "client_stats": "facts", "neighbourhood": "near"}
 """The current name of a hook's argument → its earlier name."""
 
 TARGET_TYPES = {"classes": "multiclass", "numbers": "continuous", "several": "multilabel"}
-"""Earlier value → current value of `Task.target_type`. Datasets still store the earlier ones."""
+"""The earlier value of `Task.target_type` → its current value.
+
+This is the only member whose values were renamed together with its name: `takes = "classes"` has
+become `target_type = "multiclass"`. Datasets still store the earlier values.
+"""
 
 
 def lookup_name(hook: str) -> str:
     """Return the name under which the engine looks up a hook, given the hook's current name.
 
-    The returned name also seeds the hook's random numbers.
+    For example, "split" gives "share", and a name that is not in `UNRESERVED` is returned as it is.
+    The engine also derives the seed of the hook's random numbers from the result, so that the hooks
+    in `UNRESERVED` draw the same numbers as under their earlier names.
     """
     return UNRESERVED.get(hook, hook)
 
@@ -125,32 +132,35 @@ class RenamedMember:
         self.value = vars(owner)[name]
 
     def __get__(self, instance: Any, cls: Any) -> Any:
-        # Components are pydantic models. A custom class may have a field with an unreserved name,
-        # such as `split`, but pydantic objects if the base class has an attribute of that name. The
-        # attribute therefore appears to be missing if its reader (frame 1) is pydantic.
-        if self.name in UNRESERVED and package_of(sys._getframe(1)) == "pydantic":
-            raise AttributeError(self.name)
+        # An unreserved name, such as `split`, must stay free for the fields of custom classes.
+        # Components are pydantic models, and pydantic objects to a new field if it can read an
+        # attribute of that name from a base class. The attribute is therefore hidden from pydantic.
+        if self.name in UNRESERVED:
+            reading_package = package_of(sys._getframe(1))  # Frame 1 is the code that reads it.
+            if reading_package == "pydantic":
+                raise AttributeError(self.name)
 
-        # The loop visits the subclasses from the owner's child down to `cls`, and keeps the last
-        # override of the earlier name. It stops at a subclass that defines the current name:
-        #
-        #     class A(Part): defines `fits`
-        #     class B(A):    defines `check_labels`, which calls `super().check_labels()`
-        #     class C(B):    defines `fits`
-        #
-        # For an instance of C, Python finds `B.check_labels` first, so only the `super()` call in B
-        # reaches this descriptor. That call must get `A.fits`, which B inherits, and not `C.fits`.
-        member = self.value
+        # `subclasses` has the classes from `cls` up to, but not including, the built-in owner. With
+        # `class A(Part)`, `class B(A)` and `class C(B)`, it is (C, B, A) for an instance of C.
         subclasses = cls.__mro__[: cls.__mro__.index(self.owner)]
+
+        # The search starts with the built-in definition, and visits A, B and C in that order. Each
+        # override of the earlier name replaces the result, so that the most derived one wins.
+        member = self.value
         for subclass in reversed(subclasses):
-            if self.name in vars(subclass):
+            # Suppose that B defines the current name, `check_labels`. Python finds that method
+            # before this descriptor, so the present call must come from `super().check_labels()`
+            # in B. That call must get what B inherits, such as `A.fits`, and never `C.fits`.
+            defines_current_name = self.name in vars(subclass)
+            if defines_current_name:
                 break
             # A pydantic field with the earlier name is a setting, not an override.
-            if self.earlier in vars(subclass) and self.earlier not in cls.model_fields:
+            is_override = self.earlier in vars(subclass) and self.earlier not in cls.model_fields
+            if is_override:
                 member = vars(subclass)[self.earlier]
 
-        # The current name `target_type` always gives a current value. If a subclass has set
-        # `takes = "classes"`, its `target_type` is "multiclass".
+        # A subclass may have set `takes = "classes"`, with the earlier name and the earlier value.
+        # Reading the current name, `target_type`, must give the current value, "multiclass".
         if self.name == "target_type" and isinstance(member, str):
             return TARGET_TYPES.get(member, member)
         return bind(member, instance, cls)
@@ -169,11 +179,13 @@ def link_builtin_component(cls: type) -> None:
 
 def _link_member(cls: type, name: str, earlier: str) -> None:
     """Let subclasses of `cls` read and override its member `name` under the name `earlier` too."""
-    # The earlier name becomes an alias of the built-in definition. The alias of `target_type` also
-    # has the earlier value, so `target_type = "multiclass"` adds `takes = "classes"`.
+    # The earlier name becomes an alias of the built-in definition.
     member = vars(cls)[name]
-    alias = earlier_value(member) if name == "target_type" else member
-    setattr(cls, earlier, alias)
+    if name == "target_type":
+        # Code that reads the earlier name, `takes`, expects an earlier value, such as "classes".
+        setattr(cls, earlier, earlier_value(member))
+    else:
+        setattr(cls, earlier, member)
     # pydantic lists a class's `ClassVar` attributes in this set. Unless the alias is listed too,
     # pydantic rejects a subclass that assigns a value to it without a type annotation.
     class_vars = vars(cls).get("__class_vars__", set())

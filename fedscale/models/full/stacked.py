@@ -137,13 +137,24 @@ class Stacked(Learner):
     """
 
     device: torch.device
-    # `ahead` is the number of evaluation passes that may run in other threads. All passes share one
-    # module here, so they must run serially.
+    # `Learner` normally starts up to `ahead` evaluation passes in other threads. Here all passes
+    # use the same module, so they must run one after the other.
     ahead = 0
-    plain_reason = ""  # Why the model takes the plain path; it is empty on a fast path.
-    _direct: DirectPasses | None = None  # These passes replace vmap in training if they are faster.
+
+    # A model trains in one of five ways, which `_analyze` records in these attributes:
+    #
+    #   way of training                          plain_reason   _direct   _grouped   one_by_one
+    #   the plain path                           a reason       None      unused     True
+    #   vmap                                     ""             None      False      False
+    #   vmap with faster CPU convolutions        ""             None      True       False
+    #   no vmap, with batched linear layers      ""             set       False      False
+    #   no vmap, one client after the other      ""             set       False      True
+    plain_reason = ""  # Why the model takes the plain path.
+    _direct: DirectPasses | None = None  # The object that computes gradients without vmap.
     _grouped = False  # Whether vmap uses `GroupedKernels`.
-    _compiled: DirectPasses | None = None  # With `compile=true`, these replace vmap and `_direct`.
+    # With the setting `compile=true`, a worker later stores compiled passes here. They have the
+    # same methods as `_direct`, and take over the training on any of the four fast paths.
+    _compiled: DirectPasses | None = None
 
     def __init__(
         self,
@@ -186,19 +197,8 @@ class Stacked(Learner):
         self.random = False  # Whether the model may draw random numbers during training
         self._loaded: set[str] = set()  # The paths of the tensors restored from a saved model
 
-        # `examples` keeps a few evenly spaced samples for trial passes, in their cached form.
-        samples = dataset.train.images[0]  # `images` has one array of samples per source dataset.
-        rows = np.linspace(0, len(samples) - 1, PROBE_SAMPLES).astype(int)
-        standardize = dataset.train.given  # It changes nothing if the data is not standardized.
-        cached = self.view.inputs(standardize(samples[rows]), self.device)
-        self.examples = cached
-        # `few` has the same samples as the model receives them, and is passed to the model's
-        # factory. `unpack` returns a tuple or dictionary if the model has several inputs.
-        self.few = self.view.unpack(self.view.ready(cached))
-        # A trial step needs only valid targets, so it uses those of the first samples. The modulo
-        # repeats them if the dataset has too few.
-        subset = dataset.train.at(np.arange(len(rows)) % len(dataset.train))
-        self.labels = torch.as_tensor(run.task.targets(subset, dataset), device=self.device)
+        self._prepare_trial_samples(run, dataset)
+        cached = self.examples
 
         # `failure` describes the current stage, in case the user's code raises an error in it.
         failure = "building the model failed"
@@ -227,6 +227,22 @@ class Stacked(Learner):
                 "model with nn.Linear"
             )
 
+    def _prepare_trial_samples(self, run: RunSettings, dataset: Dataset) -> None:
+        """Keep a few evenly spaced samples, with which the model is built and tested."""
+        samples = dataset.train.images[0]  # `images` has one array of samples per source dataset.
+        rows = np.linspace(0, len(samples) - 1, PROBE_SAMPLES).astype(int)
+        # `given` applies the dataset's standardization, if it has one.
+        standardized = dataset.train.given(samples[rows])
+        self.examples: Tensor = self.view.inputs(standardized, self.device)
+        """The trial samples in the form in which a worker caches them."""
+        # `unpack` turns a batch into a tuple or dictionary if the model has several inputs.
+        self.few: Any = self.view.unpack(self.view.ready(self.examples))
+        """The trial samples in the form that a model takes. The model's factory receives them."""
+        # A trial step needs only valid targets, so it uses those of the first samples. The modulo
+        # repeats them if the dataset has too few.
+        subset = dataset.train.at(np.arange(len(rows)) % len(dataset.train))
+        self.labels: Tensor = torch.as_tensor(run.task.targets(subset, dataset), device=self.device)
+
     def _analyze(
         self,
         module: torch.nn.Module,
@@ -242,8 +258,8 @@ class Stacked(Learner):
         `cached` has the samples as workers cache them, and `x` after resizing and normalization.
         """
         # A `pure` model is declared to be stateless, so the next two tests are skipped for it.
-        # `_unregistered` names the weights that the module keeps in plain lists or attributes
-        # instead of registering them as parameters. `ModelProbe` reads it and reports them.
+        # The first test finds weights that the module keeps in plain lists or attributes instead of
+        # registering them as parameters. `ModelProbe`, which runs below, reports them to the user.
         self._unregistered = [] if self.part.pure else find_unregistered_weights(module)
         # `copyable` says that a deep copy of the model equals a model that its factory builds.
         self.copyable = self.part.pure or survives_deepcopy(module)
@@ -270,8 +286,9 @@ class Stacked(Learner):
         if is_shortened:  # The size of a pass depends on the activations of full-length texts.
             self.network.count_activations(full_length, self.classes)
         self.network.configure_lora(run.lora or LoRA(), self.seed, x)
-        # With feature caching, `inputs` passes `body` samples at a time through the frozen layers.
-        # This is computed before caching is enabled, while a pass still covers the whole model.
+        # `body` is a batch size: the number of samples that the method `inputs` passes through the
+        # model's frozen body at a time to cache their features. It must be computed now, because
+        # `_samples_per_pass` counts only the head's activations once feature caching is enabled.
         self.body = self._samples_per_pass()
         # Samples interact through buffers that training changes, such as BatchNorm statistics. They
         # may also interact through a loss that the module defines itself.
@@ -280,10 +297,7 @@ class Stacked(Learner):
         try:
             cached, x = self._choose_fast_path(run, cached, x, half)
         except UnknownModelError as reason:
-            self._choose_plain_path(str(reason))
-        # `network.half` enables bfloat16 autocast. `_choose_fast_path` sets it too, but may have
-        # raised its error before doing so.
-        self.network.half = half
+            self._choose_plain_path(str(reason), half)
 
         # An algorithm's own loss may train layers that the model's loss does not reach.
         own_loss = run.algorithm is not None and overrides_hook(run.algorithm, "client_update")
@@ -291,21 +305,21 @@ class Stacked(Learner):
         # The probe takes a trial step on the chosen path, and adds warnings about common mistakes
         # to `self.notes`.
         ModelProbe(self, cached, x, unused_layers=warns_of_unused_layers).run()
-        # A classifier that is solved from feature statistics needs a linear output layer.
-        # `network.width` is that layer's input size, and raises an error if there is no such layer.
-        # The assignment takes the place of the cached property `width`, which makes no such check.
         if run.head.from_statistics:
+            # A classifier that is solved from feature statistics needs a linear output layer.
+            # Reading `network.width` raises an error if there is none, and otherwise gives that
+            # layer's input size. Other runs compute `self.width` on first use, without this check.
             self.width = self.network.width
 
-    def _choose_plain_path(self, reason: str) -> None:
+    def _choose_plain_path(self, reason: str, half: bool) -> None:
         """Undo what `_choose_fast_path` has set up, and assume nothing about the model."""
         self.plain_reason = reason
         self._direct = None
         self.one_by_one = True
         self.random = True
-        self.network.deep = False  # `deep` says whether feature caching is enabled.
-        # `spoils` says that the model may modify its input in place, so that it must get a copy.
-        self.network.spoils = True
+        self.network.deep = False  # This turns feature caching off.
+        self.network.spoils = True  # The model may modify its input in place, so it gets a copy.
+        self.network.half = half  # This turns bfloat16 autocast on or off.
 
     def _choose_fast_path(
         self, run: RunSettings, cached: Tensor, x: Tensor, half: bool
@@ -323,9 +337,11 @@ class Stacked(Learner):
         if self.part.alone:
             raise UnknownModelError("the backbone asks for it")
 
-        # `network.deepen(x)` enables feature caching and returns the features of `x`, or returns
-        # None if features cannot be cached. It may be called only if the frozen layers are known to
-        # be stateless. A `pure` model declares that, so it need not pass the inspection first.
+        # `network.deepen(x)` tries to enable feature caching. If it succeeds, it sets the flag
+        # `network.deep` and returns the features of `x`. Otherwise, it returns None.
+        #
+        # Caching is correct only if the frozen layers are stateless. A `pure` model declares that,
+        # so caching is tried at once. Any other model must first pass the inspection below.
         features = network.deepen(x) if self.part.pure else None
         # `inspect_model` raises UnknownModelError if it finds a layer or operation that it does not
         # know. Otherwise, its findings describe the model, such as whether it applies dropout.
@@ -342,12 +358,12 @@ class Stacked(Learner):
             cached = features
             x = features
 
-        network.half = half
+        network.half = half  # This turns bfloat16 autocast on or off.
         if findings.modifies_input:
             network.spoils = True  # The model then gets a copy of each batch.
         self.random = findings.dropout or bool(network.lora.dropout)
-        # `choose` returns passes without vmap if they are faster for this model and device, or else
-        # None. Those passes keep a reference to this learner and run its `network`.
+        # `choose` returns None if vmap is the fastest way for this model and device. Otherwise, it
+        # returns an object that computes the gradients of this learner's `network` without vmap.
         self._use_direct_passes_or_vmap(DirectPasses.choose(self, findings))
         # Clients that share forward passes need a model that works under vmap. `vmap_failure` tries
         # that on the samples, and describes the failure if there is one.
@@ -359,16 +375,20 @@ class Stacked(Learner):
         """Train with `direct`, or with vmap if no direct passes are faster for this model."""
         self._direct = direct
         if direct is None:
+            # On a CPU, vmap gets faster convolutions, unless the model uses LoRA or bfloat16.
             network = self.network
             has_cpu_kernels = self.device.type == "cpu" and not network._uses_lora_or_bfloat16
             self.one_by_one = False
             self._grouped = has_cpu_kernels and bool(network.convolutions)
             return
-        # With `together`, the clients share a forward pass through batched linear layers.
+        # `direct.together` says that several clients share a forward pass, in which each trained
+        # layer is a batched matrix product. This requires that all trained layers are linear. If
+        # the flag is false, the clients run one after the other.
         self.one_by_one = not direct.together
         self._grouped = False
         if direct.together:
-            # `of` returns specialized passes for a multilayer perceptron, and otherwise None.
+            # `PerceptronPasses` is a subclass of `DirectPasses` that computes the same results
+            # faster. `of` returns None unless the model is a plain multilayer perceptron.
             self._direct = PerceptronPasses.of(self) or direct
 
     @property
@@ -404,6 +424,7 @@ class Stacked(Learner):
     def _build_module(self, client: int) -> torch.nn.Module:
         """Return a new module from the backbone's factory, with this client's initial weights."""
         rng = seeds.stream(self.seed, "weights", round=0, client=client)
+        # `drawn` builds a module that fits the trial samples, with weights drawn from `rng`.
         return self.part.drawn(self.few, self.classes, self.weights, rng)
 
     def _new_module(self) -> torch.nn.Module:
@@ -419,8 +440,8 @@ class Stacked(Learner):
         module.to(self.device)
         # The tensors of which each client has its own copy are left as the factory made them.
         per_client = self.network._client_paths
-        # The factory also recreates the buffers, except those that `fix` has restored from a saved
-        # model. Those are copied instead of shared, because a module may change its buffers.
+        # The factory's buffers are kept too, unless their values were loaded from a saved model.
+        # Loaded buffers are copied instead of shared, because a module may change its buffers.
         restored = {path: value for path, value in module.named_buffers() if path in self._loaded}
         for path, value in (dict(module.named_parameters()) | restored).items():
             if path not in per_client:
@@ -435,7 +456,7 @@ class Stacked(Learner):
         layers.
         """
         x = self.view.inputs(images, self.device)
-        if not self.network.deep:
+        if not self.network.deep:  # Feature caching is off.
             return x
         batches = (self.view.ready(batch) for batch in x.split(self.body))
         # Only a `pure` model is safe to run in several threads; `ahead=0` runs batches serially.
@@ -449,11 +470,13 @@ class Stacked(Learner):
 
         Data augmentation may then crop and flip the cached tensors instead of the original images.
         """
-        return not self.network.deep and self.view.keeps_pixels(images)
+        caches_features = self.network.deep
+        return not caches_features and self.view.keeps_pixels(images)
 
     def ready(self, x: Tensor) -> Tensor:
         """Resize and normalize cached images for the model; return other inputs unchanged."""
-        return x if self.network.deep else self.view.ready(x)
+        holds_cached_features = self.network.deep
+        return x if holds_cached_features else self.view.ready(x)
 
     def initial(self, clients: Sequence[int], *, init: Literal["shared", "per_client"]) -> Payload:
         """Return the clients' initial parameters and buffers, stacked along a client axis.
@@ -486,6 +509,10 @@ class Stacked(Learner):
             if network._layer_of(path) in network.batch_norms
         )
 
+    # The next three methods convert between payloads and whole models. When a model is saved,
+    # `fixed` supplies the frozen tensors that a payload lacks, and `fix` loads them again. `one`
+    # combines them with one client's payload into an ordinary module.
+
     def fixed(self) -> dict[str, Tensor]:
         """Return the frozen tensors of the state dict, which all clients share."""
         per_client = self.network._client_paths
@@ -504,7 +531,8 @@ class Stacked(Learner):
         Raises:
             ValueError: the saved tensors belong to a different architecture.
         """
-        # Only the names and shapes of these initial tensors are used, so any seed will do.
+        # `network.held` returns the initial tensors of one client's payload. Only their names and
+        # shapes are used here, so any seed will do.
         expected = self.network.held(self.network.module, seeds.stream(0, "weights"))
         fixed = dict(fixed)
         for name, path in self.network.buffers.items():
@@ -656,8 +684,9 @@ class Stacked(Learner):
             return []
         clients = [batch.client for batch in group]
         keys = payload[DRAWS][clients].tolist() if DRAWS in payload else [0] * len(group)
-        # A batch may be split over several passes. `before` is the offset of this part within its
-        # client's batch, so adding it gives each part different masks.
+        # A client's batch may be split over several passes, whose masks must differ. `before` is
+        # the number of the client's samples in earlier passes. With the seed 100, a batch that is
+        # split into parts of 4, 4 and 2 samples thus uses the seeds 100, 104 and 108.
         return [key + batch.before for key, batch in zip(keys, group, strict=True)]
 
     def _forward(
@@ -730,17 +759,20 @@ class Stacked(Learner):
         With few clients the number is fixed. With many, it grows to fill the memory budget of a
         pass.
         """
+        default_clients = self.sharing  # `Learner` defines this constant as `CLIENTS_PER_PASS`.
         if clients <= SMALL_COHORT:
-            return self.sharing  # `Learner.sharing` is the default number of clients per pass.
+            return default_clients
+        # Each client of a pass needs memory for its own weights, its inputs and its activations.
+        # Its own weights are the fully trained parameters and the weights with LoRA adapters.
         network = self.network
-        trained_paths = network.entries.values()
-        lora_paths = network.low  # Its keys are the paths of the weights with low-rank adapters.
+        trained_paths = network.entries.values()  # `entries` maps payload names to paths.
+        lora_paths = network.low  # The keys of `low` are the paths of the weights with adapters.
         paths = (*trained_paths, *lora_paths)
         weights = sum(network.module.get_parameter(path).numel() for path in paths)
         activations_per_sample = network.values
         values_per_client = weights + batch.numel() + len(batch) * activations_per_sample
-        budget = self._samples_per_pass() * activations_per_sample
-        return max(self.sharing, budget // values_per_client)
+        values_per_pass = self._samples_per_pass() * activations_per_sample
+        return max(default_clients, values_per_pass // values_per_client)
 
     @torch.no_grad()
     def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
@@ -801,11 +833,13 @@ class Stacked(Learner):
 
         The result also includes any updates that LoRA aggregation added to the frozen weights.
         """
-        # The result is for `network.call`, which takes the buffers and those updates (residuals) in
-        # one dict. It looks up a buffer by its path, such as `bn.running_mean`, and a residual by a
-        # prefix such as `lora.fc.weight`. `network.added` maps each residual's name to its prefix.
-        residuals = self.network.added.items()
-        buffers = {prefix: payload[name][who] for name, prefix in residuals if name in payload}
+        # Averaging the two LoRA factors separately does not give the mean of their products, so
+        # aggregation may store the difference, or residual, in the payload. `network.added` maps
+        # the payload name of each possible residual to the key under which the forward pass looks
+        # it up, for example "sent.buffers.lora.fc.weight" to "lora.fc.weight".
+        residual_keys = self.network.added.items()
+        buffers = {key: payload[name][who] for name, key in residual_keys if name in payload}
+        # The forward pass looks up an ordinary buffer by its path, such as "bn.running_mean".
         for name, path in self.network.buffers.items():
             default = _tensor_at(self.network.module, path)
             if name in payload:
@@ -866,9 +900,12 @@ class Stacked(Learner):
         """Return the faster CPU operators for a call of `_outputs`, if the model has any."""
         if self._grouped and clients > 1:
             return GroupedKernels()
-        # `Kernels` is for passes without vmap: there is only one client, or they run one by one.
-        # `weights` is empty because `Kernels` collects no gradients here.
-        if self._grouped or (self._direct and self.one_by_one):
+        # `_outputs` uses no vmap for a single client, or if the clients run one after the other.
+        # `Kernels` has the faster operators for such a pass. It can also compute the gradients of
+        # given `weights`, but gets none here, so that any gradients are left to autograd.
+        is_single_grouped_client = self._grouped  # A larger group has returned above.
+        runs_directly_one_by_one = self._direct and self.one_by_one
+        if is_single_grouped_client or runs_directly_one_by_one:
             return Kernels(weights={}, channels_last=True)
         return None
 
@@ -904,10 +941,13 @@ def _contiguous(grad: Tensor) -> Tensor:
     # `grad` is (clients, rows, columns), but each client's matrix is stored column by column. The
     # matrix [[a, b, c], [d, e, f]] is stored as a d b e c f, and must become a b c d e f.
     # A channel shuffle with one group per column does exactly this: it splits the channels into the
-    # groups (a d), (b e) and (c f), and interleaves them. Its CPU kernel is vectorized, so `pixels`
-    # views each client's values as the channels of one pixel, (clients, columns · rows, 1, 1).
-    pixels = grad.mT.view(len(grad), 1, 1, -1).permute(0, 3, 1, 2)
-    return F.channel_shuffle(pixels, grad.shape[2]).reshape(grad.shape)
+    # groups (a d), (b e) and (c f), and then takes one value from each group in turn. Its CPU
+    # kernel is vectorized, and thus faster than a general copy. It expects images, so each client's
+    # values are viewed as the channels of an image with a single pixel.
+    clients, _rows, columns = grad.shape
+    channels_last = grad.mT.view(clients, 1, 1, -1)  # (clients, 1, 1, columns · rows)
+    images = channels_last.permute(0, 3, 1, 2)  # (clients, columns · rows, 1, 1)
+    return F.channel_shuffle(images, columns).reshape(grad.shape)
 
 
 def _writable(grads: Payload) -> Payload:
