@@ -74,9 +74,8 @@ class AsyncServerStages(Stages[list[Future]]):
             # `pool.call` starts a function on a worker, and returns one future for each of its
             # results, of which there are `returns`. The models are futures too. Ray resolves only
             # futures that are separate arguments, so the dict is passed as its keys and values.
-            versions = list(models)
             upload, report = self.workers.pool.call(
-                worker_index, train_stale, self.wave, ids, versions, *models.values(), returns=2
+                worker_index, train_stale, self.wave, ids, list(models), *models.values(), returns=2
             )
             uploads.append(upload)
             self.reports.append(report)  # The reports become the round's row of results.
@@ -86,9 +85,10 @@ class AsyncServerStages(Stages[list[Future]]):
         """Apply the updates, and keep the replaced global models that clients still train from."""
         wave = self.wave
         workers = self.workers
-        # `wave.buffers` has FedBuff's buffers: one group of clients for each server update. For
-        # example, two buffers at version 5 replace the versions 5 and 6, and produce version 7.
-        replaced_versions = range(wave.version, wave.version + len(wave.buffers))
+        # `wave.buffers` has one array of client IDs for each server update. For example, two server
+        # updates at version 5 replace the versions 5 and 6, and produce version 7.
+        num_server_updates = len(wave.buffers)
+        replaced_versions = range(wave.version, wave.version + num_server_updates)
         # `wave.in_use` has the versions from which clients of later waves will train.
         kept_versions = sorted(wave.in_use & set(replaced_versions))
         # Worker 0 acts as the server.
@@ -110,7 +110,12 @@ class AsyncServerStages(Stages[list[Future]]):
 
 @dataclass
 class AsyncGossipStages(Stages[tuple[list[Future], dict[int, Future]]]):
-    """The stages of a wave of asynchronous gossip, in which a few clients exchange models."""
+    """The stages of a wave of asynchronous gossip, in which a few clients exchange models.
+
+    A neighbour may average its model with that of a client that is still training. Each client
+    therefore stores two models: its current one, and the start copy from which it began to train.
+    When the client finishes, the change from the start copy is added to its current model.
+    """
 
     wave: GossipWave
 
@@ -190,11 +195,20 @@ def _is_difference(wave: ServerWave, name: str) -> bool:
     FedBuff uploads changes (`wave.uploads_changes`), and FedAsync uploads new values. Two kinds of
     tensors are always uploaded as values:
 
-    - The buffers of an `nn.Module` (prefix BUFFERS), because adding a stale change could make a
-      BatchNorm running variance negative.
-    - What an `Algorithm` sends besides its model (prefix UPLOADS).
+    - Module state such as BatchNorm statistics, whose names start with `BUFFERS`. Adding a stale
+      change could make a running variance negative.
+    - What an `Algorithm` sends besides its model. These names start with `UPLOADS`.
     """
     return wave.uploads_changes and not name.startswith((BUFFERS, UPLOADS))
+
+
+def _split_result(result: LocalResult, stored: Block) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Divide a training result into the tensors to send, and the changed ones that stay private.
+
+    A tensor that is sent although training has not changed it is taken from `stored`.
+    """
+    sent = result.take_message(stored)  # This removes the sent tensors from `result.changed`.
+    return sent, result.changed
 
 
 def train_stale(
@@ -206,8 +220,9 @@ def train_stale(
         worker: the worker that stores these clients.
         wave: the plan of the wave.
         cohort: the IDs of the clients to train.
-        numbers: the version number of each of the older models.
-        versions: the older global models themselves.
+        numbers: the version numbers of the older global models that these clients need, such as
+            [3, 5].
+        versions: those older models in the same order, such as (model 3, model 5).
 
     Returns:
         The uploads of each group of clients that trained together, and a report of losses, bytes
@@ -215,11 +230,10 @@ def train_stale(
     """
     state = worker.state  # It stores the clients' tensors; `shared` has the current global model.
     trainer = worker.trainer(wave.step)
-    older_models = versions
-    model_by_version = {wave.version: state.shared} | dict(zip(numbers, older_models, strict=True))
+    model_by_version = {wave.version: state.shared} | dict(zip(numbers, versions, strict=True))
     # All older models have the same tensor names. Without older models, no tensor needs replacing,
     # because `state.read` gives the current model.
-    names_to_replace = list(older_models[0]) if older_models else []
+    names_to_replace = list(versions[0]) if versions else []
     messages = []
 
     def read(ids: np.ndarray) -> Block:
@@ -237,12 +251,11 @@ def train_stale(
         """Upload the results of the clients that trained from `block`, and store their state."""
         # `result.changed` has the tensors that training has changed. They become NumPy arrays here.
         result.changed = blocks.arrays(result.changed)
+        uploaded, private = _split_result(result, stored=block)
         message = {blocks.LOSS: result.loss}
-        # `take_message` returns the tensors to upload, and removes them from `result.changed`.
-        # What remains there stays on the client.
-        for name, value in result.take_message(block).items():
+        for name, value in uploaded.items():
             message[name] = value - block[name] if _is_difference(wave, name) else value
-        state.write(as_rows(result.changed, ids))
+        state.write(as_rows(private, ids))
         messages.append(as_rows(message, ids))
 
     # The trainer splits the clients into groups that fit in memory, given the bytes per client. For
@@ -254,9 +267,13 @@ def train_stale(
 def apply_updates(worker: ClientWorker, wave: ServerWave, *messages: list[Rows]) -> tuple[Any, ...]:
     """Apply asynchronous client updates to the global model, as in FedBuff and FedAsync.
 
-    `messages` has the uploads that `train_stale` returned on each worker. Each group of clients in
-    `wave.buffers` causes one server update, which reuses the synchronous aggregation: it sees each
-    client's model as the current global model plus the client's staleness-weighted change.
+    `messages` has the uploads that `train_stale` returned on each worker. Each array of client IDs
+    in `wave.buffers` causes one server update, which has two steps:
+
+    1. Each client's change is weighted by its staleness and added to the current global model. The
+       result is the client's rebased model.
+    2. The rebased models are aggregated as if they came from a synchronous round. With averaging,
+       this gives the current model plus the mean of the weighted changes.
 
     Returns:
         The new global model, logged metrics, and the older models that clients still train from.
@@ -271,8 +288,8 @@ def apply_updates(worker: ClientWorker, wave: ServerWave, *messages: list[Rows])
     models_in_use = []
     for version, ids in enumerate(wave.buffers, start=wave.version):
         positions = np.searchsorted(cohort, ids)  # These clients' rows in `received` and `losses`
-        # `current` is the global model at `version`. It has the server's value of every tensor that
-        # clients upload. An `Algorithm` also has a server state, which is the tensor named SERVER.
+        # `current` is the global model at `version`: the server's value of every uploaded tensor.
+        # It includes the entry `SERVER`, in which an `Algorithm` stores its `server.state`.
         current = {name: state.shared[name] for name in (*received, SERVER) if name in state.shared}
         if version in wave.in_use:
             models_in_use.append(current)
@@ -283,16 +300,23 @@ def apply_updates(worker: ClientWorker, wave: ServerWave, *messages: list[Rows])
             # one holds the clients' losses, and their models with equal weights.
             upload = Upload(rows=[as_rows({blocks.LOSS: losses[positions]}, ids)])
             upload.add(run, ids, models, weights=np.full(len(ids), 1 / len(ids)))
-            # `update_server` expects a model from every client that its `step` lists. `wave.step`
-            # lists the clients of all buffers, so one of several buffers needs a step of its own.
-            step = wave.step
-            if len(wave.buffers) > 1:
-                step = uniform_step(step.round, run.data.clients, ids, step.wave)
+            step = _step_of_server_update(wave, ids, run.data.clients)
             new_model, server_report = update_server(worker, step, upload)
         report.notes += server_report.notes  # These are the metrics that the server has logged.
         report.extra_scalars = server_report.extra_scalars
         state.share(new_model)  # This updates `state.shared`.
     return new_model, report, *models_in_use
+
+
+def _step_of_server_update(wave: ServerWave, ids: np.ndarray, population: int) -> Step:
+    """Return a plan that lists only the clients `ids`, which one server update aggregates.
+
+    `update_server` expects a model from every client in its plan. `wave.step` lists all clients of
+    the wave, so it can serve as that plan only if the wave has a single server update.
+    """
+    if len(wave.buffers) > 1:
+        return uniform_step(wave.step.round, population, ids, wave.step.wave)
+    return wave.step
 
 
 def _rebased_models(
@@ -301,30 +325,32 @@ def _rebased_models(
     """Return current + scale · change for each client at `positions` of the uploads `received`.
 
     `current` is the global model at `version`, and a client's scale is its staleness weight.
+
+    Suppose that a client has trained a parameter from 1.0 to 1.5, while the server's value has
+    moved on to 2.0. With the scale 0.2, FedBuff gives 2.0 + 0.2 · (1.5 − 1.0) = 2.1. FedAsync
+    measures the change from the server's value instead, and gives 2.0 + 0.2 · (1.5 − 2.0) = 1.9.
     """
     models = {}
     for name, values in received.items():
         rows = values[positions]  # This is a copy, which the lines below change in place.
-        models[name] = rows
-        if name == STALENESS:
-            # An `Algorithm`'s uploads have a slot of this name, which the server fills with the
-            # number of server updates since each client's download.
+        is_model_tensor = not name.startswith(UPLOADS)
+        if is_model_tensor:
+            if not _is_difference(wave, name):
+                rows -= current[name]  # This turns the uploaded values into changes.
+            rows *= _per_row(wave.scales[positions].astype(np.float32), rows)
+            rows += current[name]
+        elif name == STALENESS:
+            # An `Algorithm`'s other uploads stay as they are, except for this placeholder. It gets
+            # the number of server updates since each client's download.
             rows[:] = version - wave.bases[positions]
-            continue
-        if name.startswith(UPLOADS):  # What an `Algorithm` sends besides its model stays as it is.
-            continue
-        if not _is_difference(wave, name):
-            rows -= current[name]  # This turns the uploaded values into changes.
-        rows *= _per_row(wave.scales[positions].astype(np.float32), rows)
-        rows += current[name]
+        models[name] = rows
     return models
 
 
 def _names_with_start(block: Block) -> list[str]:
     """Return the names of the tensors of which `block` also holds a start copy.
 
-    A gossip client's model may be averaged with a neighbour's while the client is still training.
-    It therefore keeps, under the prefix START, a copy of the model from which it began to train.
+    The start copy of "head.bias", for example, has the name f"{START}.head.bias".
     """
     return [name for name in block if f"{START}.{name}" in block]
 
@@ -355,19 +381,17 @@ def train_peers(
         """Collect the results of a group of clients that has trained from the tensors `start`."""
         # `result.changed` has the tensors that training has changed. They become NumPy arrays here.
         result.changed = blocks.arrays(result.changed)
-        # `result.sent` names the tensors to send. Read the stored values of the sent and changed
-        # tensors. Those that training has only just created are not in `start`, and have none.
-        needed_names = list({*result.sent, *result.changed} & set(start))
-        current = state.read(ids, needed_names)
+        # `current` gets the stored values of the tensors that are sent or have changed. A tensor
+        # that training has only just created has no stored value, and is not in `start` either.
+        sent_or_changed = {*result.sent, *result.changed}
+        current = state.read(ids, list(sent_or_changed & set(start)))
         # Training began from the start copy, so its change is added to the current model.
         for name in _names_with_start(start):
             if name in result.changed:
                 result.changed[name] = current[name] + (result.changed[name] - start[name])
-        # `take_message` returns the tensors to send. It moves them out of `result.changed`, and
-        # takes any unchanged ones from `current`. What remains in `result.changed` is private.
-        message = result.take_message(current) | {blocks.LOSS: result.loss}
-        messages.append(as_rows(message, ids))
-        private.append(as_rows(result.changed, ids))
+        message, unsent = _split_result(result, stored=current)
+        messages.append(as_rows(message | {blocks.LOSS: result.loss}, ids))
+        private.append(as_rows(unsent, ids))
 
     # For each group of clients, the trainer calls `read`, trains the clients, and calls `send`.
     trainer.train(clients, state.row_bytes, read, send)
@@ -396,7 +420,10 @@ def mix_peers(
     """
     state = worker.state
     report = StageReport()
-    if worker.context.dense:  # Custom components need all of the worker's clients at once.
+    # The aggregation is computed for the clients `ids`, which are normally the receivers. In a
+    # dense run, custom components need all of the worker's clients at once. The aggregation then
+    # covers all of them, and the results of those that are not receivers are discarded at the end.
+    if worker.context.dense:
         ids = worker.context.ids
         senders = np.arange(step.cohort.size)  # These are all clients of the run.
     else:
@@ -423,7 +450,7 @@ def mix_peers(
             has_trained = _per_row(step.cohort.at(ids), after[name])
             start_name = f"{START}.{name}"
             after[start_name] = np.where(has_trained, after[name], after[start_name])
-        # Store only the receivers' rows. With `dense`, `ids` also has other clients.
+        # Select the receivers' rows from those of `ids`, and store them.
         new_state = assemble(shared={}, ids=receivers, sources=[as_rows(after, ids)])
         state.write(as_rows(new_state, receivers))
     return report

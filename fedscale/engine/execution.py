@@ -1,15 +1,17 @@
 """Execute each round as calls on the workers, the processes that simulate the clients.
 
-A round passes through five stages: select, broadcast, train, aggregate and finish. This code runs
-in the orchestrator, which hands Ray references from stage to stage and never holds clients' state.
+This code runs in the orchestrator, the process that directs a run. It passes Ray references from
+one worker call to the next, and never holds the clients' state.
 
-One pass through the stages is called an exchange, because the clients send messages once in it. A
-synchronous round usually has one exchange, but a method may ask for several. An asynchronous round
-instead makes one pass for each of its waves, which are successive batches of client updates.
+`StepExecutor.submit` takes the plan of a round, which is a `Step`, and starts all its calls.
+`StepExecutor.collect` later waits for the calls and turns their reports into a row of results.
 
-`StepExecutor.submit` takes the plan of a round, which is a `Step`, and starts all its calls. Each
-exchange or wave of that round is planned by a `Step` of its own. `StepExecutor.collect` later waits
-for the calls and turns their reports into a row of results.
+A round usually runs five stages once: select, broadcast, train, aggregate and finish. Two kinds of
+round are divided into parts, each of which has its own `Step` and runs all five stages:
+
+- If the clients send messages several times in a round, each of these times is an exchange. An
+  ordinary round counts as a single exchange.
+- An asynchronous round is divided into waves, which are successive batches of client updates.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ if TYPE_CHECKING:
 
 
 def _run_round(stages: Stages[Updates]) -> None:
-    """Run one round of any protocol, or one of its exchanges or asynchronous waves."""
+    """Run the five stages once: for a whole round, or for one part of a divided round."""
     cohort = stages.select()
     messages = stages.broadcast(cohort)
     updates = stages.train(cohort, messages)  # Local training, then the transforms.
@@ -80,8 +82,8 @@ class StepExecutor(Workers):
     `pool.get` waits. `call_all` starts a method on every worker.
 
     Attributes:
-        observer: computes the protocol's diagnostics, or None. Its `watch` compares the clients'
-            parameters before and after a round, and `columns` converts that to result columns.
+        observer: the object that computes the protocol's convergence diagnostics, or None if the
+            run records none.
         effort: the total training work of the rounds that have been collected.
     """
 
@@ -97,8 +99,8 @@ class StepExecutor(Workers):
         if self.observer is not None:
             # Each worker's snapshot holds the current parameters of its clients.
             snapshots_before = self.call_all("snapshot")
-            # `surveys` tells whether the diagnostics need the clients' losses before this round.
-            if self.observer.surveys(step):
+            needs_client_losses = self.observer.surveys(step)
+            if needs_client_losses:
                 pending.client_stats = self.call_all("collect_client_stats")
         try:
             self._submit_exchanges(pending)
@@ -127,15 +129,16 @@ class StepExecutor(Workers):
         random generators. Dropping the nodes undoes both, which matters if the worker runs in the
         user's own process.
         """
+        # `LiveGossipStages.suits` sets this inherited attribute to True when it creates the nodes.
+        # It tries to create them only while the attribute is None, so the attribute is reset here.
         if self.has_live_nodes:
-            # None means "undecided", which makes the next round create the nodes again if it can.
             self.has_live_nodes = None
             self.call_all("discard_nodes")
 
     def _submit_diagnostics(self, step: Step, snapshots_before: list[Future]) -> Future:
         """Start to compare the clients' parameters from before a round with those after it."""
         snapshots_after = self.call_all("snapshot")
-        measure = self.observer.watch
+        measure = self.observer.watch  # This function computes the diagnostics.
         # The worker's method "watch" joins the first half of the snapshots into `before` and the
         # second half into `after`. It then returns `measure(step, before, after)`.
         return self.pool.call(0, "watch", measure, step, *snapshots_before, *snapshots_after)
@@ -147,61 +150,30 @@ class StepExecutor(Workers):
             starts_run = pending.step.round == 1 and not pending.exchanges
             if starts_run and self.run.algorithm is not None:
                 pending.reports.append(self.pool.call(0, _initial_effort))
-            if exchange.waves:  # Only an asynchronous round has waves.
-                for stages in self._wave_stages(exchange, pending.reports):
-                    _run_round(stages)
-                executed = pending.step  # The round's own plan summarizes all its waves.
+            if exchange.waves:  # The round is asynchronous.
+                self._submit_waves(exchange, pending.reports)
+                executed = pending.step  # The results describe all waves by the round's own plan.
             else:
-                stages = self._stages(exchange, pending.reports)
-                _run_round(stages)
-                executed = stages.step  # An algorithm's `select` hook may have changed the plan.
-            # The stages have appended their reports to `pending.reports`.
+                executed = self._submit_synchronous(exchange, pending.reports)
             pending.exchanges.append((executed, slice(first_report, len(pending.reports))))
 
-    @cached_property
-    def _batches(self) -> int:
-        """The number of mini-batches per round if clients mix after each one; otherwise 0."""
-        # `samples` has each client's number of training samples, and `regime` is the protocol.
-        largest_client_size = int(self.samples.max(initial=0))
-        return self.run.regime._batches_per_round(self.run, largest_client_size)
+    def _submit_waves(self, step: Step, reports: list[Future]) -> None:
+        """Submit each wave of an asynchronous round, and append its reports to `reports`."""
+        for wave in step.waves:
+            if isinstance(wave, ServerWave):
+                _run_round(AsyncServerStages(self, wave.step, reports, wave))
+            else:
+                _run_round(AsyncGossipStages(self, wave.step, reports, wave))
 
-    def _exchanges(self, step: Step) -> Iterable[Step]:
-        """Return the plan of each exchange, given the plan `step` of the whole round."""
-        # This is the number of exchanges that the algorithm declares for one update, by default 1.
-        # An update is the round's training, or one mini-batch if clients mix after each one.
-        exchanges_per_update = exchanges(self.run.algorithm)
-        mixes_every_batch = self._batches > 0
-        if step.train and (exchanges_per_update != 1 or mixes_every_batch):
-            return self._divide_round(step, exchanges_per_update)
-        if mixes_every_batch:
-            # This round does not train. With `remember`, clients still keep their optimizer state,
-            # as they do in every round of a run that mixes after each mini-batch.
-            return [step.replace(remember=True)]
-        return [step]
+    def _submit_synchronous(self, step: Step, reports: list[Future]) -> Step:
+        """Submit one synchronous exchange, and append its reports to `reports`.
 
-    def _divide_round(self, step: Step, exchanges_per_update: int) -> Iterator[Step]:
-        """Yield the plan of each exchange of a training round that is divided into exchanges.
-
-        With two exchanges per update and three mini-batches, the pair (batch, exchange) runs
-        through (1, 1), (1, 2), (2, 1), (2, 2), (3, 1) and (3, 2). If clients do not mix after each
-        mini-batch, the pairs are only (0, 1) and (0, 2), where batch 0 stands for the whole round.
+        Return the plan that is executed. It differs from `step` if an algorithm's `select` hook has
+        chosen other clients or neighbours.
         """
-        mixes_every_batch = self._batches > 0
-        num_updates = self._batches if mixes_every_batch else 1
-        num_exchanges = num_updates * exchanges_per_update
-        for index in range(num_exchanges):
-            is_last = index == num_exchanges - 1
-            position = Position(
-                exchange=index % exchanges_per_update + 1,
-                exchanges=exchanges_per_update,
-                batch=index // exchanges_per_update + 1 if mixes_every_batch else 0,
-                is_last=is_last,
-            )
-            # Clients always keep their optimizer state between the exchanges of a round. They keep
-            # it beyond the last one if the round's plan says so or if they mix after every batch.
-            keeps_optimizer_state = step.remember or mixes_every_batch or not is_last
-            # The field `wave` numbers the parts of any divided round, which here are exchanges.
-            yield step.replace(wave=index, remember=keeps_optimizer_state, _position=position)
+        stages = self._stages(step, reports)
+        _run_round(stages)
+        return stages.step
 
     def _stages(self, step: Step, reports: list[Future]) -> Stages[Any]:
         """Return the implementation of the stages that suits a synchronous exchange."""
@@ -211,13 +183,57 @@ class StepExecutor(Workers):
             return LiveGossipStages(self, step, reports)
         return GossipStages(self, step, reports)
 
-    def _wave_stages(self, step: Step, reports: list[Future]) -> Iterator[Stages[Any]]:
-        """Yield the stages of each wave of an asynchronous round."""
-        for wave in step.waves:
-            if isinstance(wave, ServerWave):
-                yield AsyncServerStages(self, wave.step, reports, wave)
-            else:
-                yield AsyncGossipStages(self, wave.step, reports, wave)
+    @cached_property
+    def _batches(self) -> int:
+        """The number of mini-batches per round if clients mix after each one; otherwise 0."""
+        # `samples` has each client's number of training samples, and `regime` is the protocol.
+        largest_client_size = int(self.samples.max(initial=0))
+        return self.run.regime._batches_per_round(self.run, largest_client_size)
+
+    @property
+    def _mixes_every_batch(self) -> bool:
+        """Whether clients mix their models after every mini-batch, instead of once per round."""
+        return self._batches > 0
+
+    def _exchanges(self, step: Step) -> Iterable[Step]:
+        """Return the plan of each exchange, given the plan `step` of the whole round."""
+        # An algorithm declares how many exchanges it needs each time that its clients communicate.
+        # The default is 1.
+        declared_exchanges = exchanges(self.run.algorithm)
+        mixes_every_batch = self._mixes_every_batch
+        if step.train and (declared_exchanges != 1 or mixes_every_batch):
+            return self._divide_round(step, declared_exchanges)
+        if mixes_every_batch:
+            # This round does not train, so it is not divided. Clients that mix after every batch
+            # keep their optimizer state after all rounds, which the plan's `remember` requests.
+            return [step.replace(remember=True)]
+        return [step]
+
+    def _divide_round(self, step: Step, declared_exchanges: int) -> Iterator[Step]:
+        """Yield the plan of each exchange of a training round that is divided into exchanges.
+
+        Suppose that the algorithm declares two exchanges. If clients mix after each of three
+        mini-batches, the pair (batch, exchange) runs through (1, 1), (1, 2), (2, 1), (2, 2), (3, 1)
+        and (3, 2). If they mix once per round, the pairs are only (0, 1) and (0, 2), where batch 0
+        stands for the whole round.
+        """
+        mixes_every_batch = self._mixes_every_batch
+        repetitions = self._batches if mixes_every_batch else 1
+        num_exchanges = repetitions * declared_exchanges
+        for index in range(num_exchanges):
+            is_last = index == num_exchanges - 1
+            position = Position(
+                exchange=index % declared_exchanges + 1,
+                exchanges=declared_exchanges,
+                batch=index // declared_exchanges + 1 if mixes_every_batch else 0,
+                is_last=is_last,
+            )
+            # Clients always keep their optimizer state between the exchanges of a round. They keep
+            # it beyond the last one if the round's plan says so or if they mix after every batch.
+            keeps_optimizer_state = step.remember or mixes_every_batch or not is_last
+            # A `Step` has one field for its index within a divided round. The field is called
+            # `wave` even if the round is divided into exchanges, as this one is.
+            yield step.replace(wave=index, remember=keeps_optimizer_state, _position=position)
 
     def collect(self, pending: PendingStep) -> dict[str, Any]:
         """Wait for a submitted round and return its training metrics as a `rounds` table row."""
@@ -256,8 +272,9 @@ class StepExecutor(Workers):
         if not self.run.trains or self.run.merge.key == "ntk":
             row |= dict.fromkeys(("gradient_steps", "gradient_samples", "trained_weights"))
         if self.observer is not None:
-            watched = self.pool.get(pending.diagnostics)
-            row |= self.observer.columns(pending.step, watched, row["rho"], client_stats)
+            diagnostics = self.pool.get(pending.diagnostics)
+            # `columns` converts the diagnostics to a dict of result columns.
+            row |= self.observer.columns(pending.step, diagnostics, row["rho"], client_stats)
         return row
 
     def collect_client_stats(self, submitted: list[Future] | None = None) -> dict[str, np.ndarray]:
@@ -274,7 +291,8 @@ class StepExecutor(Workers):
     def _validate(self, round: int, ids: np.ndarray) -> float:
         """Evaluate the clients `ids` on their validation samples, for early stopping.
 
-        Return the weighted mean of the monitored metric, or NaN if that mean is undefined.
+        The orchestrator calls this method before each evaluation. It returns the weighted mean of
+        the monitored metric, or NaN if that mean is undefined.
         """
         # `by_owner` splits the client IDs `ids` into one array per worker.
         answers = [

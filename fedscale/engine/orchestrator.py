@@ -87,6 +87,27 @@ class Sink:
     scratch: str = ""
 
 
+def _new_history(run: RunConfig) -> dict[str, Any]:
+    """Return the history of a run that has not yet trained, which becomes the attribute `past`.
+
+    The orchestrator later adds these entries:
+
+    - "last_round", if the run ends before its planned end;
+    - "best", the best round so far, if the run uses early stopping;
+    - "applied", "violated" and "has_trained", which record whether local training has followed the
+      run's training settings (`_note_conditions`);
+    - "precision" and "versions", which describe the environment that has saved a checkpoint.
+    """
+    return {
+        "start": provenance.now(),
+        "seconds": 0.0,
+        "notes": [],  # warnings that are repeated whenever the run resumes
+        # A worker usually processes its clients in small groups. A run is called dense if a custom
+        # component needs all of them at once. This text says why, or is "" otherwise.
+        "dense": dense_reason(run),
+    }
+
+
 class RoundOrchestrator:
     """Coordinates the workers through one run's training, evaluation and checkpointing.
 
@@ -123,23 +144,15 @@ class RoundOrchestrator:
         # This describes the first worker's hardware for the `runs` table. The values stay None
         # until `_set_up_workers` replaces the dict.
         self.machine: dict[str, Any] = dict.fromkeys(("device", "threads", "precision"))
-        # `past` is the run's history, which every checkpoint stores and a resumed run restores. It
-        # starts with these four entries. `_commit` and the methods that it calls add further ones.
-        self.past: dict[str, Any] = {
-            "start": provenance.now(),
-            "seconds": 0.0,
-            "notes": [],  # warnings that are repeated whenever the run resumes
-            # A worker usually processes its clients in small groups. A run is called dense if a
-            # custom component needs all of them at once. This text says why, or is "" otherwise.
-            "dense": dense_reason(run),
-        }
+        self.past = _new_history(run)  # Every checkpoint stores it, and a resumed run restores it.
         self.since = time.perf_counter()  # `past["seconds"]` counts the time up to this moment.
         # For each result table, the rows that have been recorded since the run started or resumed.
         self.tables: dict[str, list[dict[str, Any]]] = {
             table: [] for table in schemas.SCHEMAS if table != "runs"
         }
         self.committed = 0  # The last round whose results have been recorded
-        # The `runs` table records the pattern of file paths by which a data folder was read.
+        # This is the pattern of file paths by which a data folder was read, such as {label}/*. It
+        # is only copied to the `runs` table.
         self.data_layout = dataset.layout
         self.warnings: list[str] = []
         self.client_names: list[str] = []  # This stays empty if the clients have only numbers.
@@ -154,7 +167,7 @@ class RoundOrchestrator:
             start = partial(self._start, resume)
             self._with_recovery(start, retry=start)
         self._count_seconds()
-        self._record("running")
+        self._record("running")  # This writes the run's status to the `runs` table.
         if sink.root and self.tables["clusters"]:  # `_start` has clustered the clients.
             store.write_rows(*self.location, "clusters", self.tables["clusters"])
         if self.done:  # The run has no rounds, or has resumed after its last one.
@@ -163,14 +176,16 @@ class RoundOrchestrator:
     def _partition(self, dataset: Dataset) -> None:
         """Partition the training data and choose the clients to evaluate."""
         run = self.config
-        # `self.parts` is the partition, with the indices of each client's training samples.
-        # `client_stats` has each client's number of "samples" and its count of each of the
-        # "labels". The communication protocol plans with it, and `_form_clusters` may extend it.
-        self.parts, self.client_stats = problems.partition_data(run, dataset)
-        # `shares` is a copy that always has only those two counts. The workers and the checkpoints
-        # get this copy.
-        self.shares = dict(self.client_stats)
-        self.client_names = client_names(run.data, dataset, self.parts)
+        # The partition has the indices of each client's training samples. `counts` is a dict with
+        # each client's number of "samples", and its count of each of the "labels".
+        partition, counts = problems.partition_data(run, dataset)
+        self.parts = partition
+        # The counts are kept twice. `shares` never changes, and goes to the workers and into the
+        # checkpoints. The communication protocol plans with `client_stats`, to which
+        # `_form_clusters` may add further measurements.
+        self.client_stats = counts
+        self.shares = dict(counts)
+        self.client_names = client_names(run.data, dataset, partition)
         self.evaluated = problems.evaluated_clients(run)  # an array of client IDs
         self.client_columns = self._describe_clients(dataset)
         self._add_initial_warnings(dataset)
@@ -199,8 +214,7 @@ class RoundOrchestrator:
     def _add_initial_warnings(self, dataset: Dataset) -> None:
         """Add the warnings that follow from the configuration and the partition."""
         run = self.config
-        # The parts of a configuration are its components, such as the model and the optimizer.
-        components = run.parts
+        components = run.parts  # These are the model, the optimizer and so on, not the partition.
         self.warnings += [
             f"{component.as_setting}: batched=False processes one client at a time, which is slower"
             for component in components
@@ -219,32 +233,34 @@ class RoundOrchestrator:
         # `all` calls the named method of every worker, each with its own arguments. `guarded`
         # replaces any worker that dies meanwhile, and then retries.
         self.machines = self.workers.guarded(lambda: self.workers.all("setup", setups))
-        # Each worker has returned a dict that describes its hardware and its warnings. The entry
-        # "samples" of that dict describes the dataset. `_save_checkpoint` stores this entry of the
-        # first worker, so the clients' names are added to it.
+        # Each worker has returned a dict that describes its hardware, its warnings and the dataset.
         self.machine = self.machines[0]
         if 0 < len(self.client_names) <= MAX_SAVED_NAMES:
-            self.machine["samples"]["client_names"] = self.client_names
+            # Every checkpoint stores the dataset's description, so the names are added to it.
+            self._dataset_description["client_names"] = self.client_names
         self.warnings += rows.new_warnings(self.machines, self.warnings)
         if len({machine["precision"] for machine in self.machines}) > 1:
             self._warn("workers compute at different precisions; set precision=float32 or bfloat16")
+
+    @property
+    def _dataset_description(self) -> dict[str, Any]:
+        """The dataset's metadata, such as its class names, as the first worker has reported it."""
+        description: dict[str, Any] = self.machine["samples"]
+        return description
 
     def _warn(self, *texts: str) -> None:
         self.warnings += [text for text in texts if text not in self.warnings]
 
     def _with_recovery(self, work: Callable[[], _Result], retry: Callable[[], _Result]) -> _Result:
-        """Call `work` and return its result, falling back to `retry` after a recoverable error.
-
-        There are two recoverable errors:
-
-        - A worker dies. `workers.guarded` replaces it and calls `retry`, several times if needed.
-        - A custom hook gets a group of clients, but turns out to need all of them at once. It
-          raises `DenseLayoutError`, and the run is then retried once as a dense run.
-        """
+        """Call `work` and return its result, falling back to `retry` after a recoverable error."""
         try:
+            # The first recoverable error is the death of a worker. `guarded` handles it by
+            # replacing the worker and calling `retry`, several times if needed.
             return self.workers.guarded(work, retry)
         except DenseLayoutError as error:
-            # `retry` calls `_create_executor`, which reads this reason and makes the run dense.
+            # The second recoverable error comes from a custom hook that got a group of clients, but
+            # needs all of them at once. `retry` calls `_create_executor`, which reads the reason
+            # that is stored here and makes the run dense.
             self.past["dense"] = str(error)
         return self.workers.guarded(retry)
 
@@ -377,12 +393,16 @@ class RoundOrchestrator:
 
     def _replay_after(self, restored_round: int) -> None:
         """Plan the rounds after `restored_round`, and repeat those that are already recorded."""
-        # Some protocols need new measurements from the clients, such as their losses, to plan each
-        # round. `steps` calls the function `survey` to get them.
-        survey = self.executor.collect_client_stats if self.config.regime.survey_each_step else None
-        # This iterator yields the protocol's plan (a `Step`) for each remaining round.
+        # `steps` yields the protocol's plan (a `Step`) for each remaining round. Before each plan,
+        # it calls the function `look`, if there is one, to get new measurements from the clients.
+        # Some protocols need these, for example to sample the clients with the highest losses.
+        needs_measurements = self.config.regime.survey_each_step
         self.steps = steps(
-            self.config, self.client_stats, start=restored_round + 1, look=survey, clock=self.clock
+            self.config,
+            self.client_stats,
+            start=restored_round + 1,
+            look=self.executor.collect_client_stats if needs_measurements else None,
+            clock=self.clock,
         )
         # The results of the repeated rounds are discarded, because they are already recorded.
         for step in islice(self.steps, self.committed - restored_round):
@@ -407,11 +427,11 @@ class RoundOrchestrator:
         """
         self.since = time.perf_counter()
         with self._record_failure():
-            record = self._with_recovery(self._advance, retry=self._restore_and_advance)
+            last_row = self._with_recovery(self._advance, retry=self._restore_and_advance)
         self._count_seconds()
         if self.done:
             self._record("completed")
-        return record
+        return last_row
 
     def _restore_and_advance(self) -> dict[str, Any]:
         """Return to the last recorded round after a recoverable error, and train from there."""
@@ -422,7 +442,7 @@ class RoundOrchestrator:
     def _advance(self) -> dict[str, Any]:
         """Run the rounds up to the next evaluation, and return the last one's metrics."""
         in_flight: deque[PendingStep] = deque()
-        records: list[dict[str, Any]] = []
+        round_rows: list[dict[str, Any]] = []
         # `submit` starts a round on the workers, and `collect` waits for it and returns its row of
         # the `rounds` table. Up to `window` rounds may be running when the next one is submitted.
         window = 0 if self._plans_from_results() else WINDOW
@@ -431,9 +451,9 @@ class RoundOrchestrator:
             is_evaluated = step.measure
             max_in_flight = 0 if is_evaluated else window  # An evaluation waits for all rounds.
             while len(in_flight) > max_in_flight:
-                records.append(self.executor.collect(in_flight.popleft()))
+                round_rows.append(self.executor.collect(in_flight.popleft()))
             if is_evaluated or (self.clock and self.clock.out_of_time):
-                return self._commit(step, records)
+                return self._commit(step, round_rows)
         raise RuntimeError(
             f"the run has already ended at round {self.committed}"
             "; start a run with more rounds to train longer"
@@ -446,97 +466,99 @@ class RoundOrchestrator:
         has_select_hook = algorithm is not None and algorithm._selects
         return bool(self.config.regime.survey_each_step or self.clock or has_select_hook)
 
-    def _commit(self, step: Step, records: list[dict[str, Any]]) -> dict[str, Any]:
+    def _commit(self, step: Step, round_rows: list[dict[str, Any]]) -> dict[str, Any]:
         """Evaluate the models, save the metrics of all unsaved rounds, then save a checkpoint.
 
-        `records` has a row of the `rounds` table for each unsaved round. The last is that of
+        `round_rows` has a row of the `rounds` table for each unsaved round. The last is that of
         `step`; it receives the evaluation's metrics and is returned.
         """
-        record = records[-1]
+        last_row = round_rows[-1]
         is_out_of_time = bool(self.clock and self.clock.out_of_time)
 
-        # `new_history` collects the entries that are added to `self.past` once all is saved. The
-        # entry "last_round" ends the run before its planned end, and "best" has the best round.
-        new_history: dict[str, Any] = {"last_round": step.round} if is_out_of_time else {}
-        new_history |= self._validate(record)  # Early stopping may add both entries.
-        best_round = new_history["best"].round if "best" in new_history else None
-        is_last = "last_round" in new_history or step.round == self.config.total_steps
+        # 1. Decide whether the run ends here. `history_update` is added to `self.past` in step 4.
+        history_update: dict[str, Any] = {"last_round": step.round} if is_out_of_time else {}
+        history_update |= self._validate(last_row)  # Early stopping may add further entries.
+        best_round = history_update["best"].round if "best" in history_update else None
+        ends_early = "last_round" in history_update
+        is_last = ends_early or step.round == self.config.total_steps
 
-        # The workers use all test data in the planned last round. A run that has used up its
-        # simulated time ends here, so its models are evaluated as if this were that round.
-        evaluation_round = self.config.total_steps if is_out_of_time else step.round
-        reports, overall = self._evaluate(evaluation_round, records)
-        self._note_conditions(records, is_last)
+        # 2. Evaluate the models. The workers may use only a subset of the test data, but use all of
+        # it in the planned last round. A run that is out of simulated time needs that full
+        # evaluation now, so it passes the number of that round in place of the current one.
+        round_for_workers = self.config.total_steps if is_out_of_time else step.round
+        reports, overall = self._evaluate(round_for_workers, round_rows)
+        self._note_conditions(round_rows, is_last)
         metric_name = overall["measure"]  # such as "accuracy"
         client_rows = rows.client_rows(step.round, reports, metric_name, self.client_columns)
         if best_round:
             client_rows = [row | {BEST_ROUND: best_round} for row in client_rows]
 
-        new_tables = {"rounds": records, "clients": client_rows}
+        # 3. Save the metrics, and then the checkpoint.
+        new_tables = {"rounds": round_rows, "clients": client_rows}
         if self.sink.root:
             for table, new_rows in new_tables.items():
                 store.write_rows(*self.location, table, new_rows)
             write_answers(*self.location, reports)  # the text that a language model has generated
         if self.sink.root or self.sink.scratch:
-            self._save_checkpoint(step.round, new_history, is_best=best_round == step.round)
+            self._save_checkpoint(step.round, history_update, is_best=best_round == step.round)
 
-        # A worker can be lost while the checkpoint is saved, and the rounds are then repeated. They
-        # therefore count as recorded only from here on.
+        # 4. Count the rounds as recorded. This comes last, because the rounds are repeated if a
+        # worker dies while the checkpoint is saved.
         for table, new_rows in new_tables.items():
             self.tables[table] += new_rows
-        self.past |= new_history
+        self.past |= history_update
         self.committed = step.round
-        # `losses` counts the workers that have died. A run fails after too many deaths between two
-        # checkpoints, so the count starts again.
+        # A run fails if too many workers are lost between two checkpoints. `workers.losses` is the
+        # number of lost workers, so it starts again from 0.
         self.workers.losses = 0
-        return record
+        return last_row
 
     def _evaluate(
-        self, round: int, records: list[dict[str, Any]]
+        self, round: int, round_rows: list[dict[str, Any]]
     ) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-        """Evaluate the models, and add a summary of the metrics to the last of `records`.
+        """Evaluate the models, and add a summary of the metrics to the last of `round_rows`.
 
         Return each worker's report of per-client metrics, and the metrics of all clients together,
         such as the averaged model's score.
         """
-        record = records[-1]
+        last_row = round_rows[-1]
         reports, overall = self.executor.evaluate(round, self.evaluated)
         # `new_warnings` returns the workers' warnings, plus one if the training loss has exploded.
-        self.warnings += rows.new_warnings([*reports, overall], self.warnings, records)
-        record |= rows.finetuning_columns(reports, record)  # the cost of fine-tuning in evaluation
-        record |= rows.evaluation_columns(reports, overall)  # the mean score and other summaries
+        self.warnings += rows.new_warnings([*reports, overall], self.warnings, round_rows)
+        last_row |= rows.finetuning_columns(reports, last_row)  # the cost of any fine-tuning
+        last_row |= rows.evaluation_columns(reports, overall)  # the mean score and other summaries
         return reports, overall
 
-    def _save_checkpoint(self, round: int, new_history: dict[str, Any], is_best: bool) -> None:
-        """Save the workers' state, with `self.past` as it will be once `new_history` is added."""
+    def _save_checkpoint(self, round: int, history_update: dict[str, Any], is_best: bool) -> None:
+        """Save the workers' state, together with the history `self.past` plus `history_update`."""
         self._count_seconds()
         # A resumed run compares these two entries with its own, in `_accept_checkpoint`.
         environment = {"precision": self.machine["precision"], "versions": provenance.versions()}
         simulation = self.executor.state() if isinstance(self.executor, TimedExecutor) else {}
         self.checkpoints.save(
             round,
-            past=self.past | environment | new_history,
-            samples=self.machine["samples"],
+            past=self.past | environment | history_update,
+            samples=self._dataset_description,
             client_stats=self.shares,
             simulation=simulation,
             is_best=is_best,
         )
 
-    def _validate(self, record: dict[str, Any]) -> dict[str, Any]:
-        """Validate the models for early stopping, and add the result to the round's `record`.
+    def _validate(self, last_row: dict[str, Any]) -> dict[str, Any]:
+        """Validate the models for early stopping, and add the result to the round's row `last_row`.
 
         Return the new entries of `self.past`: "best", and also "last_round" if the run stops now.
         """
         stopping = self.config.early_stopping
         if stopping is None:
             return {}
-        round = record["round"]
+        round = last_row["round"]
         value = self.executor._validate(round, self.evaluated)  # the monitored metric's mean
         if math.isnan(value):
             self._warn(f"early_stopping.monitor={stopping.monitor} was undefined in some rounds")
         earlier_best = Best(*self.past.get("best", ()))  # `Best()` is the state before any round.
         best = stopping._updated(self.config, earlier_best, round, value)
-        record |= {VALIDATION_VALUE: value, BEST_ROUND: best.round}
+        last_row |= {VALIDATION_VALUE: value, BEST_ROUND: best.round}
         stops = stopping._stops(best)  # True once the patience has run out
         last_round = round if stops else self.config.total_steps
         # The workers evaluate the best and the last round in full, so they must know both.
@@ -545,19 +567,19 @@ class RoundOrchestrator:
             return {"best": best, "last_round": round}
         return {"best": best}
 
-    def _note_conditions(self, records: list[dict[str, Any]], is_last: bool) -> None:
-        """Record in `self.past` which conditions the rounds in `records` have applied.
+    def _note_conditions(self, round_rows: list[dict[str, Any]], is_last: bool) -> None:
+        """Record in `self.past` whether local training has followed the run's training settings.
 
-        A condition is a training setting, such as weight decay or random flips, that an algorithm's
-        own code may fail to apply. For example, a run may set a weight decay while the algorithm
-        builds an optimizer without one. The last round (`is_last`) warns about such settings.
+        For example, a run may set a weight decay, while the algorithm's own code builds an
+        optimizer without one. Settings that an algorithm can overlook in this way are called
+        conditions. The last round (`is_last`) warns about those that were not followed.
         """
         # This column is None in rounds whose local training is absent or was not observed.
-        if all(record["gradient_samples"] is None for record in records):
+        if all(row["gradient_samples"] is None for row in round_rows):
             return
-        # The workers watch local training, and `effort` sums up what they have seen: the number of
-        # `samples` trained on, the conditions that were `applied`, and those that the algorithm's
-        # code has undone (`violated`). `self.past` accumulates these over the whole run.
+        # `effort` sums up what the workers have observed of local training. It has the number of
+        # `samples` trained on, the names of the conditions that were `applied`, and those that the
+        # algorithm's code has undone (`violated`). `self.past` accumulates these across resumes.
         effort = self.executor.effort
         applied = sorted({*self.past.get("applied", ()), *effort.applied})
         violated = sorted({*self.past.get("violated", ()), *effort.violated})
@@ -628,7 +650,7 @@ class RoundOrchestrator:
         return self.checkpoints.payload().load()
 
     def _record(self, status: str, reason: str = "") -> None:
-        """Update the run's row of the `runs` table."""
+        """Record the run's status, by updating its row of the `runs` table."""
         self.run_record = {
             "run_id": self.config.run_id,
             "method": self.config.method,

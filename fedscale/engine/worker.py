@@ -59,6 +59,21 @@ from fedscale.steps.step import Step
 from fedscale.updates._transform import transforms
 
 
+def _call_client_update(
+    runner: AlgorithmRunner,
+    inbox: Inbox | None,
+    step: Step,
+    report: StageReport,
+    ids: np.ndarray,
+    block: Block,
+) -> list[tuple[slice, LocalResult]]:
+    """Call an algorithm's hook `client_update` for the clients `ids`, whose state is `block`.
+
+    Each item of the result is a slice of `ids` with those clients' new tensors and losses.
+    """
+    return ClientUpdates(runner, inbox, step, report, ids, block).results()
+
+
 class ClientWorker:
     """Simulates a range of clients on one CPU or GPU, in this process or inside a Ray actor.
 
@@ -78,7 +93,10 @@ class ClientWorker:
     for which the store holds an individual row.
     """
     outbox: ClientStore
-    """The state that the clients offer to their neighbours in a gossip step; otherwise empty."""
+    """The state that the clients offer to their neighbours in a gossip round; otherwise empty.
+
+    The gossip protocol's training function, in the module `_gossip`, fills it.
+    """
 
     def __init__(self, threads: int = 1, device: str = "cpu") -> None:
         """Create a worker on `device` with `threads` CPU threads.
@@ -86,13 +104,14 @@ class ClientWorker:
         A worker that only checks or loads a saved model passes `threads=0`. It then leaves the
         thread count and the memory settings of its process alone, and does not compile the model.
         """
-        self._trains = bool(threads)  # This is False for a worker that only checks or loads.
+        self._trains = bool(threads)
         if self._trains:
             passes.use_threads(threads)
         self.threads = threads if device == "cpu" else 1
         devices.configure_process()
         self.device = device
-        # The worker's methods are called inside this context, which enables TF32 if a run uses it.
+        # `setup` replaces this by a context that enables TF32, if the run uses that precision. The
+        # worker pool enters the context around each later call of a method.
         self.precision_scope: Callable[[], AbstractContextManager[None]] = nullcontext
 
         # The learner computes the model's outputs and gradients. `key` holds the settings from
@@ -103,18 +122,19 @@ class ClientWorker:
         # This describes the clients' state before round 1. `probe` sets it, and `reset` uses it.
         self.initial: InitialState | None = None
 
-        # A `Step` is the plan of a round: who trains, and with which weights models are averaged.
-        # In gossip, training and aggregation are separate calls. The training call leaves its plan
-        # here for the aggregation call, and `finish_step` clears it.
+        # In gossip, training and aggregation are separate calls to functions of `_gossip`. The
+        # training call sets the next two attributes, and the later calls of that round read them.
+        # `step` is the plan of the round: who trains, and with which weights models are averaged.
         self.step = NO_STEP
-        # The training call also records which tensor of `outbox` supplies each tensor of a message.
-        # The two names are equal unless, for example, compression sends an estimate instead.
+        # `sent` maps the name of each tensor in a message to its name in `outbox`. The two names
+        # are equal unless, for example, compression sends an estimate in place of the tensor.
         self.sent: dict[str, str] = {}
 
         # An `Algorithm` is a method written in plain PyTorch. If the run has one, this object calls
         # its hooks. Otherwise, the run's components train and aggregate many clients at once.
         self.algorithm: AlgorithmRunner | None = None
-        self.nodes: LiveNodes | None = None  # The section on gossip nodes explains this attribute.
+        # These are the clients of a gossip `Algorithm`, if they stay on the device during a round.
+        self.nodes: LiveNodes | None = None
 
         # Early stopping reports these rounds through `_note_stopping`. Until then, they are 0.
         self._best_round = 0
@@ -142,7 +162,7 @@ class ClientWorker:
             run: the configuration.
             problem: the data and the frozen weights.
             clients: the clients whose individual state this worker stores.
-            rows: the indices of the training samples of each of the run's M clients.
+            rows: for each of the run's M clients, the indices of its samples in the training set.
             client_stats: the sample counts (M,) and label counts (M, classes).
 
         Returns:
@@ -222,9 +242,10 @@ class ClientWorker:
             context.dense = dense
             # This initializes a few clients to find the tensors that start out equal for all.
             self.initial = InitialState.probe(context)
-            saved_weights = context._start  # A run has these only if it starts from a saved model.
-            if saved_weights:
-                context.warnings.update(saved_weights.warnings())
+            # `_start` has the saved weights from which a warm start begins, and is otherwise None.
+            warm_start_weights = context._start
+            if warm_start_weights:
+                context.warnings.update(warm_start_weights.warnings())
             # `shared` has the initial tensors of client 0, which are the default for all clients.
             shared = self.initial.shared
             sent_names = self._sent_names(shared)
@@ -346,22 +367,12 @@ class ClientWorker:
         one group after another. If the run has an `Algorithm`, `inbox` holds the message that its
         server has broadcast to each client.
         """
-        runner = self.algorithm
-        if runner is None:
+        if self.algorithm is None:
             return LocalTrainer(self.context, step)
-
-        def call_client_update(
-            step: Step, report: StageReport, ids: np.ndarray, block: Block
-        ) -> list[tuple[slice, LocalResult]]:
-            """Call the hook `client_update` for the clients `ids`, whose state is `block`.
-
-            Each item of the result is a slice of `ids` with those clients' new tensors and losses.
-            """
-            return ClientUpdates(runner, inbox, step, report, ids, block).results()
-
-        # The trainer calls this function for each group of clients, in place of built-in training.
+        # For each group of clients, the trainer calls `train_group` in place of built-in training.
         # It limits the size of the groups by the bytes of one client's individual state.
-        return LocalTrainer(self.context, step, call_client_update, self.state.private_row_bytes)
+        train_group = partial(_call_client_update, self.algorithm, inbox)
+        return LocalTrainer(self.context, step, train_group, self.state.private_row_bytes)
 
     def aggregate(self, step: Step, exchange: Exchange, report: StageReport) -> Block:
         """Aggregate models, and return the receivers' new parameters and state.
@@ -372,21 +383,24 @@ class ClientWorker:
                 are a group of gossip clients, or the server.
             report: collects the values that the aggregation adds to the round's results.
         """
-        # Both calls below go to the imported function `aggregate`, not to this method.
+        # The imported function `aggregate` does the work. Its last argument is a function that
+        # replaces the run's aggregation rule, or None to use that rule.
         if not self.algorithm:
             return aggregate(self.context, step, exchange, report, None)
-        # With an `Algorithm`, `aggregate_updates` takes the place of the run's aggregation rule. It
-        # calls the algorithm's own `aggregate` hook if there is one, and otherwise that rule.
+        # `aggregate_updates` calls the algorithm's own `aggregate` hook if there is one, and
+        # otherwise the run's aggregation rule.
         algorithm_rule = partial(aggregate_updates, self.algorithm, report)
         return aggregate(self.context, step, exchange, report, algorithm_rule)
 
-    # Gossip nodes. If an `Algorithm` uses gossip, its clients are called nodes, and they may
-    # exchange messages many times in a round. Reading them from `state` for each exchange would be
-    # slow, so they stay on the device for the whole round, and are then called live. The order is:
+    # Live nodes. This section is a faster alternative to `trainer` and `aggregate` for an
+    # `Algorithm` whose gossip clients exchange messages many times in a round. Reading the clients
+    # from `state` for each exchange would be slow, so they stay on the device for the whole round.
+    # Such clients are called live nodes. The orchestrator calls these methods in this order:
     #
-    # 1. `load_nodes`
-    # 2. for each exchange: `train_nodes`, `send_messages` and `mix_nodes`
-    # 3. `save_nodes`
+    # 1. once per run: `prepare_nodes`
+    # 2. at the start of each round: `load_nodes`
+    # 3. for each exchange: `train_nodes`, `send_messages` and `mix_nodes`
+    # 4. at the end of each round: `save_nodes`
 
     def prepare_nodes(self) -> bool:
         """Create the live nodes if the model allows it, and return whether it does."""
@@ -458,22 +472,28 @@ class ClientWorker:
         """Discard the clients' copies of their models after the last exchange of a round.
 
         If an `Algorithm`'s clients exchange several messages with the server in a round, the later
-        messages may lack the model. Each client therefore keeps a copy, under the name `WEIGHTS`.
+        messages may lack the model. Each client therefore keeps a copy until the round ends.
         """
-        self.state.remove(WEIGHTS)
+        self.state.remove(WEIGHTS)  # `WEIGHTS` is the name under which `state` holds these copies.
 
     # Computations on all clients' models. The orchestrator takes a `snapshot` of every worker, and
     # passes the snapshots to `watch` or `finalize` on worker 0.
 
     def snapshot(self) -> Rows:
         """Return the latest parameters and state of this worker's clients, with their IDs."""
-        # Gossip clients normally train first and then send the trained models. This order is called
-        # "adapt". Until the aggregation, the trained models are only in the outbox. In the other
-        # order, clients send their old models, and training writes directly to `state`.
-        is_in_gossip_step = bool(self.outbox.shared)  # Only an empty store has no shared tensors.
-        outbox_is_newer = is_in_gossip_step and self.step.order == "adapt"
-        store = self.outbox if outbox_is_newer else self.state
+        store = self.outbox if self._has_newer_models_in_outbox() else self.state
         return as_rows(store.read(self.context.ids), self.context.ids)
+
+    def _has_newer_models_in_outbox(self) -> bool:
+        """Return whether gossip clients have trained models that are not yet in `state`."""
+        # Outside a gossip round, the outbox is empty, and so has no shared tensors either.
+        is_in_gossip_round = bool(self.outbox.shared)
+        if not is_in_gossip_round:
+            return False
+        # In the usual order, "adapt", clients train first and send the trained models, which are
+        # only in the outbox until the aggregation. In the order "combine", clients send their old
+        # models, and training writes directly to `state`.
+        return self.step.order == "adapt"
 
     def _join(self, snapshots: Sequence[Rows]) -> Block:
         """Combine one snapshot from each worker into a block with a row for every client."""
@@ -518,8 +538,9 @@ class ClientWorker:
     def evaluator(self, round: int) -> Evaluator:
         """Return an `Evaluator` that tests the current models of this worker's clients."""
         reader = ModelReader(self.context, self.state)
-        # With `data.eval_size`, only the final round is evaluated on the whole test set. Early
-        # stopping adds the best round, and makes the round at which it stops the final one.
+        # With `data.eval_size`, an evaluation normally uses a subset of the test set. The evaluator
+        # uses the whole set in the run's final round. Early stopping changes this in two ways: the
+        # best round also gets the whole set, and the round at which the run stops counts as final.
         is_best_round = round == self._best_round
         is_stopping_round = round == self._last_round
         return Evaluator(
