@@ -7,6 +7,9 @@
 3. `_drop_non_data_rows` removes units, totals and footnotes.
 
 `read` then gives each column a type. Both functions attach the detected `FileFormat` to the table.
+
+Both also note whether an earlier release misread the file. That never changes the returned cells.
+It only sets the format's `revision`, which keeps the results of the misread data from being reused.
 """
 
 from __future__ import annotations
@@ -51,6 +54,8 @@ _TOTAL = re.compile(
 """Matches the title of a summary row, in English or German."""
 _STRAY_QUOTE = re.compile(r'(?m)(^|\t)"(?:[^"]|"")*"[^"\t\n]')
 """Matches a cell that starts with a quotation mark but does not end with one."""
+_TAB_BETWEEN_CELLS = r"(^|[^\n\t])\t"
+"""Matches a tab, unless it follows a line break or another tab and so may indent source code."""
 _NUMBER = re.compile(r"[-+]?[\d.,'’ \u00a0\u202f]*\d[.,]?([eE][-+]?\d+)?\s*%?")
 """Matches a number in any common format, such as -1.5e3, 1'000, 1 234,5 or 12 %."""
 _PLAIN_NUMBER = re.compile(r"[-+]?\d*[.,]?\d+([eE][-+]?\d+)?")
@@ -65,13 +70,15 @@ _MAX_FOOTER_ROWS = 20
 _NEIGHBOUR_ROWS = 50
 """The number of adjacent rows from which a column is judged to hold numbers."""
 
-# Fixes to the readers are numbered. A file's `FileFormat.revision` is the number of the latest fix
-# that changes how this file is read, or 0. It enters the dataset's hash, so that results from
-# before that fix are not reused. These are the numbers of the fixes that `read_cells` detects.
+# Each fix to the readers has a number, and a file's revision is the highest number of a fix that
+# changes how this file is read. The revision enters the dataset's hash. Each constant below is the
+# number of one fix, and its docstring describes the mistake that was fixed.
 _HEADER_REVISION = 1
 """A row of data was taken for the header, or a repeated header was taken for data."""
 _INDENTED_CELL_REVISION = 3
 """A TSV cell with a tab-indented line could be split into several rows."""
+_DECIMAL_COMMA_REVISION = REVISION  # This fix shares its number with fixes to other readers.
+"""A decimal comma was missed if only cells such as "1,5 €" showed it."""
 _LITERAL_QUOTES_REVISION = 7
 """Quotation marks in the text of a TSV file were taken for the delimiters of cells."""
 
@@ -121,9 +128,9 @@ def read(
     verbatim = set(conversations.verbatim_columns(table, text)) - {label_name}
     typed = {name: parsing.mask_empty(table[name]) for name in verbatim}
     if client_name:
-        # `revision` is 1 if earlier releases misread these IDs, and otherwise 0.
-        typed[client_name], revision = parsing.parse_clients(table[client_name])
-        file_format.revision = max(file_format.revision, revision)
+        # `ids_revision` is 1 if earlier releases misread these IDs, and otherwise 0.
+        typed[client_name], ids_revision = parsing.parse_clients(table[client_name])
+        file_format.revision = max(file_format.revision, ids_revision)
     if label_name:
         if parsing.has_decimal_labels(table[label_name]):
             # Such labels are converted below, like the other numbers. The note warns if that will
@@ -132,21 +139,35 @@ def read(
         else:
             typed[label_name] = parsing.parse_labels(table[label_name])
 
-    # The types of the other columns depend on the file's decimal mark.
-    values = {name: table[name] for name in table.column_names if name not in typed}
-    file_format.decimal, note = parsing.detect_decimal_mark(values, separator == ";")
-    # Earlier releases missed a decimal comma that only cells such as "1,5 €" show. The imported
-    # constant `REVISION` is the number of that fix.
-    if file_format.decimal == "," and parsing._decimal_comma_in_formatted(values):
-        file_format.revision = max(file_format.revision, REVISION)
-    for name, column in values.items():
-        typed[name] = parsing.parse_column(name, column, file_format.decimal)
-        if pa.types.is_timestamp(typed[name].type):
-            file_format.dates[name] = parsing.date_format(column)
+    remaining = {name: table[name] for name in table.column_names if name not in typed}
+    converted, decimal_note = _convert_columns(remaining, separator, file_format)
+    typed |= converted
     table = pa.table({name: typed[name] for name in table.column_names})
-    if note:
-        notes.append(note)
+    if decimal_note:
+        notes.append(decimal_note)
     return file_format.attach(table), notes
+
+
+def _convert_columns(
+    columns: dict[str, pa.ChunkedArray], separator: str, file_format: parsing.FileFormat
+) -> tuple[dict[str, pa.ChunkedArray], str]:
+    """Convert the string columns that hold numbers or dates, and store their format.
+
+    The decimal mark and the date formats are written to `file_format`. Return all columns, and a
+    warning if the decimal mark had to be guessed.
+    """
+    import pyarrow as pa
+
+    has_semicolons = separator == ";"  # Files with this delimiter often have decimal commas.
+    file_format.decimal, note = parsing.detect_decimal_mark(columns, has_semicolons)
+    if file_format.decimal == "," and parsing._decimal_comma_in_formatted(columns):
+        file_format.revision = max(file_format.revision, _DECIMAL_COMMA_REVISION)
+    converted = {}
+    for name, column in columns.items():
+        converted[name] = parsing.parse_column(name, column, file_format.decimal)
+        if pa.types.is_timestamp(converted[name].type):
+            file_format.dates[name] = parsing.date_format(column)
+    return converted, note
 
 
 @contextmanager
@@ -182,21 +203,28 @@ def read_cells(
         notes.append(f"{repeats:,} repeated header rows are ignored")
     table, row_notes = _drop_non_data_rows(table, _label_keys(label, features))
 
-    # The file's revision is the number of the latest fix that affects it.
-    if quotes_were_misread:
-        revision = _LITERAL_QUOTES_REVISION
-    elif has_indented_cell:
-        revision = _INDENTED_CELL_REVISION
-    elif header_was_misread or repeats:
-        revision = _HEADER_REVISION
-    else:
-        revision = 0
-    # Without a header, `_detect_layout` names the columns 1, 2, …, and the format stores how many
-    # there are.
-    has_no_header = names[0] == "1" and _is_numbering(names)
-    numbered = len(names) if has_no_header else 0
-    file_format = parsing.FileFormat(separator, numbered, revision)
+    revision = _revision(quotes_were_misread, has_indented_cell, header_was_misread or repeats > 0)
+    file_format = parsing.FileFormat(separator, _count_numbered_columns(names), revision)
     return file_format.attach(table), [*notes, *row_notes], separator
+
+
+def _revision(quotes_were_misread: bool, has_indented_cell: bool, header_was_misread: bool) -> int:
+    """Return the number of the latest fix that affects a file's cells, or 0 if none does."""
+    if quotes_were_misread:
+        return _LITERAL_QUOTES_REVISION
+    if has_indented_cell:
+        return _INDENTED_CELL_REVISION
+    if header_was_misread:
+        return _HEADER_REVISION
+    return 0
+
+
+def _count_numbered_columns(names: Sequence[str]) -> int:
+    """Return the number of columns if they are named 1, 2, …, and otherwise 0.
+
+    `_detect_layout` gives these names to the columns of a file without a header.
+    """
+    return len(names) if names[0] == "1" and _is_numbering(names) else 0
 
 
 def _detect_layout_for(text: str, label: str, features: Sequence[str]) -> tuple[_Layout, bool]:
@@ -208,13 +236,14 @@ def _detect_layout_for(text: str, label: str, features: Sequence[str]) -> tuple[
     feature_keys = {name_key(name) for name in features if name and not name.isdecimal()}
     layout = _detect_layout(text, known=_label_keys(label, features) | feature_keys)
 
+    # A `label` such as "3" may be the position of a column instead of its name. The search above
+    # has still expected the name "3", and may thus have taken a data row such as "7,3,1" for the
+    # header. Unless the columns are numbered anyway, the search is repeated without expected names.
     label_is_position = label.isdecimal() and 0 < int(label) <= len(layout.names)
-    if not label_is_position or _is_numbering(layout.names):
-        return layout, False
-    # The label "3" means the third column, so a row of data that contains a 3 may have been taken
-    # for the header. The layout is therefore detected again, without any expected names.
-    corrected = _detect_layout(text, known=set())
-    return corrected, corrected.names != layout.names
+    if label_is_position and not _is_numbering(layout.names):
+        corrected = _detect_layout(text, known=set())
+        return corrected, corrected.names != layout.names
+    return layout, False
 
 
 def _label_keys(label: str, features: Sequence[str]) -> set[str]:
@@ -314,15 +343,20 @@ def _detect_layout(text: str, known: set[str]) -> _Layout:
         names = _padded_names(top_row, below, width)
         first_data_row = top + 1
 
-    # The body begins after the line on which the preceding row ends. Splitting off that many lines
-    # leaves the rest of the text as the last item.
+    # The body begins after the line on which the preceding row ends.
     lines_above_body = last_lines[first_data_row - 1] if first_data_row else 0
-    body = (text + "\n").split("\n", lines_above_body)[lines_above_body]
+    body = _drop_first_lines(text + "\n", lines_above_body)
 
     title_count = sum(any(row) for row in rows[:top])
     if excel_hint:  # The hint was counted, but it is not a title.
         title_count -= 1
     return _Layout(separator, names, body, title_count)
+
+
+def _drop_first_lines(text: str, count: int) -> str:
+    """Return `text` without its first `count` lines."""
+    pieces = text.split("\n", maxsplit=count)  # These are `count` lines, and then all the rest.
+    return pieces[count]
 
 
 def _find_top_row(rows: list[list[str]], known: set[str]) -> tuple[int, list[list[str]]]:
@@ -338,9 +372,41 @@ def _find_top_row(rows: list[list[str]], known: set[str]) -> tuple[int, list[lis
 
     for index in table_indices[:20]:
         below = rows_below(index)
-        if _has_known_name(rows[index], below, known):
+        if _is_known_header(rows[index], below, known):
             return index, below
     return table_indices[0], rows_below(table_indices[0])
+
+
+def _is_known_header(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
+    """Return whether the row `cells` is recognized as the header by a `known` column name."""
+    # A column name must not recur below the header. Concatenated files repeat their whole header,
+    # however, so the exact copies of a row are disregarded if that row has no numbers.
+    has_numbers = any(map(_NUMBER.fullmatch, cells))
+    other_rows = below if has_numbers else _without_copies(cells, below)
+    return _has_known_name(cells, other_rows, known)
+
+
+def _has_known_name(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
+    """Return whether a row has a `known` column name, such as "label", that is not a value.
+
+    A cell is a value if it recurs in its column in the rows `below`. For example, "y" may be the
+    name of the labels, but it is a value in a column that is full of "y" and "n".
+    """
+    return any(
+        name_key(cell) in known and not _recurs(cell, column, below)
+        for column, cell in enumerate(cells)
+    )
+
+
+def _recurs(cell: str, column: int, below: Sequence[Sequence[str]]) -> bool:
+    """Return whether a cell's text occurs again in its column of the rows `below`."""
+    # Unlike an index, a slice also works on a row that is too short.
+    return any(row[column : column + 1] == [cell] for row in below)
+
+
+def _without_copies(cells: Sequence[str], below: Sequence[Sequence[str]]) -> list[Sequence[str]]:
+    """Return the rows `below`, without those that equal the row `cells`."""
+    return [row for row in below if row != cells]
 
 
 def _padded_names(header: list[str], below: list[list[str]], width: int) -> list[str]:
@@ -420,69 +486,40 @@ def _detect_separator(start: str) -> str:
 def _is_data(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
     """Return whether a table's top row, `cells`, holds data rather than column names.
 
-    `below` holds the following rows, and `known` the column names that identify a header. The rules
-    are tried in order.
+    `below` holds the following rows, and `known` the column names that identify a header. The first
+    of the numbered rules that applies decides.
     """
     numbers = [cell for cell in cells if _PLAIN_NUMBER.fullmatch(cell)]
     words = [cell for cell in cells if cell not in numbers]
-    # The numbers 0, 1, 2, … are the default column names of pandas, and so a header.
+    # 1. The numbers 0, 1, 2, … are the default column names of pandas, and so a header.
     default_names = [str(n) for n in range(len(numbers))]
     if numbers and numbers == default_names:
         return False
 
-    # Values recur in their columns, whereas names do not. The row "red,small,yes" is thus data if
-    # at least two of its three cells occur again below it.
-    other_rows = _without_repeated_header(cells, words, below, known)
+    # The later rules look for cells that recur below the row. If the row has a recognized column
+    # name, its exact copies are the headers of concatenated files, and so do not count.
+    has_column_name = any(name_key(word) in {*known, *TEXT_COLUMNS} for word in words)
+    other_rows = _without_copies(cells, below) if has_column_name else below
     recurring = [
         cell for column, cell in enumerate(cells) if cell and _recurs(cell, column, other_rows)
     ]
     filled = [cell for cell in cells if cell]
+
+    # 2. Values recur in their columns, whereas names do not. The row "red,small,yes" is thus data
+    # if at least two of its three cells occur again below it.
     if 2 * len(recurring) > len(filled):
         return True
-
-    if not numbers:  # A row such as "height,weight,species" is a header.
+    # 3. A row without numbers, such as "height,weight,species", is a header.
+    if not numbers:
         return False
-    if _has_known_name(cells, other_rows, known):  # So is a row such as "2019,2020,label".
+    # 4. A row with a known name, such as "2019,2020,label", is a header.
+    if _has_known_name(cells, other_rows, known):
         return False
-    # A row such as "5.1,setosa" is data if one of its words recurs, as a class name does.
+    # 5. A row such as "5.1,setosa" is data if one of its words recurs, as a class name does.
     if any(cell in words for cell in recurring):
         return True
-    return len(numbers) > len(cells) / 2  # Any other row is data if it has mostly numbers.
-
-
-def _without_repeated_header(
-    cells: Sequence[str], words: Sequence[str], below: Sequence[Sequence[str]], known: set[str]
-) -> Sequence[Sequence[str]]:
-    """Remove the copies of the row `cells` from `below`, if one of its `words` is a column name.
-
-    Concatenated files repeat their header, and these copies would make its names look like values
-    that recur. Copies of any other row are kept, because they show that the row is data.
-    """
-    if any(name_key(word) in {*known, *TEXT_COLUMNS} for word in words):
-        return [row for row in below if row != cells]
-    return below
-
-
-def _recurs(cell: str, column: int, below: Sequence[Sequence[str]]) -> bool:
-    """Return whether a cell's text occurs again in its column of the rows `below`."""
-    # Unlike an index, a slice also works on a row that is too short.
-    return any(row[column : column + 1] == [cell] for row in below)
-
-
-def _has_known_name(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
-    """Return whether a row has a `known` column name, such as "label", that is not a value.
-
-    A cell is a value if it recurs in its column in the rows `below`. For example, "y" may be the
-    name of the labels, but it is a value in a column that is full of "y" and "n".
-    """
-    # A row without numbers may be a header that concatenated files repeat. Its exact copies then do
-    # not count as recurrences.
-    if not any(map(_NUMBER.fullmatch, cells)):
-        below = [row for row in below if row != cells]
-    return any(
-        name_key(cell) in known and not _recurs(cell, column, below)
-        for column, cell in enumerate(cells)
-    )
+    # 6. Any other row is data if it has mostly numbers.
+    return len(numbers) > len(cells) / 2
 
 
 def _read_columns(body: str, separator: str, names: Sequence[str]) -> tuple[pa.Table, int, bool]:
@@ -503,11 +540,8 @@ def _read_columns(body: str, separator: str, names: Sequence[str]) -> tuple[pa.T
     quotes_were_misread = False
     if separator == "\t" and _has_literal_quotes(body, table):
         literal = _parse(body, separator, positions, quotes=False)
-        # Earlier releases recognized literal quotation marks only if every line had one cell per
-        # column. For any other file they returned `table`, which is wrong if it differs.
-        lines = filter(None, body.split("\n"))
-        is_ragged = any(line.count(separator) + 1 != len(names) for line in lines)
-        quotes_were_misread = is_ragged and not literal.equals(table)
+        # Earlier releases returned `table` instead of `literal` if the file was ragged.
+        quotes_were_misread = _is_ragged(body, separator, len(names)) and not literal.equals(table)
         table = literal
     columns = [pc.utf8_trim_whitespace(column) for column in table.columns]
 
@@ -521,6 +555,12 @@ def _read_columns(body: str, separator: str, names: Sequence[str]) -> tuple[pa.T
     return _named_table(columns, names), repeats, quotes_were_misread
 
 
+def _is_ragged(body: str, separator: str, width: int) -> bool:
+    """Return whether some non-empty line does not have `width` cells, disregarding any quotes."""
+    lines = filter(None, body.split("\n"))
+    return any(line.count(separator) + 1 != width for line in lines)
+
+
 def _has_literal_quotes(body: str, table: pa.Table) -> bool:
     """Return whether the quotation marks of a TSV file are text, rather than delimiters of cells.
 
@@ -530,10 +570,9 @@ def _has_literal_quotes(body: str, table: pa.Table) -> bool:
         return False
     if _STRAY_QUOTE.search(body):
         return True
-    # An unmatched quotation mark joins several cells, which leaves tabs inside the joined cell. A
-    # tab after a line break or after another tab may be mere indentation, as in source code. The
-    # pattern therefore matches a tab only at the start of a cell or after any other character.
-    return _any_cell_matches(table, r"(^|[^\n\t])\t")
+    # An unmatched quotation mark makes the parser join several cells, so the tabs between them end
+    # up inside one cell, as in "inch<tab>3". Such a tab reveals that the mark was text.
+    return _any_cell_matches(table, _TAB_BETWEEN_CELLS)
 
 
 def _equals_header(columns: Sequence[pa.ChunkedArray], names: Sequence[str]) -> pa.ChunkedArray:

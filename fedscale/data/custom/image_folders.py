@@ -6,9 +6,12 @@
 2. CSV files, called tables here, that list each image with its label (`_from_tables`).
 3. Class folders, whose arrangement is guessed (`_from_folders`).
 
-Patterns and guesses give each file its roles: the split, client and class that it belongs to. An
-`Entry` is one file with its roles, and an `Assignment` holds all entries. Every source yields the
-training set and, if there is one, the test set, each as a `RawSplit` of still undecoded images.
+Every source yields a training set and, if there is one, a test set. Each set is a `RawSplit`, which
+holds the undecoded images with their labels and clients.
+
+A `File` has a full `path`, which identifies it and never changes, and a `name`. The name starts out
+relative to the dataset's folder. Several functions work on copies whose names lack some leading
+folders. For example, pets/train/cat/1.png becomes cat/1.png once its split is known.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
@@ -139,9 +142,12 @@ def _from_folders(
     # This removes the outer folders that all names share: pets/cat/1.png becomes cat/1.png.
     stripped_images = strip_enclosing_folders(image_files)
     try:
-        # `guess` is an `Assignment` with the likely roles of each image. The simple layouts are
-        # CLASS/FILE and clients/CLIENT/CLASS/FILE, with or without splits.
+        # `guess` is an `Assignment`, which has one `Entry` per image. An entry holds the image's
+        # roles, which are its split, client and class. For north/train/cat/1.png, these may be
+        # "train", "north" and "cat", and `guess.pattern` is then {client}/{split}/{label}/*.
         guess, is_simple_layout = guess_samples(image_files, files, client, natural)
+        # The simple layouts are CLASS/FILE and clients/CLIENT/CLASS/FILE, each with or without
+        # split folders. The first of them needs further checks.
         has_only_class_folders = is_simple_layout and CLIENT not in guess.pattern
         if has_only_class_folders:
             guess = _check_class_folders(guess, files, stripped_images)
@@ -149,14 +155,44 @@ def _from_folders(
         # `offer` returns the end of the message, which lists the patterns that fit the files.
         raise BadDataError(f"{error}{offer(image_files, 'images')}") from None
 
-    # Without a layout, `assign_roles` calls the function `guess` and reviews its result. It adds a
-    # warning, or raises an error, if some classes are named like splits, for example.
-    roles = assign_roles(image_files, kind="images", layout=None, guess=lambda: guess)
-    # `read_samples` calls `_read_split` with the entries of each split, and adds their clients.
-    train, test = read_samples(roles, _read_split)
+    roles = _review_guess(guess, image_files, kind="images")
+    train, test = _read_entries(roles)
     if has_only_class_folders and not test:
         return _find_test_set(train, stripped_images, tables)
     return train, test
+
+
+def _review_guess(
+    guess: Assignment, images: Sequence[File], kind: Literal["images", "unlabelled"]
+) -> Assignment:
+    """Check that guessed roles do not train on test images, and return them with any warning.
+
+    For example, the classes cat_train and cat_test raise a `BadDataError`, whereas a class
+    bullet_train only adds a warning. The messages may suggest other patterns for the `images`.
+    With the `kind` "unlabelled", those patterns have no {label}, because tables give the classes.
+    """
+    # Without a layout, `assign_roles` gets the guess from a function and makes these checks.
+    return assign_roles(images, kind=kind, layout=None, guess=lambda: guess)
+
+
+def _read_entries(roles: Assignment) -> tuple[RawSplit, RawSplit | None]:
+    """Return the training and test sets, with each image's class and client as in `roles`."""
+    # `read_samples` calls `_read_split` with the training entries, and again with any test entries.
+    # It adds the entries' clients to the results, and records the pattern in the training set.
+    return read_samples(roles, _read_split)
+
+
+def _read_split(entries: Sequence[Entry]) -> tuple[RawSplit, Sequence[int]]:
+    """Return the entries' undecoded images with their classes.
+
+    The second result tells `read_samples` the entry from which each sample came. Here, every entry
+    gives exactly one sample.
+    """
+    paths = [entry.file.path for entry in entries]
+    # `get` and `name` are functions that return the path and the name of the image at an index.
+    images = EncodedImages(len(paths), get=paths.__getitem__, name=lambda n: entries[n].file.name)
+    labels = np.array([entry.label for entry in entries])
+    return RawSplit(images, labels, files=frozenset(paths)), range(len(paths))
 
 
 def _find_test_set(
@@ -170,36 +206,52 @@ def _find_test_set(
     with suppress(BadDataError):  # The error means that no table labels the unused images.
         # The unused images are read as a dataset of their own, whose first split is the test set.
         test, _ = _read_listed_images(unused, tables, label="")
-        # Setting `corrected` changes the dataset's hash, so that runs of early releases are not
-        # reused. Those releases missed the test images, unless they were in a subfolder of the test
-        # folder, such as test/images/. `split_files` returns None if there is no such subfolder.
-        _, images_in_test_subfolders = split_files(images)
-        was_missed_by_early_releases = images_in_test_subfolders is None
-        return replace(train, corrected=was_missed_by_early_releases), test
+        # Setting `corrected` changes the dataset's hash, so that earlier results are not reused.
+        return replace(train, corrected=_were_test_images_missed(images)), test
     note = f"{len(unused):,} images outside {TRAINS[0]}/ have no label and are ignored"
     return replace(train.with_notes(note), files=paths_of(images)), None
+
+
+def _were_test_images_missed(images: Sequence[File]) -> bool:
+    """Return whether early releases overlooked the test images of this dataset.
+
+    They found test/images/1.png, which is in a subfolder of the test folder, but not test/1.png.
+    """
+    # `split_files` applies the same rule. Its second result is None if it finds no test images.
+    _, images_in_test_subfolders = split_files(images)
+    return images_in_test_subfolders is None
 
 
 def _from_tables(
     image_files: Sequence[File], tables: Sequence[File], label: str, client: str
 ) -> tuple[RawSplit, RawSplit | None] | None:
-    """Read images whose labels are in tables, or return None if their folders are the classes."""
-    # Each top-level folder may be a client with its own tables, such as north/labels.csv.
+    """Read images whose labels are in tables, or return None if their folders are the classes.
+
+    The first of the numbered cases that applies decides.
+    """
+    # 1. Each top-level folder is a client with its own tables, such as north/labels.csv.
     if splits := _from_sites(image_files, tables, label, client):
         return splits
+
     stripped_images = strip_enclosing_folders(image_files)
-    training_images, _ = split_files(stripped_images)  # Their names lose a leading train/.
+    # `split_files` selects the training images, and shortens train/cat/1.png to cat/1.png.
+    training_images, _ = split_files(stripped_images)
     top_folders = {_top_folder(file).lower() for file in training_images}
-    has_client_folders = top_folders == {CLIENTS_FOLDER.strip("/")}  # clients/CLIENT/CLASS/FILE
+
+    # 2. The tables are not used if there are no images, or if the images are arranged as
+    # clients/CLIENT/CLASS/FILE.
+    has_client_folders = top_folders == {CLIENTS_FOLDER.strip("/")}
     if not stripped_images or has_client_folders:
         return None
 
-    # The tables are used if the user names one of their columns, or if there are no class folders.
-    # `client` names a column unless it asks for detection (""), no clients or a folder level.
+    # 3. The tables are used if the user names one of their columns, or if there are no class
+    # folders. `client` names a column unless it asks for detection, no clients or a folder level.
     names_client_column = client not in ("", NO_CLIENTS, *LEVELS)
     class_folders = top_folders - GENERIC_FOLDERS - {""}
     if label or names_client_column or len(class_folders) < 2:
         return _read_listed_images(stripped_images, tables, label, client)
+
+    # 4. There are both tables and class folders, so they are compared.
     return _override_class_folders(stripped_images, tables, label, client)
 
 
@@ -235,14 +287,15 @@ def _from_layout(
     layout: Layout,
 ) -> tuple[RawSplit, RawSplit | None]:
     """Read the images that match a pattern. Without a {label}, tables give their labels."""
-    # Given a layout, `assign_roles` matches the paths against it. It then never calls its required
-    # argument `guess`, so that function is only a placeholder.
+    # `assign_roles` returns an entry for each image that matches the pattern. With {client}/*, for
+    # example, north/1.png gets the client "north". The required argument `guess` is not used when
+    # there is a pattern, so it is only a placeholder.
     roles = assign_roles(images, kind="images", layout=layout, guess=lambda: Assignment([]))
     if not layout.has(LABEL):
         return _from_layout_without_label(roles, images, tables, label, layout)
     if not layout.has(SPLIT):
         roles = _with_listed_splits(roles, images, files)
-    return read_samples(roles, _read_split)
+    return _read_entries(roles)
 
 
 def _with_listed_splits(
@@ -285,19 +338,18 @@ def _from_layout_without_label(
     for table in tables:
         by_name = _index_by_name(_images_for_table(table, roles.entries))
         try:
-            rows = _read_label_table(table, by_name, label, NO_CLIENTS)
+            listed = _read_label_table(table, by_name, label, NO_CLIENTS)
         except BadDataError as error:
             notes.append(_ignored_table_note(table.name, error))
             continue
         # A table's name gives its split, such as "val" for val_labels.csv. The default is "train".
         split_name = split_from_name(os.path.basename(table.name)) or TRAINS[0]
-        # `items.get(n)` is the path of the image in row n.
-        table_labels = {rows.items.get(n): value for n, value in enumerate(rows.labels)}
+        table_labels = _labels_by_path(listed)
         label_by_path |= table_labels
         split_by_path |= dict.fromkeys(table_labels, split_name)
-        notes.append(rows.note)
+        notes.append(listed.note)
         used_tables.append(table)
-        label_column = rows.label
+        label_column = listed.label
 
     entries = [entry for entry in roles.entries if entry.file.path in label_by_path]
     if not layout.has(SPLIT):
@@ -314,9 +366,16 @@ def _from_layout_without_label(
         labels = np.array([label_by_path[entry.file.path] for entry in members], object)
         return replace(split, labels=labels, label=label_column), entry_indices
 
+    # The files in `lists` count as read, so that they are not reported as ignored.
     labelled_roles = replace(roles, entries=entries, lists=paths_of(used_tables))
     train, test = read_samples(labelled_roles, read_split)
     return train.with_notes(*notes), test
+
+
+def _labels_by_path(split: RawSplit) -> dict[str, Any]:
+    """Return the label of each image of a split, by the image's path."""
+    path_at = split.items.get  # This function returns the path of the image at an index.
+    return {path_at(index): value for index, value in enumerate(split.labels)}
 
 
 def _images_for_table(table: File, entries: Sequence[Entry]) -> list[File]:
@@ -365,10 +424,11 @@ def _check_class_folders(
     Raises:
         BadDataError: a class folder is empty, or an image is outside the class folders.
     """
-    train, test = guess.splits()
+    train, test = guess.splits()  # These are the lists of the training and the test entries.
     if not any(entry.label for entry in train):
         raise _no_classes(files, images)
-    # A training entry's name is CLASS/FILE, so the rest of its path is the parent of the classes.
+    # `guess_samples` has shortened each entry's name to CLASS/FILE. If the path is
+    # /data/pets/train/cat/1.png, the name is cat/1.png, and `root` is /data/pets/train/.
     root = train[0].file.path.removesuffix(train[0].file.name)
     used_folders = {entry.label for entry in train}
     with os.scandir(root) as children:
@@ -392,18 +452,6 @@ def _check_class_folders(
     if test and test_folders <= GENERIC_FOLDERS:
         return replace(guess, entries=train)
     return guess
-
-
-def _read_split(entries: Sequence[Entry]) -> tuple[RawSplit, Sequence[int]]:
-    """Return the entries' undecoded images with their classes.
-
-    The second result tells `read_samples` the entry from which each sample came. Here, every entry
-    gives exactly one sample.
-    """
-    paths = [entry.file.path for entry in entries]
-    images = EncodedImages(len(paths), get=paths.__getitem__, name=lambda n: entries[n].file.name)
-    labels = np.array([entry.label for entry in entries])
-    return RawSplit(images, labels, files=frozenset(paths)), range(len(paths))
 
 
 def _from_sites(
@@ -442,8 +490,8 @@ def _from_sites(
         {site: testing for site, (_, testing) in splits_by_site.items() if testing},
     )
 
-    # `describe` returns a copy of `train` that also records how the folder was read: the pattern of
-    # paths, and any warning for the user.
+    # The data is complete, but the user is also told how the folder was read. `describe` returns a
+    # copy of `train` that records the pattern of the paths, and any warning about the sites' names.
     roles = _site_roles(images, stripped_images)
     return roles.describe(train), test
 
@@ -462,7 +510,10 @@ def _sites_are_classes(training_sets: Sequence[RawSplit]) -> bool:
 
 
 def _files_by_site(files: Sequence[File]) -> dict[str, tuple[list[File], list[File]]]:
-    """Return the images and the tables of each site that has images, named relative to the site."""
+    """Return the images and the tables of each site that has images.
+
+    The returned names are relative to the site, so that north/1.png becomes 1.png.
+    """
     sites: dict[str, tuple[list[File], list[File]]] = {}
     for file in files:
         site, _, name = file.name.removeprefix(CLIENTS_FOLDER).partition("/")
@@ -488,13 +539,10 @@ def _site_roles(images: Sequence[File], stripped_images: Sequence[File]) -> Assi
         # `literal` replaces the characters that have a meaning in patterns with a wildcard.
         pattern = f"{literal(outer_folders)}{CLIENT}/*"
         entries.append(Entry(stripped, split=TRAINS[0], client=site, label="", pattern=pattern))
-    # `revision` is the number of the fix that made sites clients. Like the flag `corrected`, which
-    # marks the unnumbered earliest fixes, it changes the dataset's hash so that older runs are not
-    # reused. `level` records that the clients are the top-level folders.
+    # Earlier releases did not read sites as clients. The `revision` changes the dataset's hash, so
+    # that their results are not reused. `level` records that the clients are the top-level folders.
     guess = Assignment(entries, revision=LAYOUT_REVISION, level="1")
-    # `assign_roles` reviews the guess, for example for sites that are named like splits. The kind
-    # is "unlabelled" because the classes come from tables, not from the paths.
-    return assign_roles(images, kind="unlabelled", layout=None, guess=lambda: guess)
+    return _review_guess(guess, images, kind="unlabelled")
 
 
 def _read_listed_images(
@@ -511,7 +559,7 @@ def _read_listed_images(
     for file in tables:
         name = os.path.basename(file.name)
         try:
-            rows = _read_label_table(file, by_name, label, client)
+            listed = _read_label_table(file, by_name, label, client)
         except BadDataError as error:
             if len(tables) == 1:
                 raise BadDataError(f"{name}: {error}") from None
@@ -527,7 +575,7 @@ def _read_listed_images(
                 f"({join_first([file.name for file in tables])}); keep one CSV file of labels per "
                 "split"
             )
-        by_split[split] = rows
+        by_split[split] = listed
 
     # `choose_splits` prefers "test" to a validation split. Each result is "" if it does not apply.
     train_name, test_name, unused_note = choose_splits(by_split)
@@ -546,15 +594,15 @@ def _read_listed_images(
     return replace(train.with_notes(*notes), files=paths_of([*images, *tables])), test
 
 
-def _contradicts_folders(table: RawSplit) -> bool:
+def _contradicts_folders(split: RawSplit) -> bool:
     """Return whether image labels from a CSV file disagree with the images' top-level folders.
 
     They agree only if labels and folders correspond one to one.
     """
-    assert isinstance(table.items, EncodedImages)
-    folders = [table.items.name(number).partition("/")[0] for number in range(len(table.items))]
-    pairs = set(zip(folders, table.labels.tolist(), strict=True))
-    is_one_to_one = len(pairs) == len(set(folders)) == len(set(table.labels.tolist()))
+    assert isinstance(split.items, EncodedImages)
+    folders = [split.items.name(number).partition("/")[0] for number in range(len(split.items))]
+    pairs = set(zip(folders, split.labels.tolist(), strict=True))
+    is_one_to_one = len(pairs) == len(set(folders)) == len(set(split.labels.tolist()))
     return not is_one_to_one
 
 
@@ -576,7 +624,10 @@ def _index_by_name(images: Sequence[File]) -> dict[str, File | None]:
 def _read_label_table(
     file: File, by_name: dict[str, File | None], label: str, client: str
 ) -> RawSplit:
-    """Read a CSV file of image names, labels and optionally clients."""
+    """Return the images that a CSV file lists, with their labels and any clients.
+
+    `by_name` is the result of `_index_by_name` for the images that the file may refer to.
+    """
     cells, notes, _ = delimited.read_cells(file.path, label)  # a PyArrow table of strings
     # A `client` of "1" or "2" (`LEVELS`) takes the clients from the folders at that depth, unless
     # the table has a column of that name.

@@ -38,12 +38,13 @@ if TYPE_CHECKING:
 
 _FROM_NAMES = "client (from the file names)"
 """The name of the added column if the user states that the file names define the clients."""
-_FIRST_REVISION = 1
-"""The revision of data that needs its classes renumbered, or test texts held out from each client.
 
-A revision is the number of the latest fix to the readers that affects some data. It is part of the
-dataset's hash, so that results from before that fix are not reused.
-"""
+# A revision is the number of the latest fix to the readers that affects some data. It is part of
+# the dataset's hash, so that results from before that fix are not reused.
+_RENUMBERED_CLASSES_REVISION = 1
+"""The revision of data whose files give different integer labels to the same class."""
+_HELD_OUT_TEXTS_REVISION = 1
+"""The revision of unlabelled texts with files per client, from which test texts are held out."""
 
 
 @dataclass
@@ -68,42 +69,42 @@ def read_folder(
     Raises:
         BadDataError: the role of a file is unclear, or the files have different columns.
     """
-    # The user can state that the paths name the clients in two ways: with a `layout`, which is a
-    # pattern such as {client}/{split}.csv, or by setting `client` to a level of the path.
+    # 1. Find the files' roles. The user can state that the paths name the clients in two ways: with
+    # a `layout`, which is a pattern such as {client}/{split}.csv, or by setting `client` to "1" or
+    # "2". That number is then the level of the path that names the client, and not a column.
     level = 0 if layout else _client_level(files, label, text, client)
     # `roles.entries` has each file with its split, its client and the pattern of its path. They
     # come from `layout` if there is one, and are guessed otherwise.
     roles = assign_roles(files, "tables", layout, lambda: _guess(files, level))
     clients_are_stated = level > 0 or bool(layout and layout.has(CLIENT))
 
-    # Read the files. If the user has stated the clients, no column of a file holds client IDs.
+    # 2. Read the files. If the user has stated the clients, no column of a file holds client IDs.
     column_in_files = NO_CLIENTS if clients_are_stated else client
     shards, file_notes = _read_shards(to_shards(roles), label, text, column_in_files)
     # Of the splits "train", "val" and "test", for example, "val" is left out with a note.
     train_name, test_name, unused_note = choose_splits({shard.split for shard in shards})
     shards = [shard for shard in shards if shard.split in (train_name, test_name)]
-
-    # Make the files' columns agree.
+    # The next three calls make the files' columns agree.
     _unify_types(shards, label)
     revision, class_notes = _align_classes(shards)
     file_notes += _drop_extra_columns(shards)
 
-    # Add a column of client IDs, and concatenate the files of each split.
+    # 3. Add a column of client IDs. `client_note` tells the user where the IDs come from.
     if clients_are_stated:
         client_note = _add_stated_clients(shards)
-        train, test = _join_shards(shards, train_name, test_name, label, _FROM_NAMES)
     else:
-        has_added_clients, client_note = _add_guessed_clients(shards, label, client)
-        # A guessed pattern is reported to the user. If the paths did not supply the clients after
-        # all, `without_clients` replaces its {client} by *.
-        pattern_is_guessed = not roles.stated
-        if pattern_is_guessed and not has_added_clients:
-            roles = without_clients(roles)
-        train, test = _join_shards(shards, train_name, test_name, label, client)
+        has_added_column, client_note = _add_guessed_clients(shards, label, client)
+        if not has_added_column:
+            roles = _without_guessed_clients(roles)
 
-    paths_name_clients = bool(client_note)  # Only then is there a note on the origin of the IDs.
-    if paths_name_clients and _needs_held_out_texts(train, test):
-        revision = max(revision, _FIRST_REVISION)
+    # 4. Concatenate the files of each split.
+    client_column = _FROM_NAMES if clients_are_stated else client
+    train, test = _join_shards(shards, train_name, test_name, label, client_column)
+
+    # Step 3 has written a note if the paths name clients, even if a column has taken precedence.
+    has_files_per_client = bool(client_note)
+    if has_files_per_client and _needs_held_out_texts(train, test):
+        revision = max(revision, _HELD_OUT_TEXTS_REVISION)
     # `join_first` lists the first six notes, and only counts any others.
     train = train.with_notes(client_note, join_first(file_notes, 6), *class_notes, unused_note)
     read_paths = paths_of(entry.file for entry in roles.entries)
@@ -111,9 +112,20 @@ def read_folder(
     return roles.describe(replace(train, revision=revision, files=read_paths)), test
 
 
+def _without_guessed_clients(roles: Assignment) -> Assignment:
+    """Correct the pattern that is shown to the user, if the paths did not supply the clients.
+
+    For example, the guessed pattern {client}.csv becomes *.csv.
+    """
+    if roles.stated:  # The pattern is the user's own `layout`, which is shown as it is.
+        return roles
+    return without_clients(roles)
+
+
 def _needs_held_out_texts(train: RawSplit, test: RawSplit | None) -> bool:
     """Return whether the data is unlabelled texts, from which a test set must still be held out."""
-    is_unlabelled = bool(train.lacks)  # `lacks` is the message that the labels are missing, or "".
+    # A split without labels stores an error message in `lacks`, in case labels are needed later.
+    is_unlabelled = bool(train.lacks)
     return is_unlabelled and not test
 
 
@@ -132,7 +144,7 @@ def _client_level(files: Sequence[File], label: str, text: str, client: str) -> 
 def _align_classes(shards: Sequence[_Shard]) -> tuple[int, list[str]]:
     """Give each class the same integer label in all files, in place.
 
-    Return the files' revision (see `_FIRST_REVISION`), and notes for the user.
+    Return the highest revision of any file, and notes for the user.
     """
     # A Hugging Face file stores the names of its integer labels, whose order may differ by file.
     tables, _, notes = columns.align_class_columns(
@@ -144,7 +156,7 @@ def _align_classes(shards: Sequence[_Shard]) -> tuple[int, list[str]]:
     for shard, rows in zip(shards, tables, strict=True):
         was_renumbered = rows is not shard.rows
         if was_renumbered:
-            revision = max(revision, _FIRST_REVISION)
+            revision = max(revision, _RENUMBERED_CLASSES_REVISION)
         shard.rows = rows
     return revision, notes
 
@@ -205,6 +217,7 @@ def to_shards(roles: Assignment) -> list[_Shard]:
     return sorted(shards, key=lambda shard: shard.split not in TRAINS)
 
 
+# This function guesses the roles without reading the files, and is not a step of `read_folder`.
 def assign_splits(files: Sequence[File]) -> list[_Shard]:
     """Assign each table file to a split (train, test, …) by its path; list training files first."""
     return to_shards(guess_tables(files))
@@ -227,6 +240,8 @@ def _read_shards(
         notes.extend(f"{shard.file.name}: {note}" for note in file_notes)
 
     training_shards = [shard for shard in shards if shard.split in TRAINS]
+    # All training files are expected to have the same columns, which `_concatenate` checks later.
+    # The last of them therefore decides for all whether the training data has labels.
     training_has_labels = True
     for shard in training_shards:
         try:
@@ -284,8 +299,8 @@ def _require_labels(rows: pa.Table, label: str, client: str) -> None:
 
 def _without_index(rows: pa.Table) -> pa.Table:
     """Return a table without the columns in which pandas has stored its row index."""
-    # `select_features` returns a wrapper, whose attribute `columns` is the remaining table.
-    return columns.select_features(rows).columns
+    frame = columns.select_features(rows)  # This drops the index, and wraps the remaining table.
+    return frame.columns
 
 
 def _check_has_columns(test: pa.Table, train: pa.Table, client: str) -> None:
@@ -298,8 +313,8 @@ def _check_has_columns(test: pa.Table, train: pa.Table, client: str) -> None:
     missing = [name for name in _without_index(train).column_names if name_key(name) not in present]
     if not missing:
         return
-    # A test table need not have client IDs. If it lacks them, it is accepted without regard to any
-    # other missing column. `client_keys` has the names that the client ID column may have.
+    # The clients may share one test set, so a test table need not have client IDs. A table without
+    # them is exempt from this whole check. `client_keys` gives the possible names of the ID column.
     lacks_client_column = columns.find_column(missing, client_keys(client)) is not None
     if lacks_client_column:
         return
