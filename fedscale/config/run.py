@@ -7,6 +7,9 @@ Parquet column. This module imports neither PyTorch nor Ray, so invalid input is
 A component is a `Part`, and the field that holds it is called its slot. The first half of this
 module defines `RunConfig`, its validation and its run ID. The second half is `build`, which creates
 a configuration from a method's values and the user's overrides.
+
+Several functions have the decorator `backward_compatible`. It translates the names and formats of
+older releases, and its string names the function in `fedscale.compat` that does so.
 """
 
 from __future__ import annotations
@@ -131,9 +134,10 @@ class RunConfig(PortableModel):
     """Also record the quantities bounded by Theorem 1 of D-FROST (merge_objective, merge_delta,
     merge_bound) or by (28), (31) and (32) of SSD-FL (gaps, stationarity). Slows the run.
     """
-    # These fields are the slots, which `_parts` validates in place of pydantic. `backbone` is the
-    # model, `local` the local update, `merge` the aggregation rule, `server` the server optimizer,
-    # `regime` the communication protocol and `head` the classifier.
+    # These fields are the slots. Pydantic skips them, because the validator `_parts` below builds
+    # their components. `backbone` is the model, `local` the local update, `merge` the aggregation
+    # rule, `server` the server optimizer, `regime` the communication protocol and `head` the
+    # classifier.
     task: SkipValidation[Task] = CLASSES
     data: SkipValidation[Data]
     backbone: SkipValidation[Backbone]
@@ -174,8 +178,7 @@ class RunConfig(PortableModel):
     """Use faster, equivalent code for the models that are known to allow it. `false` trains every
     model as a plain `nn.Module` with autograd and `torch.optim`, to check a result."""
 
-    # The decorator converts arguments that have the first release's format to the current one. Its
-    # string names the function in `fedscale.compat` that does so.
+    # The decorator converts arguments that have the first release's format to the current one.
     @backward_compatible("calls.run_config")
     def __init__(self, **values: Any) -> None:
         """Validate the settings; each component may be an object or a mapping of its settings.
@@ -184,6 +187,7 @@ class RunConfig(PortableModel):
         """
         super().__init__(**values)
 
+    # Pydantic calls `_parts` with the constructor's arguments, and `_check` with the new object.
     @model_validator(mode="before")
     @classmethod
     def _parts(cls, values: Any) -> Any:
@@ -215,8 +219,8 @@ class RunConfig(PortableModel):
     @model_validator(mode="after")
     def _check(self) -> RunConfig:
         """Check that the settings and components are compatible with each other."""
-        # The base class hashes the source code of the user's own components. Afterwards,
-        # `self._identities` has their slots as its keys, and `self.code(slot)` returns a hash.
+        # This inherited method hashes the source code of the custom components. The hashes enter
+        # the run ID, so that editing such a component gives a new run.
         self._identify(self.own_parts)
         if not self.case.isprintable():
             raise ValueError(
@@ -228,7 +232,9 @@ class RunConfig(PortableModel):
                 f"rounds=0: must be at least 1 when {self.regime.as_setting} (0 is only "
                 "valid for methods that form clusters, such as ssdfl)"
             )
-        if self.total_steps > MAX_STEPS:  # Each of the `rounds` may take several steps.
+        # A step is one communication round. `total_steps` usually equals `rounds`, but is larger in
+        # protocols in which that setting counts cycles of several steps.
+        if self.total_steps > MAX_STEPS:
             raise ValueError(
                 f"rounds={self.rounds}: the run would have {self.total_steps} steps, but at most "
                 f"{MAX_STEPS} are supported; reduce rounds, or the communication steps per round "
@@ -267,6 +273,7 @@ class RunConfig(PortableModel):
     @property
     def own_parts(self) -> tuple[Part, ...]:
         """The custom components, that is, those not built into fedscale."""
+        # `origin` says where a custom class was loaded from, and is None for a built-in class.
         return tuple(part for part in self.parts if part.origin)
 
     @property
@@ -324,6 +331,7 @@ class RunConfig(PortableModel):
     @property
     def serves(self) -> bool:
         """Whether the server trains a final model after the last round."""
+        # A component does this training in its method `finalize`, for example by distillation.
         return any(overrides_hook(part, "finalize") for part in self.parts)
 
     @property
@@ -331,8 +339,9 @@ class RunConfig(PortableModel):
         """Whether the first rounds of this run may differ from a complete run with fewer rounds."""
         if self.serves:  # The server's final training follows whichever round is the last.
             return True
-        # `total_steps` is normally a multiple of `rounds`. It is not if the protocol appends a step
-        # to the run. For example, 40 rounds with `regime.restat=true` take 41 steps.
+        # Each of the `rounds` takes the same number of steps, so a remainder means that the
+        # protocol appends a step to the run. For example, 40 rounds take 41 steps with
+        # `regime.restat=true`, which recomputes the classifier's feature statistics at the end.
         has_extra_final_step = self.total_steps % self.rounds != 0
         if has_extra_final_step:
             return True
@@ -371,7 +380,8 @@ class RunConfig(PortableModel):
             if value is None:
                 continue
             if key in BASES:
-                # These are the component's name, its settings and, if it is custom, its code hash.
+                # The result has the component's name, its settings and the hash of its source code.
+                # The inherited method `code` returns that hash, or "" for a built-in component.
                 by_name = component_settings(value, self.code(key))
                 settings |= {f"{key}.{name}": setting for name, setting in by_name.items()}
             else:
@@ -396,12 +406,13 @@ class RunConfig(PortableModel):
         Weight files, custom data and custom code are identified by content, not by path.
         """
         settings = self.flat()
+        custom_slots = self._identities.keys()  # `_check` has hashed the code in these slots.
         # A selector is the setting that chooses a component's class, such as `merge.name`. For a
         # custom class it may contain a file path, which must not affect the run ID.
-        for slot in self._identities:  # These are the slots of the user's own components.
+        for slot in custom_slots:
             part = getattr(self, slot)
             settings[f"{slot}.{part.selector}"] = type(part).__name__
-        has_custom_graph = "graph" in self._identities
+        has_custom_graph = "graph" in custom_slots
         # `graph.connect` says how to treat a disconnected graph. If a built-in topology is always
         # connected, all values of that setting give the same run, and therefore the same ID.
         if settings.get("graph.name") in ALWAYS_CONNECTED and not has_custom_graph:
@@ -427,23 +438,24 @@ class RunConfig(PortableModel):
         return omitted
 
     def _may_omit(self, key: str) -> bool:
-        """Return whether `key` counts as the built-in setting of that name in this run.
+        """Return whether a key from `LATER` may be left out of this run's ID.
 
-        A custom component may have an unrelated field that happens to have the name of a setting
-        that fedscale added later. Such a field must be hashed whatever its value is.
+        It may be, unless it belongs to a custom component whose author has declared a field of the
+        same name. For example, a user's own attack may have had a field `first_round` before the
+        built-in attacks got one. Its value has always been hashed, and must remain so.
         """
         slot, _, name = key.partition(".")
         is_top_level = not name
         if is_top_level:
             return True
-        # An earlier release omitted these few keys even for custom components, and its run IDs must
-        # stay valid.
+        # `ALWAYS_OMITTED` has a few keys of `LATER` that an earlier release omitted even for custom
+        # components. They are still omitted, so that the run IDs of that release stay valid.
         if key in ALWAYS_OMITTED:
             return True
         component = getattr(self, slot)
         if not component.origin:  # The component is built in.
             return True
-        # The result is true if the custom class inherits the setting from a built-in class.
+        # A custom class may omit the setting only if it inherits the field from a built-in class.
         return is_neutral_addition(component, name)
 
     @cached_property
@@ -476,9 +488,9 @@ def _check_components(run: RunConfig) -> None:
         call_config_hook(run.privacy._check_run, run)
     for part in run.parts:
         call_config_hook(part.check, run)
-        # Only a custom component has an `origin`. The result columns that it adds must not have the
-        # name of a built-in column or of a field of `RunConfig`. The name of an optional slot, such
-        # as "privacy", is allowed, because only its dotted keys are columns.
+        # The result columns that a custom component adds must not have the name of a built-in
+        # column or of a field of `RunConfig`. The name of an optional slot, such as "privacy", is
+        # allowed, because only its dotted keys are columns.
         if part.origin and part.columns:
             check_columns(part, type(run).model_fields.keys() - OPTIONAL_SLOTS)
 
@@ -553,32 +565,18 @@ def build(
     Raises:
         ConfigError: names the key, its value and the remedy.
     """
-    # For a single run, `spare` is None, and an override that does not apply is an error. A sweep
-    # passes a list, because it gives the same overrides to all of its methods. For example,
-    # `server.lr` applies to FedAvg, but is only appended to `spare` for a method without a server.
+    # `typed` has the overrides as the user typed them. What happens to an override that does not
+    # apply to the run depends on `spare`, here and in all the helpers below:
+    #
+    # - A single run passes None, and such an override raises a ConfigError.
+    # - A sweep passes a list, because it gives the same overrides to all of its methods. For
+    #   example, `server.lr` applies to FedAvg, but is only appended to the list for gossip.
 
     # 1. Add or remove the optional components that the overrides switch on or off.
-    fields, overrides = _switch_optional_slots(values, typed, spare)
+    switched_values, overrides = _switch_optional_slots(values, typed, spare)
 
-    # 2. Separate the components from the top-level settings, and apply the overrides to both.
-    parts = with_defaults(fields)
-    run_settings = {key: value for key, value in fields.items() if key not in BASES}
-    task = requested_task(overrides)  # It is None unless the overrides select a task.
-    if task:
-        # `reading` returns data settings that parse the labels in the way that the task needs.
-        is_regression = task._target_type == "continuous"
-        is_segmentation = task._target_type == "masks"
-        parts["data"] = parts["data"].reading(is_regression, is_segmentation)
-    overrides_by_slot = _apply_in_place(overrides, run_settings, parts, spare)
-    if spare is not None:
-        _drop_unsupported_additions(parts, values, overrides_by_slot)
-    is_on_benchmark = values.get("overridden") is not None
-    if is_on_benchmark:
-        run_settings["overridden"] = _overridden(values, run_settings | parts, overrides)
-
-    # 3. Create the run. Only then is it known which components and settings have no effect.
-    run = _validate(run_settings, parts, task)
-    _reject_unused_components(run, parts, overrides_by_slot, spare)
+    # 2. Apply the overrides. Only then is it known which of them have no effect on the run.
+    run = _create_run(values, switched_values, overrides, spare)
     ignored = _ignored_overrides(run, overrides)
     if not ignored:
         return run
@@ -589,11 +587,44 @@ def build(
             f"({run.ignored_settings[key]}); remove it"
         )
 
-    # 4. Build the run again without the ignored overrides, so that it does not store their values.
+    # 3. Build the run again without the ignored overrides, so that it does not store their values.
     # This call gets a throwaway list, because `spare` already has the keys that it would append.
     spare += ignored
     effective_overrides = {key: overrides[key] for key in overrides if key not in ignored}
-    return build(fields, effective_overrides, [])
+    return build(switched_values, effective_overrides, [])
+
+
+def _create_run(
+    base_values: Mapping[str, Any],
+    switched_values: Mapping[str, Any],
+    overrides: Mapping[str, Any],
+    spare: list[str] | None,
+) -> RunConfig:
+    """Apply `overrides` to `switched_values`, and return the validated run.
+
+    `switched_values` are the run's fields after optional components were switched on or off.
+    `base_values` are its fields from before that, and serve only to find out what has changed.
+    """
+    # The fields are divided into the components and the top-level settings, such as `rounds`.
+    parts = with_defaults(switched_values)
+    run_settings = {key: value for key, value in switched_values.items() if key not in BASES}
+    task = requested_task(overrides)  # It is None unless the overrides select a task.
+    if task:
+        # `reading` returns data settings that parse the labels in the way that the task needs.
+        is_regression = task._target_type == "continuous"
+        is_segmentation = task._target_type == "masks"
+        parts["data"] = parts["data"].reading(is_regression, is_segmentation)
+
+    overrides_by_slot = _apply_in_place(overrides, run_settings, parts, spare)
+    if spare is not None:
+        _drop_unsupported_additions(parts, base_values, overrides_by_slot)
+    is_on_benchmark = base_values.get("overridden") is not None
+    if is_on_benchmark:
+        run_settings["overridden"] = _overridden(base_values, run_settings | parts, overrides)
+
+    run = _validate(run_settings, parts, task)
+    _reject_unused_components(run, parts, overrides_by_slot, spare)
+    return run
 
 
 def _drop_unsupported_additions(
@@ -601,8 +632,9 @@ def _drop_unsupported_additions(
 ) -> None:
     """Delete the optional components that the overrides have added but the run cannot support.
 
-    For example, `server.lr=0.1` adds a server optimizer to `parts`, which is deleted again if the
-    run has no server. `base_values` are the run's fields without the overrides.
+    For example, a sweep with `server.lr=0.1` adds a server optimizer to each of its methods. This
+    function deletes it from the `parts` of a gossip method, which would be invalid with it.
+    `base_values` are the run's fields without the overrides.
     """
     for slot in OPTIONAL_SLOTS:
         is_added = base_values.get(slot) is None and slot in overrides_by_slot
@@ -654,10 +686,10 @@ def _overridden(
         old = old_parts.get(slot)
         new = after.get(slot)
         if type(old) is not type(new):
-            # Replacing a component changes the benchmark, unless the new one is the custom method
-            # under test. A run of such a method has the name of its class as `method`.
-            is_method = type(new).__name__ == before["method"]
-            if not is_method:
+            # Replacing a component changes the benchmark, unless the new one is the method that is
+            # being tested. If a user tests the class `MyMethod`, the run's `method` is "MyMethod".
+            is_tested_method = type(new).__name__ == before["method"]
+            if not is_tested_method:
                 keys.append(f"{slot}.{base.selector}")
         if new is not None and new is not old:
             keys += _changed_component_settings(slot, old, new, overrides)
@@ -769,18 +801,15 @@ def _switch_optional_slots(
         keys = [key for key in overrides if key.partition(".")[0] == slot]
         # The user chooses a component as in `server.name=adam`, or as in `server="adam"`.
         choice = overrides.get(selector, overrides.get(slot, ""))
+        is_empty = values.get(slot) is None
         if is_switched_off(slot, choice):
             values[slot] = None
             _discard_overrides(slot, keys, overrides, spare)
-            continue
-        sets_empty_slot = keys and values.get(slot) is None
-        if not sets_empty_slot:
-            continue
-        is_sweep = spare is not None
-        if is_sweep and not _selects_or_sets_default(slot, keys):
-            _discard_overrides(slot, keys, overrides, spare)
-        else:
-            values[slot] = DEFAULTS[slot]  # `build` then applies the overrides to it.
+        elif keys and is_empty:
+            if _should_fill_slot(slot, keys, is_sweep=spare is not None):
+                values[slot] = DEFAULTS[slot]  # `build` then applies the overrides to it.
+            else:
+                _discard_overrides(slot, keys, overrides, spare)
     return values, overrides
 
 
@@ -805,12 +834,15 @@ def _discard_overrides(
         del overrides[key]
 
 
-def _selects_or_sets_default(slot: str, keys: list[str]) -> bool:
-    """Return whether a key chooses the slot's component or is a setting of its default one.
+def _should_fill_slot(slot: str, keys: list[str], is_sweep: bool) -> bool:
+    """Return whether overriding `keys` adds the default component to the empty `slot`.
 
-    In a sweep, only such a key fills an empty slot. For example, `server.tau` belongs to adaptive
-    server optimizers. It must not add the default one, SGD, to a method that has none.
+    In a single run, any key does. In a sweep, a key must choose the slot's component or be a
+    setting of the default one. For example, `server.tau` is meant for the sweep's methods with an
+    adaptive server optimizer. It must not add the default one, SGD, to a method that has none.
     """
+    if not is_sweep:
+        return True
     default_settings = (f"{slot}.{name}" for name in type(DEFAULTS[slot]).model_fields)
     known = {slot, f"{slot}.{BASES[slot].selector}", *default_settings}
     return any(key in known for key in keys)

@@ -1,5 +1,6 @@
-"""Check the outcome of an `Algorithm`'s training, whatever mistake may have caused it.
+"""Warn if an `Algorithm`'s training does not reach the models that are evaluated.
 
+Many different mistakes in a user's algorithm have this effect, so the checks look only at weights.
 Each worker process compares some of its trained and evaluated models with the initial weights, and
 collects the results in an `Outcome`. When the run ends, `OutcomeChecker.warnings` reports training
 that was discarded, and tensors that were trained but are evaluated with their initial values.
@@ -100,10 +101,10 @@ def has_values(item: Any) -> bool:
 
 
 def _contains(encoded: np.ndarray, value: Tensor) -> bool:
-    """Return whether a message or state, encoded as bytes, seems to hold the tensor `value`.
+    """Return whether a message or a client's state seems to hold the tensor `value`.
 
-    A tensor that is found there has merely been loaded by the client, and not trained or created.
-    The test avoids decoding: it searches for the raw bytes of the tensor's first 16 elements.
+    The engine encodes both as an array of bytes, in which each tensor appears with its raw bytes.
+    Searching for the bytes of the first 16 elements of `value` thus finds it without any decoding.
     """
     first_bytes = value.detach().flatten()[:16].cpu().contiguous().view(torch.uint8)
     return first_bytes.numpy().tobytes() in encoded.tobytes()
@@ -116,8 +117,9 @@ def _nearest_distances(
 ) -> dict[str, float]:
     """Return, by name, the distance of each tensor in `state` from its nearest untrained value.
 
-    The tensor `state[name]` is compared with the entry `key_by_name[name]` of each untrained state
-    dict. Its distance is infinite if none of them has such an entry with the same shape.
+    `key_by_name` says which tensors are compared. With {"module.fc.weight": "fc.weight"}, the
+    tensor `state["module.fc.weight"]` is compared with "fc.weight" in each untrained state dict.
+    Its distance is infinite if none of them has such a tensor with the same shape.
     """
     distances = {
         (name, index): distance(state[name], untrained[key])
@@ -139,8 +141,8 @@ class OutcomeChecker:
         self.run = run
         self.models = models
         self.seen = Outcome()
-        # This list has the sets of weights that count as untrained. `models.initial` has the run's
-        # initial weights as NumPy arrays, which `models.state_dict` converts to a state dict.
+        # Each item of this list is a dict of arrays whose values count as untrained. The first has
+        # the run's initial weights, and `add_initial` may add a second.
         self._initial = [models.initial]
         self._watched_round = 0
 
@@ -149,10 +151,10 @@ class OutcomeChecker:
         self._initial = [self.models.initial, dict(changed)]
 
     def watches(self, round: int) -> bool:
-        """Record a call in this round, and return whether it is the round's first one.
+        """Choose the one client per round that gets the expensive checks, the watched client.
 
-        The engine calls this before a client trains, and stores the result as the client's
-        `_activity.is_watched`. The expensive checks thus cover only one client per round.
+        The engine calls this method once before each call of `client_update`. It returns True the
+        first time in a round, and remembers the round in order to return False from then on.
         """
         is_first = round != self._watched_round
         self._watched_round = round
@@ -163,18 +165,24 @@ class OutcomeChecker:
     ) -> Changes:
         """Return how far each tensor of the state dict `state` is from its untrained value.
 
-        A tensor can have several untrained values: the run's initial one, one that `initialize` has
-        set, and one in each of `new_models`, the initial state dicts of the models that
-        `eval_model` has created. The nearest one counts. A tensor with no untrained value of its
-        shape gets an infinite distance, so it counts as trained.
+        A tensor is compared with the nearest of these untrained values:
+
+        - its value in the run's initial model;
+        - the value that the algorithm's `initialize` hook has given it;
+        - its values in `new_models`, the initial state dicts of models that `eval_model` created.
+
+        A tensor with no untrained value of its shape gets an infinite distance, so it counts as
+        trained.
         """
+        # `models.state_dict` converts a dict of the engine's arrays to a state dict.
         untrained_states = [*map(self.models.state_dict, self._initial), *new_models]
-        # The result uses the keys of the run's model. A tensor's name in `state` differs from its
-        # key if a module wraps that model: the name "module.fc.weight" has the key "fc.weight".
+        # `state` may belong to a module that wraps the run's model. A tensor then has a name such
+        # as "module.fc.weight" in `state`, and the key "fc.weight" in the run's model.
         key_by_name = self._model_keys(state, initial=untrained_states[0])
         distance_by_name = _nearest_distances(state, key_by_name, untrained_states)
 
-        # If a wrapper holds several copies of the model, a key gets the largest of their changes.
+        # The result is indexed by key. If a wrapper holds several copies of the model, each key
+        # gets the largest change among them.
         changes: Changes = {}
         for name, key in key_by_name.items():
             keep_largest(changes, {key: distance_by_name[name]})
@@ -223,13 +231,15 @@ class OutcomeChecker:
         model = vars(client).get("model")
         if not isinstance(model, nn.Module):
             return
-        if client._activity.is_watched:
+        if client._activity.is_watched:  # The engine has stored the result of `watches` here.
             keep_largest(self.seen.trained, self.changes(model.state_dict()))
 
-        if is_kept or not self._discards_training(client, model, received, sent, others):
+        if is_kept:  # The whole model is preserved, so no training can be lost.
             self.seen.kept.add(client.round)
-        else:
+        elif self._discards_training(client, model, received, sent, others):
             self.seen.discarded.add(client.round)
+        else:
+            self.seen.kept.add(client.round)
 
     def _discards_training(
         self,
@@ -240,7 +250,8 @@ class OutcomeChecker:
         others: Any,
     ) -> bool:
         """Return whether a client that sends at most a part of `model` loses some training."""
-        # A client that sends a server part of its model may train the rest only for its own use.
+        # In a run with a server, a client may send only some layers by design, and train the others
+        # for its own use.
         if sent and self.run.regime.server:
             return False
         unsent = {
@@ -251,7 +262,8 @@ class OutcomeChecker:
         if not unsent:
             return False
         # Arrays that the call has returned or stored may carry the training in another form.
-        if has_values(others):
+        has_other_arrays = has_values(others)
+        if has_other_arrays:
             return False
         return self._has_trained_any(client, unsent, received)
 
@@ -265,8 +277,8 @@ class OutcomeChecker:
             if name not in start or parameter.shape != start[name].shape:
                 continue
             has_changed = distance(parameter, start[name]) > TRAINED
-            # A parameter also changes if the hook only loads it from `client.state`. It then occurs
-            # in `_stored`, which is that state from before the call, encoded as bytes.
+            # A parameter also changes if the hook only loads it from `client.state`, which is not
+            # training. `client._stored` is that state from before the call, encoded as bytes.
             if has_changed and not _contains(client._stored, parameter):
                 return True
         return False
@@ -301,11 +313,8 @@ class OutcomeChecker:
                 "them; send and aggregate state_dict(), which has the buffers that "
                 "named_parameters() lacks, or restore the client's buffers in eval_model()"
             )
-        # Transforms (compression, privacy and attacks) and aggregation rules with their own `merge`
-        # method may leave a weight unchanged by design.
-        is_plain_average = not transforms(run) and not overrides_hook(run.merge, "merge")
         untrained_weights = [key for key in untrained if key not in statistics]
-        if is_plain_average and untrained_weights:
+        if not self._may_leave_weights_unchanged() and untrained_weights:
             names = ", ".join(untrained_weights[:3])
             if len(untrained_weights) > 3:
                 names += ", …"
@@ -314,6 +323,15 @@ class OutcomeChecker:
                 "trained them; aggregate them, or keep them in client.state for eval_model()"
             )
         return texts
+
+    def _may_leave_weights_unchanged(self) -> bool:
+        """Return whether the run may ignore the clients' changes to some weights by design."""
+        # Transforms are compression, privacy and attacks. Top-k compression, for example, may never
+        # send the changes of some tensor.
+        if transforms(self.run):
+            return True
+        # The same can happen if the aggregation rule replaces averaging by its own `merge` method.
+        return overrides_hook(self.run.merge, "merge")
 
 
 def untrained_module_warnings(client: Client, message: np.ndarray | None) -> list[str]:
@@ -324,11 +342,12 @@ def untrained_module_warnings(client: Client, message: np.ndarray | None) -> lis
     """
     activity = client._activity  # It records what the client's call of `client_update` has done.
     # A custom loss may use parameters outside the model, such as an extra projection head, which
-    # `client.train` does not update. `left_out` lists them, each with its `Tensor._version` from
-    # the time of the loss.
-    if not activity.left_out:
+    # `client.train` does not update. `left_out` has a pair (parameter, version) for each of them.
+    # The version is PyTorch's count of the parameter's in-place changes at the time of the loss.
+    outside_parameters = activity.left_out
+    if not outside_parameters:
         return []
-    # `_stored` is `client.state` from before the call, encoded like the message.
+    # `client._stored` is `client.state` from before the call, encoded like the message.
     encoded = [client._stored] if message is None else [client._stored, message]
     optimized = {
         id(parameter)
@@ -336,7 +355,7 @@ def untrained_module_warnings(client: Client, message: np.ndarray | None) -> lis
         for group in optimizer.param_groups
         for parameter in group["params"]
     }
-    for parameter, version in activity.left_out:
+    for parameter, version in outside_parameters:
         # An update in place, as in a hand-written step, raises a tensor's version.
         was_trained_elsewhere = id(parameter) in optimized or parameter._version != version
         if was_trained_elsewhere:

@@ -1,20 +1,20 @@
-"""Single-client modules for the built-in CNN and for every model that `Stacked` trains.
+"""Build an ordinary `nn.Module` for one client, for methods that are written in plain PyTorch.
 
-A learner trains many clients at once. Methods that are written in plain PyTorch need an ordinary
-module for one client instead, which the learner's `ModuleFactory` builds.
+A learner is the object that trains many clients at once. It has a `ModuleFactory`, which builds
+modules that compute the same function for a single client. This file has two such factories:
 
-`StackedModules` is the factory of `Stacked`, the learner for any `nn.Module`. Its method `template`
-recreates the run's initial model, and `build` creates a model with new random weights. Both apply
-the run's settings, such as LoRA, through `_prepared`. `CNNModules` is the factory of the built-in
-CNN, `ConvNet`. The base class `ModuleFactory` and the helpers that all learners share are in the
-parent package's module of the same name, which is imported here as `_modules`.
+- `StackedModules` serves `Stacked`, the learner for any `nn.Module`.
+- `CNNModules` serves the learner of the built-in CNN, and builds a `ConvNet`.
+
+The imported `_modules` is not this file, but `fedscale.models._modules`. It has the base class and
+the helpers that all factories share.
 """
 
 from __future__ import annotations
 
 import weakref
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -42,31 +42,57 @@ MIN_POOLED_SIDE = 4
 
 
 class StackedModules(ModuleFactory):
-    """Builds the backbone's own module, with the learner's frozen weights and LoRA adapters."""
+    """Builds the backbone's own module, with the learner's frozen weights and LoRA adapters.
+
+    A model has two kinds of tensors. Each client has its own copy of the trained parameters and of
+    the buffers that training changes. All other tensors are frozen, and all modules share their
+    memory with the learner's own module.
+
+    There are two ways to get a module:
+
+    - `template` recreates the run's initial model, to load a client's weights into it.
+    - `build` creates a model whose trained parameters have new random values.
+    """
 
     def __init__(self, learner: Any) -> None:
-        # The network records what the learner has found out about the model, such as its output
-        # layer and the tensors of which each client has its own copy.
+        """Prepare to build the modules of `learner`, which is a `Stacked`."""
+        # The network holds the learner's own module, `network.module`, and what the learner has
+        # found out about it, such as its output layer.
         network: Network = learner.network
-        self.channels_last = False  # The base class's constructor calls `build`, which reads this.
-        # `tensor_paths` maps the learner's name of each per-client tensor to its state dict key.
+        # The base class's constructor builds one module to find the frozen tensors. `build` reads
+        # `channels_last`, so the attribute needs a value before that.
+        self.channels_last = False
+        # `tensor_paths` maps the learner's name of each per-client tensor to its state dict key,
+        # such as "head.bias" to "fc.bias".
         super().__init__(learner, tensor_paths(network))
-        if network.convolutions and learner.device.type == "cpu" and not self._must_stay_as_built:
+        if network.convolutions and learner.device.type == "cpu" and not self._is_black_box:
             self.channels_last = self._supports_channels_last()
 
     @property
-    def _must_stay_as_built(self) -> bool:
+    def _is_black_box(self) -> bool:
         """Whether nothing may be assumed about the model, so that no optimization is safe."""
-        # `plain_reason` is a text that says why the learner must run one client at a time on an
-        # ordinary module. It is empty if the learner need not do so.
+        # If the learner cannot batch a model, it runs one client at a time on an ordinary module.
+        # `plain_reason` is then a text that says why, and is otherwise empty.
         reason = self.learner.plain_reason
         if not reason:  # The learner knows the model well enough to batch the clients.
             return False
         if reason == "fast_paths=false":  # The user has turned the optimizations off.
             return True
+        # A model that cannot be batched is still trusted if its backbone, which is the component of
+        # the configuration that defines it, declares that a forward pass keeps no state.
         backbone = self.learner.part
         is_declared_stateless = backbone.pure
         return not is_declared_stateless
+
+    @property
+    def _uses_cached_features(self) -> bool:
+        """Whether a client's model is only the output layer, whose inputs the learner has cached.
+
+        This optimization applies if only the output layer is trained. The frozen layers then run
+        once for each sample, and clients get the resulting features in place of the samples.
+        """
+        network: Network = self.learner.network
+        return network.deep
 
     @property
     def copyable(self) -> bool:
@@ -79,17 +105,16 @@ class StackedModules(ModuleFactory):
         Unlike `build`, this method repeats the random draws that created the learner's model, so
         that values outside the state dict, such as random constants, are the same.
         """
-        network: Network = self.learner.network
-        # If only the output layer is trained, the learner may cache the features that enter it. A
-        # client then gets these features as its inputs, and its model is only that layer.
-        inputs_are_features = network.deep
-        if inputs_are_features:
+        if self._uses_cached_features:
             return self._build_head()
-        module: nn.Module = self.learner._new_module()  # It already has the run's frozen weights.
-        # `entries` maps the learner's name of each trained parameter to its path in the module.
-        for path in network.entries.values():
+        network: Network = self.learner.network
+        # The learner builds its model again from the same seed, and makes the frozen parameters
+        # share their memory with its own. The lines below decide which parameters get gradients.
+        module: nn.Module = self.learner._new_module()
+        trained_paths = network.entries.values()  # such as "fc.weight" and "fc.bias"
+        for path in trained_paths:
             module.get_parameter(path).requires_grad_()
-        # `_client_paths` has these paths, and those of the buffers that training changes.
+        # `_client_paths` has the paths of all tensors of which each client has its own copy.
         _freeze_shared_parameters(module, network._client_paths)
         return self._prepared(module, network.head, persist_buffers=True)
 
@@ -101,7 +126,7 @@ class StackedModules(ModuleFactory):
             _use_channels_last(model)
             try:
                 for training in (False, True):
-                    # `examples` are a few stored training samples, and `call` runs a model.
+                    # `examples` are a few training samples, and the inherited `call` runs a model.
                     inputs = self.inputs(self.learner.examples)
                     with RejectFaultyKernel():  # It raises if a convolution needs channels-first.
                         outputs = self.call(model.train(training), inputs)
@@ -119,13 +144,13 @@ class StackedModules(ModuleFactory):
         learner = self.learner
         network: Network = learner.network
         backbone = learner.part.with_arguments(factory_arguments)
+        # `network.train` is the setting `backbone.train`, which is "all", "head" or "lora".
         if factory_arguments and network.train != "all":
             raise ValueError(
                 f"new_model({next(iter(factory_arguments))}=...): with backbone.train="
                 f"{network.train}, all models share one frozen network; set backbone.train=all"
             )
-        inputs_are_features = network.deep
-        if inputs_are_features:
+        if self._uses_cached_features:
             return self._build_head()
         module = self._new_random_module(backbone)
 
@@ -137,20 +162,22 @@ class StackedModules(ModuleFactory):
             own_paths |= {name for name, value in module.named_parameters() if value.requires_grad}
             own_paths |= dict(module.named_buffers()).keys()
             head = self._find_head(module)
-        # `share_tensors` replaces all tensors outside `own_paths` by the frozen ones of the
-        # learner's model. An unknown model might change a tensor that is neither a parameter nor a
-        # buffer, so `copy` gives it clones of such tensors.
-        _modules.share_tensors(module, network.module, own_paths, copy=self._must_stay_as_built)
+        # Unlike in `template`, even the frozen tensors of this module are newly initialized.
+        # `share_tensors` replaces all tensors outside `own_paths` by those of the learner's module.
+        # A black box might change a tensor that is neither a parameter nor a buffer, so with `copy`
+        # it gets clones of such tensors.
+        _modules.share_tensors(module, network.module, own_paths, copy=self._is_black_box)
         return self._prepared(module, head, persist_buffers=not factory_arguments)
 
     def _new_random_module(self, backbone: Any) -> nn.Module:
         """Return the model of a backbone component, newly initialized, on the learner's device."""
         learner = self.learner
-        # The model takes its input shape from the small batch `few`, and its number of outputs from
-        # `classes`. `weights` are the backbone's pretrained weights, if it has any.
+        # `few` is a small batch of preprocessed samples, which gives the model its input shape.
+        # `classes` is its number of outputs, and `weights` are any pretrained weights.
         module: nn.Module = backbone.new_module(learner.few, learner.classes, learner.weights)
-        # If the user has supplied the model, `source` is a tuple with that function, class or
-        # module. A module has only been copied by `new_module`, so the copy needs new weights.
+        # A user may supply the model as a function, a class or a module. `source` is a tuple with
+        # that one object, and is empty for a built-in model. A function or class has just drawn new
+        # weights, but a module has only been copied, so the copy is reinitialized.
         is_copy_of_users_module = backbone.source and isinstance(backbone.source[0], nn.Module)
         if is_copy_of_users_module:
             for layer in module.modules():
@@ -168,15 +195,8 @@ class StackedModules(ModuleFactory):
         learner = self.learner
         network: Network = learner.network
         if persist_buffers:
-            for buffer_path in network.buffers.values():
-                layer_path, _, name = buffer_path.rpartition(".")
-                module.get_submodule(layer_path)._non_persistent_buffers_set.discard(name)
-        # `fs.output_layer` and `fs.features` look for the attribute `OUTPUT_LAYER`. It is True on
-        # the output layer. False on the whole model tells them that there is no such layer.
-        if head is None:
-            setattr(module, OUTPUT_LAYER, False)
-        else:
-            setattr(module.get_submodule(head), OUTPUT_LAYER, True)
+            _make_buffers_persistent(module, network.buffers.values())
+        _mark_output_layer(module, head)
         add_adapters(module, network)  # This does nothing unless the run uses LoRA.
         self._control_modes(module)
         if network.half:  # The run uses bfloat16.
@@ -190,15 +210,13 @@ class StackedModules(ModuleFactory):
             module.register_forward_hook(
                 lambda _, args, logits: logits.unflatten(1, (args[0].shape[1] - 1, -1))
             )
-        if network.loss is not None:  # The model has a custom loss.
-            # The method `loss` must later find out which model has returned given outputs, so each
-            # forward pass is recorded.
-            module.register_forward_hook(_record_call)
-            # A record without outputs lets `loss` find this module even before it has been called.
-            _record_call(module, (), outputs=())
-        if self._must_stay_as_built or not self.copyable:
-            # An ordinary deep copy may differ from the module, for example if a closure refers to
-            # its layers. This call installs a `__deepcopy__` method that makes later copies exact.
+        if network.loss is not None:  # The model has a method `loss` of its own.
+            _record_calls_of(module)
+        # An ordinary deep copy may differ from the module, for example if a closure refers to its
+        # layers. `copy_faithfully` copies nothing yet, but installs a `__deepcopy__` method that
+        # handles such references in any later copy.
+        may_copy_incorrectly = self._is_black_box or not self.copyable
+        if may_copy_incorrectly:
             copy_faithfully(module)
         module.train()
         return module
@@ -252,7 +270,7 @@ class StackedModules(ModuleFactory):
         its head never leaves eval mode, and neither does a frozen BatchNorm layer.
         """
         network: Network = self.learner.network
-        if network.train == "head":  # The setting `backbone.train` is "all", "head" or "lora".
+        if network.train == "head":
             _modules.keep_in_eval_mode(module)
         for layer in module.modules():
             if not isinstance(layer, _BatchNorm):
@@ -273,8 +291,10 @@ class StackedModules(ModuleFactory):
 
     def inputs(self, stored: Tensor) -> Any:
         """Resize and normalize images, and unpack several inputs into a tuple or dictionary."""
-        # The base class moves the batch to the device, `ready` resizes and normalizes it, and
-        # `network.inputs` unpacks it.
+        # From the inside out, the three calls do the following:
+        # 1. `super().inputs` moves the batch to the device.
+        # 2. `ready` resizes and normalizes it, if it holds images.
+        # 3. `network.inputs` unpacks it, if the model has several inputs.
         return self.learner.network.inputs(self.learner.ready(super().inputs(stored)))
 
     def logits(self, outputs: Any) -> Tensor:
@@ -288,8 +308,9 @@ class StackedModules(ModuleFactory):
         if network.loss is None:
             return super().loss(outputs, y)
         logits = self.logits(outputs)
-        # Use the loss of the model that returned the outputs. The learner's own model stands in if
-        # that one is unknown, or if it is only an output layer, which has no `loss` method.
+        # The custom loss is a method of the model, so it is called on the model that returned the
+        # outputs. The learner's own module stands in if that model is unknown, or if it is only an
+        # output layer on cached features (`deep`), which has no `loss` method.
         is_only_output_layer = network.deep
         module = None if is_only_output_layer else _caller_of(outputs, logits)
         if module is None:
@@ -313,6 +334,13 @@ class _Call(NamedTuple):
 
 _recent_calls = deque[_Call](maxlen=16)
 """The latest forward passes of all such models, oldest first."""
+
+
+def _record_calls_of(module: nn.Module) -> None:
+    """Make a model add each of its forward passes to `_recent_calls`."""
+    module.register_forward_hook(_record_call)
+    # A record without outputs lets `_caller_of` find this model even before it has been called.
+    _record_call(module, (), outputs=())
 
 
 def _record_call(module: nn.Module, _: object, outputs: object) -> None:
@@ -341,6 +369,21 @@ def _caller_of(outputs: object, logits: Tensor) -> nn.Module | None:
         if call.differentiable == logits.requires_grad:
             return call.module()
     return calls[0].module() if calls else None
+
+
+def _make_buffers_persistent(module: nn.Module, paths: Iterable[str]) -> None:
+    """Include buffers in the state dict, even if they were registered with `persistent=False`."""
+    for path in paths:
+        layer_path, _, name = path.rpartition(".")
+        module.get_submodule(layer_path)._non_persistent_buffers_set.discard(name)
+
+
+def _mark_output_layer(module: nn.Module, head: str | None) -> None:
+    """Set the attribute by which `fs.output_layer` and `fs.features` find the layer at `head`."""
+    if head is None:  # False on the whole model tells them that it has no output layer.
+        setattr(module, OUTPUT_LAYER, False)
+    else:
+        setattr(module.get_submodule(head), OUTPUT_LAYER, True)
 
 
 def _freeze_shared_parameters(module: nn.Module, client_paths: set[str]) -> None:

@@ -1,8 +1,9 @@
 """Draw the results of a `fedscale.compare` table at the size in which a paper prints them.
 
-A table has rows, such as methods, and columns, such as datasets. Its cells hold quantities, such as
-the accuracy. `Plot.draw` lays out one panel for each quantity and column. The x axis determines how
-a panel shows the rows:
+A table has rows, such as methods, and columns, such as datasets. Each cell holds quantities, such
+as the accuracy. `Plot.draw` usually draws one panel for each quantity and column, and one line in
+it for each row. For example, the accuracy of FedAvg and FedProx on three datasets gives three
+panels with two lines each. The x axis determines how a panel shows the rows:
 
 - "round" or a running total: a learning curve for each row (`_curves`);
 - a setting of the table: the final values against that setting (`_points`);
@@ -34,7 +35,7 @@ from fedscale.report._export.values import Value
 from fedscale.report.lines import COLORS_AND_STYLES, GREYS
 
 COLUMN = 3.25
-"""The narrowest column of the common two-column styles, in inches."""
+"""The narrowest column of text in the common two-column paper styles, in inches."""
 PAGE = 6.75
 """The narrowest text width of these styles, in inches."""
 MAX_HEIGHT = 7.5
@@ -64,8 +65,11 @@ def _is_stored(line: Position) -> bool:
 class Plot:
     """A figure with one panel per quantity and column of a table.
 
-    The arguments are the table (`summary`), the quantities to draw (`panels`), the x axis, and the
-    `width` "column" or "page". An empty `x` or `width` is chosen automatically.
+    Args:
+        summary: the table.
+        panels: the quantities to draw, such as the accuracy and the loss.
+        x: what the x axis shows, or "" to choose automatically.
+        width: "column" for one column of a paper's text, "page", or "" to choose automatically.
     """
 
     def __init__(self, summary: Summary, panels: Sequence[Value], x: str, width: str) -> None:
@@ -76,27 +80,31 @@ class Plot:
         # ["method", "algorithm.mu"], the rows may be ("fedprox", 0.1) and ("fedavg", None).
         self.grid = summary.grid
         self.x = x or self._default_x(quantities)
+        self._check_options(x, width)
+
+        # A line is a row without the setting on the x axis. With μ on the x axis, the rows
+        # ("fedprox", 0.1) and ("fedprox", 1.0) are two points of the line ("fedprox",). If the x
+        # axis is not a row key, as for learning curves, each row is a line of its own.
+        self.line_keys = [key for key in self.grid.row_keys if key != self.x]
+        self.lines = [*dict.fromkeys(self._line(row) for row in self.grid.rows)]
+
+        # Likewise, a condition is a column without the setting on the x axis. With α on the x axis,
+        # the columns ("mnist", 0.1) and ("mnist", 1.0) share the panel of the condition ("mnist",).
+        self.panel_keys = [key for key in self.grid.column_keys if key != self.x]
+
+        # `samples[quantity][row, column]` is the sample of one cell, in the statistical sense. It
+        # has one result per seed (`by_seed`), and the `mean` and `std` of these results.
+        self.samples = {quantity: summary.samples(quantity) for quantity in quantities}
+        self.panels = self._panels_with_results(quantities)  # Each is a (quantity, condition).
+        self.is_wide = width == "page" or (not width and len(self.panels) > 1)
+
+    def _check_options(self, x: str, width: str) -> None:
+        """Raise ConfigError if the figure cannot have the requested x axis or width."""
         choices = [ROUND, ROWS, *self.grid.row_keys, *self.grid.column_keys, *RUNNING_TOTALS]
         if self.x not in choices:
             raise ConfigError(f"x {x}: this cannot be the x axis; choose from {', '.join(choices)}")
         if width not in ("", "column", "page"):
             raise ConfigError(f"width={width!r}: unknown; choose column or page")
-
-        # Rows that differ only in the setting on the x axis form one line of the plot. With μ on
-        # the x axis, ("fedprox", 0.1) and ("fedprox", 1.0) form the line ("fedprox",). If the x
-        # axis is not a row key, as for learning curves, then the lines are the rows themselves.
-        self.line_keys = [key for key in self.grid.row_keys if key != self.x]
-        self.lines = [*dict.fromkeys(self._line(row) for row in self.grid.rows)]
-        # Likewise, columns that differ only in that setting share a panel. What remains of a column
-        # without the setting is the panel's condition. With α on the x axis, the columns
-        # ("mnist", 0.1) and ("mnist", 1.0) both have the condition ("mnist",).
-        self.panel_keys = [key for key in self.grid.column_keys if key != self.x]
-
-        # `samples[quantity][row, column]` holds the results of one cell of the table. It is a
-        # statistical sample, with one number per seed (`by_seed`), and their `mean` and `std`.
-        self.samples = {quantity: summary.samples(quantity) for quantity in quantities}
-        self.panels = self._panels_with_results(quantities)
-        self.is_wide = width == "page" or (not width and len(self.panels) > 1)
 
     def _without_x(self, keys: Sequence[str], position: Position) -> Position:
         return tuple(entry for key, entry in zip(keys, position, strict=True) if key != self.x)
@@ -130,7 +138,7 @@ class Plot:
     @property
     def _rounds(self) -> pd.DataFrame:
         """The loaded results of the compared sweeps, with one record per run and round."""
-        return self.grid.sweeps.rounds
+        return self.grid.sweeps.rounds  # `grid.sweeps` holds the data behind the table.
 
     @property
     def _user_colors(self) -> Mapping[str, str]:
@@ -281,32 +289,31 @@ class Plot:
 
         The x axis is not a setting here, so every row of the table is a line of its own.
         """
-        # `points` has the x and y of each record in `_rounds` in which both were measured.
+        # `overall` has the x and y of each record in `_rounds` in which both were measured.
         x = self._progress()
-        points = pd.DataFrame({"x": x, "y": values.by_round(quantity, self._rounds)}).dropna()
+        overall = pd.DataFrame({"x": x, "y": values.by_round(quantity, self._rounds)}).dropna()
         # `heading` chooses a unit, such as MB. It returns the number by which to divide the values,
-        # and an axis title that names the unit.
-        y_unit, y_title = self.summary.heading(quantity, [points["y"].max()])
-        x_unit, x_title = self._progress_heading(points["x"])
+        # and an axis title that names the unit. All curves of the panel use these units.
+        y_unit, y_title = self.summary.heading(quantity, [overall["y"].max()])
+        x_unit, x_title = self._progress_heading(overall["x"])
 
         handles: dict[Position, Artist] = {}
+        plotted = overall
         for row, column in self._panel_samples(quantity, condition):
             runs = self.grid.cells[row, column]  # A cell has one run per seed.
-            # In a table with a cell per client, each curve shows the values of its own client. The
-            # units that were chosen above still apply to all curves.
+            # In a table of results by client, a curve shows the values of its cell's client instead
+            # of the overall ones. In any other table, `client` is None.
             client = runs[0].client
             if client is not None:
-                points = points.assign(y=self._client_values(quantity, client))
-            # `run.row` is the run's record in the sweep's results.
-            run_ids = [run.row["run_id"] for run in runs if run.is_completed]
-            mean, std = _over_seeds(points, self._rounds, run_ids)
+                plotted = overall.assign(y=self._client_values(quantity, client))
+            mean, std = _over_seeds(plotted, self._rounds, _completed_run_ids(runs))
             if len(mean):
                 handles[row] = self._curve(
                     axes, line=row, x=mean["x"] / x_unit, y=mean["y"] / y_unit, std=std / y_unit
                 )
 
-        # In a table with a cell per client, `points` now has the values of the last client.
-        self._scale_curve_axes(axes, quantity, points["y"])
+        # If the curves show different clients, the last client's values decide the y scale.
+        self._scale_curve_axes(axes, quantity, plotted["y"])
         axes.set(xlabel=markup.to_plot(x_title), ylabel=_wrapped(y_title))
         return handles
 
@@ -366,9 +373,7 @@ class Plot:
         all_samples = self._panel_samples(quantity, condition)
         samples = {cell: sample for cell, sample in all_samples.items() if sample.by_seed}
         unit, title = self.summary.heading(quantity, [sample.mean for sample in samples.values()])
-        level_samples = self._level_samples(samples)
-        levels = {self._line(row): sample.mean for (row, _), sample in level_samples.items()}
-        point_samples = {cell: samples[cell] for cell in samples if cell not in level_samples}
+        level_by_line, point_samples = self._levels_and_points(samples)
 
         # The x coordinate of a number is the number itself, and that of a category is its index.
         settings = dict.fromkeys(self._x_setting(row, column) for row, column in point_samples)
@@ -380,8 +385,8 @@ class Plot:
 
         handles: dict[Position, Artist] = {}
         for line in self.lines:
-            if line in levels:
-                level = levels[line] / unit
+            if line in level_by_line:
+                level = level_by_line[line] / unit
                 color = self._look(line)["color"]
                 handles[line] = axes.axhline(level, linewidth=1, color=color, linestyle="--")
             by_setting = {
@@ -407,17 +412,20 @@ class Plot:
         axes.set(xlabel=markup.to_plot(x_title), ylabel=_wrapped(title))
         return handles
 
-    def _level_samples(self, samples: Samples) -> Samples:
-        """Return the samples to draw as levels: those of the rows that lack the setting `x`."""
-        if self.x not in self.grid.row_keys:
-            return {}
-        lacking = {
-            (row, column): sample
-            for (row, column), sample in samples.items()
-            if self._x_setting(row, column) is None
-        }
-        # If all rows lack the setting, they are drawn as the points of a single category instead.
-        return {} if len(lacking) == len(samples) else lacking
+    def _levels_and_points(self, samples: Samples) -> tuple[dict[Position, float], Samples]:
+        """Return the mean of each line that is drawn as a level, and the samples of all others."""
+        if self.x not in self.grid.row_keys:  # The setting varies by column, so no row lacks it.
+            return {}, samples
+        level_by_line = {}
+        point_samples = {}
+        for (row, column), sample in samples.items():
+            if self._x_setting(row, column) is None:
+                level_by_line[self._line(row)] = sample.mean
+            else:
+                point_samples[row, column] = sample
+        if not point_samples:  # All rows lack the setting, and become the points of one category.
+            return {}, samples
+        return level_by_line, point_samples
 
     def _x_setting(self, row: Position, column: Position) -> Any:
         """Return a cell's value of the setting on the x axis, which is a row or a column key."""
@@ -522,16 +530,22 @@ class Plot:
         return " ".join(sentences)
 
 
+def _completed_run_ids(runs: Sequence[sweeps.Run]) -> list[str]:
+    # The attribute `row` holds a run's stored record, and is unrelated to the rows of the figure.
+    return [run.row["run_id"] for run in runs if run.is_completed]
+
+
 def _over_seeds(
     points: pd.DataFrame, rounds: pd.DataFrame, run_ids: Sequence[str]
 ) -> tuple[pd.DataFrame, pd.Series]:
     """Return the mean of "x" and "y" and the standard deviation of "y" over runs, by round.
 
-    Each point has the index of the record in `rounds` from which it was computed. pandas uses that
-    index to find the point's run and round.
+    The two frames share their index: `points.loc[7]` was computed from the record `rounds.loc[7]`,
+    which has that point's run ID and round. `points` may lack some of the records.
     """
-    is_selected = rounds["run_id"].isin(run_ids)[points.index]
-    by_round = points[is_selected].groupby(rounds["round"])
+    record_is_selected = rounds["run_id"].isin(run_ids)
+    selected_points = points[record_is_selected[points.index]]
+    by_round = selected_points.groupby(rounds["round"])  # pandas matches the two by their index.
     # A mean over fewer seeds in some rounds would bend the curve, so those rounds are left out.
     has_all_seeds = by_round["y"].count() == len(run_ids)
     return by_round.mean()[has_all_seeds], by_round["y"].std()[has_all_seeds].fillna(0)
@@ -554,10 +568,12 @@ def _legend_columns(labels: Sequence[str], width: float) -> int:
 def _wrapped(title: str, width: int = 28) -> str:
     """Return a title for matplotlib, broken into lines unless it contains a formula."""
     text = markup.to_plot(title)
-    # In `markup`, control characters enclose a formula. `plain` replaces those characters, so it
-    # returns a title without them unchanged.
-    is_plain = markup.plain(title) == title
-    return textwrap.fill(text, max(width, 1), break_long_words=False) if is_plain else text
+    # The export's markup encloses each formula in control characters. `markup.plain` replaces all
+    # control characters by spaces, so a title that it changes may have a formula.
+    may_have_formula = markup.plain(title) != title
+    if may_have_formula:
+        return text
+    return textwrap.fill(text, max(width, 1), break_long_words=False)
 
 
 def _length(label: str) -> int:
