@@ -303,6 +303,7 @@ def apply_updates(worker: ClientWorker, wave: ServerWave, *messages: list[Rows])
             step = _step_of_server_update(wave, ids, run.data.clients)
             new_model, server_report = update_server(worker, step, upload)
         report.notes += server_report.notes  # These are the metrics that the server has logged.
+        report.effort.add(server_report.effort)  # An `aggregate` hook may train the model.
         report.extra_scalars = server_report.extra_scalars
         state.share(new_model)  # This updates `state.shared`.
     return new_model, report, *models_in_use

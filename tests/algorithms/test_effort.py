@@ -157,6 +157,14 @@ def test_more_training_is_measured_in_any_hook(method, keys, samples, finetuning
     assert effort(run(method, **KEYS | keys)) == ([samples] * 2, finetuning, weights, "")
 
 
+def test_training_on_an_asynchronous_server_is_measured():
+    keys = {key: value for key, value in KEYS.items() if key != "regime.participation"}
+    keys |= {"regime.concurrency": 4, "regime.buffer": 2}
+    plain = column(run("fedbuff", algorithm=Plain(), **keys), "gradient_samples")
+    on_server = column(run("fedbuff", algorithm=OnServer(), **keys), "gradient_samples")
+    assert on_server == [samples + 7 for samples in plain]
+
+
 @pytest.mark.parametrize("algorithm", [None, Plain(), MixFirst()])
 def test_nodes_count_one_batch_per_step(algorithm):
     keys = RING | BATCH | {"data.partition": "iid", "local.steps": 3, "rounds": 1, "workers": 2}
