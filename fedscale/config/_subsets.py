@@ -108,7 +108,7 @@ def _is_set(value: Any) -> bool:
 
 def _domains(run: Mapping[str, Any]) -> tuple[Domain, ...]:
     """Return the sizes of a run's source datasets, or () if they are unknown on this machine."""
-    # Only custom data has a content hash. `CATALOGUE` lists the domains of the built-in datasets.
+    # The built-in image datasets have no hash, and `CATALOGUE` lists their domains.
     if "data.sha256" not in run:
         return CATALOGUE.get(run.get("data.name", ""), ())
     options = {}

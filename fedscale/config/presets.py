@@ -229,7 +229,7 @@ def _still_applies(
         has_preset_class = type(replacement) is type(parts.get(slot))
         return has_preset_class and name not in replacement.model_fields_set
 
-    # The user may also choose by name, as in `merge.name=trimmed`. The setting then applies only if
+    # The user may also choose by name, as in `merge.name=median`. The setting then applies only if
     # that is the name of the preset's own component.
     preset_choice = dotted.get(selector, parts.get(slot, DEFAULTS[slot]).display_name)
     if slot in changes:  # The whole slot is replaced by something other than a component object.

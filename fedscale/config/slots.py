@@ -282,7 +282,7 @@ def _names_dataset(value: str) -> bool:
 
 def component_settings(part: Part, code: str) -> dict[str, Leaf]:
     """Return a component's name and settings as a dict, with the hash `code` if it is custom."""
-    # The result has a form such as {"name": "ot", "loops": 5}. Only a custom component has an
+    # The result has a form such as {"name": "ot", "steps": 5}. Only a custom component has an
     # `origin`, the place from which its class was loaded. It also gets the hash of its source code,
     # so that editing the code changes the run ID.
     code_hash = {"code": code} if part.origin else {}

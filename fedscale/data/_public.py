@@ -44,7 +44,7 @@ def as_public_split(public: Dataset, dataset: Dataset, grey: bool) -> Split:
         _check_usable_unchanged(public, dataset)
 
     labels = np.full(len(public_split), NO_LABEL)
-    targets = None  # Only regression and multi-label tasks have targets beside their labels.
+    targets = None  # Only tasks other than classification have targets beside their labels.
     if client_split.targets is not None:
         missing = np.nan if client_split.targets.dtype.kind == "f" else NO_LABEL
         targets = np.broadcast_to(missing, (len(public_split), *client_split.targets.shape[1:]))

@@ -120,8 +120,8 @@ class Stages(ABC, Generic[Updates]):
         step = self.step
         # The clients' optimizer state is discarded after training, unless the protocol continues it
         # in the next step (`remember`) or the user keeps it for the whole run (`carry`).
-        keeps_optimizer_state = step.remember or self.workers.run.optimizer.carry
-        drops_optimizer_state = step.train and not keeps_optimizer_state
+        optimizer = self.workers.run.optimizer  # It is None if the method never trains.
+        drops_optimizer_state = step.train and not (step.remember or optimizer.carry)
         # The string is the name of a method of `ClientWorker`.
         self.reports += self.workers.call_all("finish_step", drops_optimizer_state, *results)
 

@@ -87,8 +87,10 @@ def _estimates(plan: Plan, tuning: TuningPlan | None) -> list[str]:
         max_parallel, gpu_lines = runs_in_memory, []
 
     # The preview has lines on completed runs and pending downloads, and ends with the duration.
-    *status_lines, duration_line = duration.preview(plan_with_trials, max_parallel, load)
-    return [duration_line, *status_lines, *shortage_lines, *memory_lines, *gpu_lines]
+    preview = duration.preview(plan_with_trials, max_parallel, load)
+    status_lines = preview[:-1]
+    duration_lines = preview[-1:]
+    return [*duration_lines, *status_lines, *shortage_lines, *memory_lines, *gpu_lines]
 
 
 def _describe_shortage(plan: Plan) -> list[str]:

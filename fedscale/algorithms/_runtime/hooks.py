@@ -393,8 +393,8 @@ class HookCaller:
         # `values.EMPTY` is the row of bytes that stands for no state.
         row = self.encode_packed(hook, packed) if party.state else values.EMPTY
         # `party._stored` is the row from before the hook. The engine pads the rows of all clients
-        # with zeros to the same width, so a state of 40 bytes may be stored in a row of 64. Only
-        # its first 40 bytes are then compared. A longer state cannot begin with the same bytes,
+        # with zeros to the same width, so a row of 128 bytes may be stored in one of 192. Only
+        # its first 128 bytes are then compared. A longer state cannot begin with the same bytes,
         # because every row starts with the length of its content.
         bytes_before = party._stored.reshape(-1)
         is_unchanged = np.array_equal(row[0], bytes_before[: row.size])

@@ -601,7 +601,7 @@ def fit_masks(masks: np.ndarray, height: int, width: int) -> np.ndarray:
 
 def match_images(masks: np.ndarray, samples: np.ndarray, side: int) -> np.ndarray:
     """Check that masks have the size of image samples, and resize them to `side` unless it is 0."""
-    # Images are floating-point arrays with a channel axis, or bytes with the shape (N, H, W, …).
+    # Images are float32 arrays with the shape of images, or bytes with the shape (N, H, W, …).
     are_float_images = _float_images.channel_axis(samples.dtype, samples.shape[1:]) is not None
     if are_float_images:
         samples = _float_images.channels_last(samples)

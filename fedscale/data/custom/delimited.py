@@ -539,10 +539,14 @@ def _read_columns(body: str, separator: str, names: Sequence[str]) -> tuple[pa.T
     table = _parse(body, separator, positions)
     quotes_were_misread = False
     if separator == "\t" and _has_literal_quotes(body, table):
-        literal = _parse(body, separator, positions, quotes=False)
-        # Earlier releases returned `table` instead of `literal` if the file was ragged.
-        quotes_were_misread = _is_ragged(body, separator, len(names)) and not literal.equals(table)
-        table = literal
+        if not _is_ragged(body, separator, len(names)):
+            table = _parse(body, separator, positions, quotes=False)
+        elif not _is_validly_quoted(body, separator):
+            # A quoted cell with a tab or a line break also makes the lines look ragged, so here the
+            # marks count as text only if they break the rules of quoting.
+            literal = _parse(body, separator, positions, quotes=False)
+            quotes_were_misread = not literal.equals(table)  # Earlier releases kept `table`.
+            table = literal
     columns = [pc.utf8_trim_whitespace(column) for column in table.columns]
 
     # Copies of the header cannot be told from data if it has a single name or only numbers.
@@ -559,6 +563,16 @@ def _is_ragged(body: str, separator: str, width: int) -> bool:
     """Return whether some non-empty line does not have `width` cells, disregarding any quotes."""
     lines = filter(None, body.split("\n"))
     return any(line.count(separator) + 1 != width for line in lines)
+
+
+def _is_validly_quoted(body: str, separator: str) -> bool:
+    """Return whether every cell that starts with a quotation mark also ends with one."""
+    try:
+        for _ in csv.reader(StringIO(body), delimiter=separator, strict=True):
+            pass
+    except csv.Error:
+        return False
+    return True
 
 
 def _has_literal_quotes(body: str, table: pa.Table) -> bool:

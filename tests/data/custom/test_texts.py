@@ -90,6 +90,13 @@ def test_stray_quotes_do_not_merge_rows_of_unequal_length():
     assert is_corrected("t.tsv")
 
 
+@pytest.mark.parametrize("form", ["a {}\tb", "one {}\n", 'one {}\n"Hi" she said'])
+def test_quoted_cells_may_hold_tabs_and_line_breaks(form):
+    texts = [form.format(n) for n in range(12)]
+    pd.DataFrame({"label": LABELS, "text": texts}).to_csv("t.tsv", sep="\t", index=False)
+    assert read("t.tsv")[0] == [text.strip() for text in texts]
+
+
 def test_text_folders_by_class_or_client():
     for n, text in enumerate(TEXTS):
         for place in (f"classes/{LABELS[n]}", f"people/clients/{'ab'[n % 2]}"):
