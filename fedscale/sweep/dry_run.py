@@ -72,7 +72,7 @@ def _estimates(plan: Plan, tuning: TuningPlan | None) -> list[str]:
     # The sweep runs on this machine unless it names a cluster or the machine is too small.
     runs_here = plan.address == "local" and not shortage_lines
 
-    # `plan.every` has the configurations to estimate: the unfinished runs of a grid, and a few
+    # `plan.every` has the configurations to estimate: all runs of a grid, and a few
     # examples of those that a search may try.
     budget, memory_lines = _estimate_memory(plan.every, load)
     runs_in_memory = _runs_that_fit(budget) if runs_here else math.inf

@@ -75,7 +75,7 @@ class Backdoor(Attack):
         """Raise a ValueError if the attack cannot poison this dataset and partition."""
         # `side` is the smallest height or width of the images, or 0 if the samples are not images.
         side = min(map(_trigger.shortest_side, (dataset.train, dataset.test)))
-        # Only regression and multi-label data have `targets`.
+        # Only regression, multi-label and segmentation data have `targets`.
         is_image_classification = side > 0 and dataset.train.targets is None
         # A row is a sample's index in the training set, and `partition.indices` concatenates the
         # rows of all clients. Indexing with the mask `faulty` keeps only the faulty clients.

@@ -237,7 +237,7 @@ class Stacked(Learner):
         """The trial samples in the form in which a worker caches them."""
         # `unpack` turns a batch into a tuple or dictionary if the model has several inputs.
         self.few: Any = self.view.unpack(self.view.ready(self.examples))
-        """The trial samples in the form that a model takes. The model's factory receives them."""
+        """The trial samples in the form that a model takes. They give it its input shape."""
         # A trial step needs only valid targets, so it uses those of the first samples. The modulo
         # repeats them if the dataset has too few.
         subset = dataset.train.at(np.arange(len(rows)) % len(dataset.train))

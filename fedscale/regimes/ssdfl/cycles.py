@@ -196,8 +196,8 @@ class Cycles(Regime):
         # Training ("intra") steps use only the links within clusters, and gossip ("inter") steps
         # use all links.
         intra_edges = _intra_cluster_edges(all_edges, cluster_of)
-        intra_weights = self._metropolis_weights(intra_edges)
-        inter_weights = self._metropolis_weights(all_edges)
+        intra_weights = _metropolis_weights(intra_edges, self.lazy)
+        inter_weights = _metropolis_weights(all_edges, self.lazy)
 
         for round in range(start, self.total(run) + 1):
             # Steps (`round`) and cycles count from 1, and the position within a cycle from 0.
@@ -214,7 +214,7 @@ class Cycles(Regime):
                 drop_probability = run.graph.link_drop
             if drop_probability:  # The weights are computed again for the links that remain.
                 rng = run.stream("link_drop", round)
-                weights = self._metropolis_weights(edges.drop_links(drop_probability, rng))
+                weights = _metropolis_weights(edges.drop_links(drop_probability, rng), self.lazy)
 
             is_evaluated_cycle = cycle % run.eval_every == 0 or cycle == run.rounds
             ends_cycle = position == cycle_length - 1
@@ -234,9 +234,10 @@ class Cycles(Regime):
                 step_limits=one_batch if self.mix_after == "batch" else None,
             )
 
-    def _metropolis_weights(self, edges: EdgeList) -> Mixing:
-        """Return the graph's Metropolis mixing matrix W, or (I + W)/2 if `lazy` is set."""
-        return Mixing.of(mixing.sparse_metropolis(edges, self.lazy))
+
+def _metropolis_weights(edges: EdgeList, lazy: bool) -> Mixing:
+    """Return the graph's Metropolis mixing matrix W, or (I + W)/2 if `lazy` is set."""
+    return Mixing.of(mixing.sparse_metropolis(edges, lazy))
 
 
 class SSDFL(Cycles):
