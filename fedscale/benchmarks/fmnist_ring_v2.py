@@ -30,7 +30,9 @@ BENCHMARK = BuiltInBenchmark(
         *("qg_dsgdm", "decentlam", "relaysgd", "dfedsam"),
     ],
     hyperparameters={
-        "dpsgd": {"optimizer.carry": True},  # DFedAvgM resets its momentum in every round.
+        # Nodes that mix after each step always keep their momentum. This setting keeps it for
+        # D-PSGD even if a user overrides `regime.mix_after`.
+        "dpsgd": {"optimizer.carry": True},
         "dfedavgm": {"local.lr": 0.03},
     },
     ranges={

@@ -20,6 +20,7 @@ from fedscale import metrics
 from fedscale.algorithms._runtime.effort import Effort
 from fedscale.engine.traffic import Traffic
 from fedscale.graphs import mixing
+from fedscale.records._caveats import EXPLODED_LOSS
 from fedscale.records.schemas import SCHEMAS
 from fedscale.steps.step import Step
 
@@ -335,9 +336,7 @@ def new_warnings(
     """
     texts = [text for report in reports for text in report.get("warnings", ())]
     if any((row["loss"] or 0) > LOSS_WARNING_THRESHOLD for row in rounds):
-        texts.append(
-            f"the training loss rose above {LOSS_WARNING_THRESHOLD:,}; use a smaller local.lr"
-        )
+        texts.append(f"{EXPLODED_LOSS} {LOSS_WARNING_THRESHOLD:,}; use a smaller local.lr")
     return [text for text in dict.fromkeys(texts) if text not in known]
 
 

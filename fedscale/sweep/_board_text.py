@@ -7,6 +7,7 @@ points of comparison. A row is normally tuned on validation data and then run wi
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from statistics import fmean, stdev
 
@@ -127,6 +128,7 @@ def _tuning_notes(stored: Baselines, title: Callable[[str], str]) -> Iterator[st
     if stored.second_gains:
         yield "Second search: the gain in validation score from tuning again with another seed."
     yield from undertuned_notes(stored, title)
+    yield from unstable_notes(stored, title)
 
 
 def second_gains(stored: Baselines) -> dict[str, str]:
@@ -153,6 +155,22 @@ def undertuned_notes(stored: Baselines, title: Callable[[str], str] = str) -> It
             if is_percent:
                 gain += " points"
             yield f"A second search improved {title(name)} by {gain} on validation data."
+
+
+def unstable_notes(stored: Baselines, title: Callable[[str], str] = str) -> Iterator[str]:
+    """Yield a sentence for each row whose training loss exploded with some test seeds.
+
+    A learning rate at the limit of stability can win the search with one seed and fail with the
+    others. Such runs often complete with a poor score, which any rival would seem to beat.
+    """
+    exploded = Counter(
+        run["method"] for run in stored.runs if _caveats.EXPLODED_LOSS in (run["warnings"] or "")
+    )
+    for name, count in exploded.items():
+        yield (
+            f"The training loss of {title(name)} exploded with {count} of {len(stored.seeds)} "
+            "seeds, so its row understates the method."
+        )
 
 
 def reference_notes(

@@ -115,8 +115,9 @@ def comparable(plan: Plan) -> Baselines | None:
     # Stored results that change the experiment, such as those with IID clients, get no row in the
     # table. Its caption mentions their scores instead: "For reference, … scores …".
     caption = list(_board_text.reference_notes(stored, request.seeds, method_title))
-    # The caption also names each baseline that a second hyperparameter search has clearly improved.
+    # The caption also names each baseline whose stored hyperparameters are known to be poor.
     caption += _board_text.undertuned_notes(shown, method_title)
+    caption += _board_text.unstable_notes(shown, method_title)
     if not runs:
         return None
     return replace(shown, runs=runs, notes=caption)

@@ -144,6 +144,13 @@ def test_a_second_search_is_reported_from_half_a_point():
     assert note == "A second search improved d2 by 0.51 points on validation data."
 
 
+def test_a_row_whose_loss_exploded_is_named():
+    stable = _benchmarks.find("fmnist-server-v2")._stored(with_runs=True)
+    assert not list(_board_text.unstable_notes(stable))
+    _, output = command("benchmarks fmnist-personal-v2")
+    assert "loss of lg_fedavg exploded with 5 of 5 seeds" in " ".join(output.split())
+
+
 @pytest.mark.parametrize("name", ["fmnist-ring", "fmnist-server", "fmnist-personal"])
 def test_every_row_of_a_successor_searches_the_learning_rate_and_a_momentum(name):
     benchmark = _benchmarks.find(f"{name}-v2")._without_stored()
