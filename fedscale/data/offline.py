@@ -90,13 +90,14 @@ def digits_m(train: bool) -> tuple[Images, Labels]:
     num_photos, height, width = photographs.shape[:3]
     band_width = width // 8
     bands = np.array([0, 2, 3, 4, 6, 7] if train else [1, 5])
-    num_images, side = gray.shape[:2]
+    num_images = len(gray)
+    side = gray.shape[1]
 
     # Each digit gets a random photograph, and a random square crop that lies within one band.
     rng = seeds.stream(0, "images", round=_CROP_STREAM, client=int(train))
     photo_ids = rng.integers(num_photos, size=num_images)
     top = rng.integers(height - side + 1, size=num_images)
-    band_left: np.ndarray = rng.choice(bands, num_images) * band_width
+    band_left = rng.choice(bands, num_images) * band_width
     left = band_left + rng.integers(band_width - side + 1, size=num_images)
     # The three indices broadcast to (N, side, side), so `crops` has the shape (N, side, side, 3).
     rows = top[:, None, None] + np.arange(side)[:, None]  # (N, side, 1)
