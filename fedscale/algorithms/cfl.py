@@ -109,12 +109,12 @@ class CFL(fs.Algorithm):
         `members` are this round's updates of the cluster, and `deltas` has one row for each.
         """
         # `latest` maps a client's ID to its (weight, delta). The weights of a round sum to 1, so
-        # they shrink as more clients take part. Scaling them to a mean of 1 removes that effect.
+        # they shrink as more clients participate. Scaling them to a mean of 1 removes that effect.
         latest = {
             update.client_id: (update.weight * updates_in_round, delta)
             for update, delta in zip(members, deltas, strict=True)
         }
-        # A protocol offers "all clients" if every client takes part in every round.
+        # A protocol offers "all clients" if every client participates in every round.
         uses_client_sampling = "all clients" not in server.config.regime.offers
         if uses_client_sampling:
             # The node remembers the entries of earlier rounds, from the oldest to the newest. The

@@ -108,7 +108,7 @@ class L2C(fs.Algorithm):
         slopes = self.slopes(server, list(changes.values()))
         (alpha.grad,) = torch.autograd.grad(mixing_weights, alpha, grad_outputs=slopes)
 
-        # Adam is created anew in each round. The "state" entry of its state dict has the moments
+        # Adam is created again in each round. The "state" entry of its state dict has the moments
         # and the step count, so that entry is restored before the step and saved after it.
         optimizer = torch.optim.Adam([alpha], self.mixing_lr, weight_decay=self.mixing_decay)
         checkpoint = optimizer.state_dict()

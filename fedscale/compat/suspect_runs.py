@@ -175,7 +175,7 @@ def _measures_flops(run: RunConfig) -> object:
 
 def _clients_may_miss_rounds(run: RunConfig) -> object:
     """Return a true value if clients are sampled, or have simulated devices that may drop out."""
-    # A protocol offers "all clients" if every client takes part in every round.
+    # A protocol offers "all clients" if every client participates in every round.
     samples_clients = "all clients" not in run.regime.offers
     return samples_clients or run.devices
 

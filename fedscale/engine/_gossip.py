@@ -134,7 +134,7 @@ class GossipStages(Stages[None]):
 def _avoids_copies(worker: ClientWorker, step: Step) -> bool:
     """Return whether no stage edits a stored model in place, so that views can replace copies."""
     # In the order "combine", `train_all` overwrites the stored models that it has just read.
-    # `only_averages` is false if a transform or a custom component takes part in aggregation.
+    # `only_averages` is false if a transform or a custom component participates in aggregation.
     return step.order == "adapt" and only_averages(worker.context)
 
 

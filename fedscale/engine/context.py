@@ -179,7 +179,7 @@ class RunContext:
         # `indices` concatenates their indices into the training set.
         own_partition = self.partition[self.clients.start : self.clients.stop]
         # `offers` is the set of the properties of the communication protocol, `regime`. The
-        # property "all clients" means that every client takes part in every round.
+        # property "all clients" means that every client participates in every round.
         uses_all_clients = "all clients" in run.regime.offers
         # Data of any size is cached if every round uses all of it, or if preprocessing is expensive
         # because it extracts features with a frozen backbone.
@@ -258,7 +258,7 @@ class RunContext:
         """Return a partition of the training set that has an entry for `client`."""
         if client < len(self.partition):
             return self.partition
-        # The client is unseen, which means that it is evaluated but takes part in no round. In a
+        # The client is unseen, which means that it is evaluated but participates in no round. In a
         # run with such clients, `partition` is a `ClientPartition`. Its attribute `training` has
         # the training samples of all clients, first of the ordinary and then of the unseen ones.
         return cast(ClientPartition, self.partition).training

@@ -164,7 +164,7 @@ def _differing_keys(current: Mapping[str, object], stored: Mapping[str, object])
 def _describe_change(plan: Plan, stored: Baselines) -> str:
     """Say what has changed since the baselines were stored, given that some are outdated."""
     # `plan.base` includes the sweep's own overrides, which are not changes of the benchmark. A
-    # built-in method is therefore configured anew, from the benchmark alone.
+    # built-in method is therefore configured again, from the benchmark alone.
     method = stored.runs[0]["method"]
     run = preset(method, benchmark=plan.request.benchmark) if method in METHODS else plan.base
     # `with_current_hashes` updates any data hash that an earlier release computed differently.

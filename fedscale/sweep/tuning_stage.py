@@ -96,7 +96,7 @@ class ValidationRunner(TuneRunner):
             searcher, scheduler=scheduler, num_samples=-1, metric="score", mode=plan.mode
         )
         # Ray Tune ends its workers when an experiment ends. With `is_followed`, the experiment
-        # instead goes on with the next stage, which has the test runs.
+        # instead continues with the next stage, which has the test runs.
         return replace(stage, is_followed=True)
 
     def _prepare_trial(self, search: Search, number: int) -> list[RunConfig]:

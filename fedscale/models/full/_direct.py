@@ -144,7 +144,7 @@ class DirectPasses:
         block_size = self._block_size(payload, clients)
         losses = torch.zeros(clients, device=self.learner.device)
         for window in _windows(batches):
-            # The window's first step includes every client that takes part in the window.
+            # The window's first step includes every client that participates in the window.
             _, _, first_counts = window[0]
             for first in range(0, len(first_counts), block_size):
                 block = slice(first, first + block_size)
