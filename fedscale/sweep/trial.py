@@ -290,6 +290,9 @@ class Trial(tune.Trainable):
 
         Return the run's status and the reason to show to the user.
         """
+        # The run's other pending calls fail too, and nobody reads their results. Ray would print
+        # those errors when the garbage collector frees them, possibly into a later run's log.
+        os.environ["RAY_IGNORE_UNHANDLED_ERRORS"] = "1"
         if isinstance(error, DivergedError):
             return "diverged", str(error)
         self.traceback = traceback.format_exc()

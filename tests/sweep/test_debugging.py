@@ -8,6 +8,7 @@ import select
 import shlex
 import subprocess
 import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -166,9 +167,29 @@ def test_sweeps_and_workers_keep_output_and_refuse_breakpoints(talk, capsys, mon
     assert runs["status"][actions].tolist() == ["failed", "failed", "completed", "completed"]
     assert NO_TERMINAL in runs["reason"]["breakpoint"]
     paths = {action: f"results/s/{_logs.name(runs['run_id'][action])}" for action in actions}
-    assert not os.path.exists(paths.pop("silent"))
+    silent_log = Path(paths.pop("silent"))
+    assert not silent_log.exists(), silent_log.read_text()
     assert all(path in stdout for path in paths.values())
     with open(paths["print"]) as printed, open(paths["raise"]) as failed:
         lines = {f"[worker {w}] training in round {r}\n" for w in (0, 1) for r in (1, 2)}
         assert {*printed} == lines
         assert 'raise KeyError("missing")' in failed.read()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_a_failed_run_leaves_no_errors_in_the_logs_of_later_runs(talk, monkeypatch):
+    from fedscale.placement import local, sessions
+
+    monkeypatch.setattr(sessions, "cpu_count", lambda: 2)
+    monkeypatch.setattr(local, "cpu_count", lambda: 2)
+    monkeypatch.delenv("RAY_IGNORE_UNHANDLED_ERRORS", raising=False)
+    # With this many runs, the garbage collector frees some failed calls during a later run.
+    grid = {"local.action": ["raise", "print"]}
+    sweep = fs.Sweep("fedavg", grid=grid, overrides=talk, seeds=15, name="s")
+    sweep.run(address="local", workers=2)
+
+    assert len(sweep.runs) == 30
+    for run_id, action in zip(sweep.runs["run_id"], sweep.runs["local.action"], strict=True):
+        log = Path("results/s", _logs.name(run_id)).read_text()
+        assert ("KeyError" in log) == (action == "raise"), log
