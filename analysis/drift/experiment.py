@@ -28,8 +28,8 @@ SETTINGS: dict[str, object] = {
     # the same model, and evaluates it only once.
     "regime.name": "server",
     "regime.average": "uniform",
-    "rounds": 4,
-    "local.steps": 8,
+    "rounds": 3,
+    "local.steps": 6,
     "local.batch_size": 8,
     "eval_every": 1000,
     "cpus_per_worker": 1,
@@ -54,8 +54,11 @@ PILOT_SEED = 0
 FIRST_TEST_SEED = 11
 """No default or range was chosen with this seed or the following ones."""
 PROMPT_RATES = (0.003, 0.01, 0.03, 0.1)
-EPSILON_FACTORS = (0.3, 0.8, 1.3)
-"""Multiples of the critical ε, which grows with the drift, so that no fixed grid would suit."""
+EPSILON_FACTORS = (0.5, 1.3)
+"""Multiples of the critical ε, which grows with the drift, so that no fixed grid would suit.
+
+With the pilot's seed, the first moves mass between drifted prompts, and the second collapses them.
+"""
 
 
 def method_table(rounds: pd.DataFrame, num_seeds: int) -> pd.DataFrame:

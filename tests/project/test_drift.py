@@ -91,4 +91,4 @@ def test_the_pilot_sets_the_epsilons_of_the_drift_sweep(tmp_path, without_ray, s
     runs = stages.vary_drift(0.01, critical)
     expected = [0.01, *(factor * critical[0.01] for factor in experiment.EPSILON_FACTORS)]
     assert sorted(runs["merge.epsilon"].dropna()) == pytest.approx(sorted(expected))
-    assert runs["drift"].count() == 1 and runs["merge_transported"].count() == 4
+    assert runs["drift"].count() == 1 and runs["merge_transported"].count() == len(expected)
