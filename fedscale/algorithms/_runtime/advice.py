@@ -18,6 +18,10 @@ UNCHANGED_SERVER = (
     "aggregate() received models but changed neither server.model nor server.state; store its "
     "result with server.model.load_state_dict()"
 )
+UNSENT_TENSORS = (
+    "nodes send different parts of the model, and the aggregation also reads the unsent parts, "
+    "whose bytes are not counted; define aggregate() and call super().aggregate() in it"
+)
 CHANGED_IN_SELECT = "server.model changed; change it in aggregate()"
 TRAINED_COPY = (
     "a node trained server.client.model, which is a copy that is discarded; train server.model"

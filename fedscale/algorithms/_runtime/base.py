@@ -101,7 +101,7 @@ class Algorithm(Part, metaclass=declarations.AlgorithmClass):
         """Change `server.model` or `server.state`, given the round's `updates`.
 
         The default applies the run's aggregation rule and server optimizer to the "model" items. A
-        tensor that a client leaves out counts as unchanged.
+        tensor that a client leaves out counts as equal to the receiver's own.
         """
         # The engine sets `server._aggregate` to the default aggregation while it calls this hook.
         if server._aggregate is None:

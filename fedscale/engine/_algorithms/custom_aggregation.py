@@ -125,7 +125,40 @@ def _aggregate_without_hook(
     if neighbourhood.on_server:
         # All clients adopt a server's result, so it includes SERVER, the encoded `server.state`.
         return merged | neighbourhood.payload.only(SERVER)
+    if MASK in extras and not extras[MASK].all():
+        _replace_unsent_terms(runner, neighbourhood, extras[MASK] > 0, merged)
     return merged
+
+
+def _replace_unsent_terms(
+    runner: AlgorithmRunner, neighbourhood: Near, is_sent: Tensor, merged: Payload
+) -> None:
+    """Correct the gossip means in `merged` of the tensors that only some neighbours have sent.
+
+    The aggregation has read each neighbour's whole model. A node cannot know an unsent tensor, so
+    its own takes that place in the mean. `is_sent` has the shape (senders, tensors).
+    """
+    step = neighbourhood.step
+    # A term can be replaced afterwards only in a plain weighted mean of the trained models.
+    is_plain_mean = (
+        only_averages(runner.context) and step.order == "adapt" and step.update_scales is None
+    )
+    is_link = neighbourhood.weights != 0  # (receivers, senders)
+    for name, has_sent in zip(runner.models.names, is_sent.T, strict=True):
+        # A receiver to which nobody has sent the tensor has already kept its own.
+        has_received = (is_link & has_sent).any(1, keepdim=True)
+        unsent_links = (is_link & ~has_sent & has_received).nonzero().tolist()
+        if name not in merged or not unsent_links:
+            continue
+        merged[name] = merged[name].clone()  # Its rows may share their memory.
+        for receiver, sender in unsent_links:
+            own = neighbourhood.before[name][receiver]
+            unsent = neighbourhood.received[name][sender]
+            if is_plain_mean:
+                weight = float(neighbourhood.weights[receiver, sender])
+                merged[name][receiver] += weight * (own - unsent)
+            elif not own.equal(unsent):
+                runner.context.warnings.add(advice.UNSENT_TENSORS)
 
 
 class _SentUpdate(NamedTuple):

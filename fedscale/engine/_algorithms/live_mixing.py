@@ -100,6 +100,11 @@ class LiveMixing:
         """Set each node's weights to the weighted mean of its senders' models."""
         live = self.live
         messages = self.messages
+        sent_parts = {message.names for message in messages.values()}
+        if len(sent_parts) > 1:
+            for node in live.nodes.values():
+                self._average_different_parts(node)
+            return
         # With many senders per node, one matrix product is faster than adding their vectors.
         if max(map(len, self.senders.values())) > MAX_ROW_SENDERS:
             # `matrix` is (this worker's nodes, senders), and `models` is (senders, parameters).
@@ -111,24 +116,30 @@ class LiveMixing:
             for receiver, senders in self.senders.items():
                 terms = [(messages[sender].model, weight) for sender, weight in senders]
                 live.nodes[receiver].weights.set_to_sum(terms)
-        self._restore_unsent_tensors()
+        (sent_names,) = sent_parts
+        if len(sent_names) < len(live.layout.names):
+            self._restore_unsent_tensors(sent_names)
 
-    def _restore_unsent_tensors(self) -> None:
-        """Give each node its own value of the tensors that none of its senders has sent."""
-        messages = self.messages
-        tensor_count = len(self.live.layout.names)  # the number of tensors in a whole model
-        for receiver, senders in self.senders.items():
-            are_all_partial = all(
-                len(messages[sender].names) < tensor_count for sender, _ in senders
-            )
-            if not are_all_partial:  # One whole model is enough to cover every tensor.
-                continue
-            sent = {name for sender, _ in senders for name in messages[sender].names}
+    def _restore_unsent_tensors(self, sent_names: tuple[str, ...]) -> None:
+        """Give each node its own value of the tensors that no node has sent."""
+        unsent_names = set(self.live.layout.names).difference(sent_names)
+        for node in self.live.nodes.values():
             # Averaging has overwritten the node's weights, but its own message still has them.
             # `entries` gives the tensors of a flat model by name.
-            own = messages[receiver].model.entries
-            unsent = {name: value for name, value in own.items() if name not in sent}
-            self.live.nodes[receiver].weights.write(unsent)
+            own = node.message.model.entries
+            node.weights.write({name: own[name] for name in unsent_names})
+
+    def _average_different_parts(self, node: Node) -> None:
+        """Average a node's senders, with its own tensors in place of those that they leave out."""
+        terms = [(self.messages[sender], weight) for sender, weight in self.senders[node.id]]
+        for name, own in node.weights.entries.items():
+            if not any(name in message.names for message, _ in terms):
+                continue
+            mean = torch.zeros_like(own)
+            for message, weight in terms:
+                value = message.model.entries[name] if name in message.names else own
+                mean.add_(value, alpha=weight)
+            own.copy_(mean)
 
     def _call_all_hooks(self) -> None:
         """Call `aggregate` for each node that receives an update, and record what it reports."""
