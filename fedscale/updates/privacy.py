@@ -292,6 +292,10 @@ class Privacy(UpdateTransform):
         """Return this round's clip norm, which adaptive clipping reads from the run's `state`."""
         return self.clip
 
+    def _statistics_bound(self) -> float:
+        """Return the clip norm of feature statistics."""
+        return self.statistics_clip or self.default_statistics_clip
+
     def _update_multiplier(self, run: RunSettings) -> float:
         """Return the noise multiplier of updates, which adaptive clipping increases."""
         return self.multiplier(run)
@@ -431,7 +435,7 @@ class Privacy(UpdateTransform):
     def _protect_statistics(self, outgoing: Outgoing, rngs: dict[int, np.random.Generator]) -> None:
         """Clip every client's feature statistics, and add noise for the clients in `rngs`."""
         clients = outgoing.clients
-        bound = self.statistics_clip or self.clip  # `statistics_clip` is 0 unless the user sets it.
+        bound = self._statistics_bound()
         mechanism = _Mechanism(self, outgoing, bound, self.multiplier(clients.run), rngs)
         everyone = np.ones(len(clients.ids), bool)
         outgoing.replace(self, statistics(list(outgoing.after)), everyone, mechanism.protect)
@@ -529,7 +533,7 @@ class Privacy(UpdateTransform):
         num_expected = self._expected_cohort(run)
         rng = run.rng(self, step.round)
         update_std = self._bound(neighbourhood.before) * self._update_multiplier(run)
-        statistics_std = (self.statistics_clip or self.clip) * self.multiplier(run)
+        statistics_std = self._statistics_bound() * self.multiplier(run)
         # A round may have no training, or no computation of statistics (`step.describe`).
         update_names = parameters(list(merged)) if step.train else []
         statistics_names = statistics(list(merged)) if step.describe else []

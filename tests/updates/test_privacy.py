@@ -104,9 +104,16 @@ def test_the_noise_that_is_added(method, keys, factor):
     assert moved[0].std() == pytest.approx(0.2 * factor, rel=0.03)
 
 
-def test_the_noise_on_feature_statistics():
+class WideStatistics(fs.Privacy):
+    @property
+    def default_statistics_clip(self):
+        return 5.0
+
+
+@pytest.mark.parametrize("clip", [{"privacy.statistics_clip": 5}, {"privacy.name": WideStatistics}])
+def test_the_noise_on_feature_statistics(clip):
     def total(noise):
-        keys = {"privacy.noise": noise, "privacy.statistics_clip": 5, "prompts.count": 0}
+        keys = clip | {"privacy.noise": noise, "prompts.count": 0}
         config = tiny_run.config("afl", rounds=1, **keys)
         return 8 * tiny_run.finish(tiny_run.orchestrator(config)).payload()["sent.stats.gram"][0]
 
