@@ -147,9 +147,14 @@ def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
     from fedscale.regimes.base import Regime
     from fedscale.regimes.ssdfl.cycles import SSDFL
 
-    # The user may override the protocol with an object ("regime") or by name ("regime.name").
+    # The user may override the protocol with an object, a class or a name.
     regime = typed.get("regime", values["regime"])
-    name_or_class = typed.get("regime.name", type(regime))
+    if isinstance(regime, Regime):
+        chosen = type(regime)
+    else:  # A name or a class has no settings, so the base configuration supplies them.
+        chosen = regime
+        regime = values["regime"]
+    name_or_class = typed.get("regime.name", chosen)
     # `find_component_class` looks up a name, and returns a subclass of `Regime` unchanged.
     protocol_class = find_component_class(Regime, name_or_class)
     if not issubclass(protocol_class, SSDFL):

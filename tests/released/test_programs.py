@@ -108,6 +108,11 @@ def test_one_set_of_settings_serves_several_methods():
         ("dfrost", {"local.mu": 0.0}, {}),
         ("ssdfl", {"regime.rule": "literal"}, {"regime.clustering": "paper"}),
         ("ssdfl", {"regime.accept": "first"}, {}),
+        (
+            "sdfl",
+            {"regime": "ssdfl", "regime.rule": "literal"},
+            {"regime": "ssdfl", "regime.clustering": "paper"},
+        ),
         ("tthf", {"regime.accept": "cycle"}, {"regime.clustering": "cycle"}),
         (
             "ssdfl",
