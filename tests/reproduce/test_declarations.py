@@ -129,3 +129,15 @@ def test_the_headline_table_completes_a_round_on_a_gpu(name, small_transformers)
         with simulated_gpu():
             summary = fs.run(experiments.cell(table, position).config).summary
         assert (summary["status"], summary["device"]) == ("completed", "simulated")
+
+
+def test_the_cost_follows_the_limits_on_evaluated_clients_and_student_steps():
+    def evaluation(clients):
+        keys = {"data.clients": 10, "data.eval_clients": clients}
+        return cost.evaluation_passes(fs.preset("dfrost", "paper", keys))
+
+    def training(steps):
+        return cost.training_passes(fs.preset("dense", "paper", {"merge.student_steps": steps}))
+
+    assert evaluation(5) < evaluation(10) == evaluation(20)
+    assert training(5) < training(1000) == training(0)

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from fedscale.config import RunConfig, gpu_share
 from fedscale.data.component import source_domains
+from fedscale.engine.problems import evaluated_clients
 from fedscale.merge.distilled import Distilled
 from fedscale.placement import capacity, sessions
 from fedscale.report._reproduction.experiments import Experiments
@@ -117,6 +118,8 @@ def _distillation_passes(run: RunConfig, merge: Distilled) -> float:
     # batch of its images to the student's data, and trains the student on all batches so far. The
     # student thus takes 1, 2, … steps in successive epochs, or about `epochs / 2` on average.
     mean_student_steps = merge.epochs / 2
+    if merge.student_steps:  # This setting limits the steps of each epoch.
+        mean_student_steps = min(mean_student_steps, merge.student_steps)
     steps = merge.epochs * (merge.generator_steps + mean_student_steps)
     # Every step is counted as 2 passes for each frozen teacher and 3 for the student.
     passes_per_image = 2 * run.data.clients + 3
@@ -138,9 +141,8 @@ def evaluation_passes(run: RunConfig) -> float:
     earlier_images = data.eval_size or test_images
     models = 1
     if run.graph:
-        # In gossip, each client has its own model. The estimate counts `eval_clients` of them, or
-        # all if that setting is 0, and one more for their average.
-        models = (data.eval_clients or data.clients) + 1
+        # In gossip, each client has its own model. Their average is evaluated too.
+        models = len(evaluated_clients(run)) + 1
     return models * (test_images + earlier_evaluations * earlier_images)
 
 
