@@ -118,7 +118,9 @@ def _encode_classes(all_labels: np.ndarray, train_size: int, known: Sequence[str
         )
 
     names = [str(name) for name in classes]
-    if known and are_integers and len(known) > classes[-1]:  # Even the largest label has a name.
+    if has_negatives and len(known) == 2:  # The two names belong to −1 and +1.
+        names = list(known)
+    elif known and are_integers and len(known) > classes[-1]:  # Even the largest label has a name.
         names = [known[label] for label in classes]
 
     # Two kinds of duplicate names are merged. The first are equal after Unicode normalization.

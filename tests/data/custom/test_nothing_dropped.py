@@ -9,6 +9,7 @@ import pytest
 from PIL import Image
 from sklearn.datasets import load_iris
 
+from fedscale.data.custom.labels import encode_labels
 from tests.data.custom.helpers import convert, is_corrected, warnings_of
 
 X, Y = np.random.default_rng(0).normal(size=(30, 3)), np.arange(30) % 2
@@ -121,3 +122,8 @@ def test_a_named_index():
     frame = pd.DataFrame(ROWS).assign(age=np.arange(30) ** 2)
     assert "index columns are ignored: age" in warnings_of(convert(frame.set_index("age")))
     assert "ignored" not in warnings_of(convert(frame.sample(frac=1, random_state=0)))
+
+
+def test_labels_of_minus_and_plus_one_keep_both_class_names():
+    labels = encode_labels(2 * Y - 1, None, known=["ham", "spam"])
+    assert labels.names == ("ham", "spam") and labels.numbers.tolist() == Y.tolist()
