@@ -144,7 +144,7 @@ class OT(Merge):
 def _own_rows(neighbourhood: Near, support: torch.Tensor) -> np.ndarray:
     """Return the row of each receiver's own prompts among those of the senders.
 
-    A receiver without weight on itself, such as one that did not send, gets its first sender's row.
+    A receiver without weight on itself, such as one that did not send, gets one of its senders'.
     """
     senders = neighbourhood.senders.numpy()  # their client IDs, in increasing order
     # `searchsorted` finds each receiver's ID among them. `clip` keeps the row in range for a
