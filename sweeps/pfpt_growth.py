@@ -1,4 +1,7 @@
-"""Prompts per client under PFPT, with a server and without (paper: figure 5)."""
+"""Prompts per client under PFPT, with a server and without (paper: figure 5).
+
+Without a server, the number can grow fivefold per round, so the runs stop after three.
+"""
 
 from fedscale.report import declare
 from fedscale.sweep import Sweep

@@ -1,4 +1,7 @@
-"""Effect of τ_r, SSD-FL's global mixing steps per cycle (the runs of the paper's table I)."""
+"""Effect of τ_r, SSD-FL's global mixing steps per cycle.
+
+The thresholds are relative to the best score. `fedscale reproduce ssdfl table1` has the paper's.
+"""
 
 from fedscale.report import declare
 from fedscale.sweep import Sweep

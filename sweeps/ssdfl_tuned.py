@@ -1,4 +1,7 @@
-"""SSD-FL's figure 2 with one label per device, tuned; all 60,000 images with --scale paper."""
+"""SSD-FL with the default clustering against its baselines, all tuned, with one label per device.
+
+The data and graph are those of the paper's figure 2; --scale paper uses all 60,000 images.
+"""
 
 from fedscale.report import declare
 from fedscale.sweep import Sweep

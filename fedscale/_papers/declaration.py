@@ -30,6 +30,9 @@ Position: TypeAlias = tuple[str, ...]
 """A cell: the label of its row, followed by the heading of its column."""
 Pair: TypeAlias = tuple[Position, Position]
 
+NEVER = math.inf
+"""The published number of cycles of a method that does not reach the threshold."""
+
 
 @dataclass(frozen=True)
 class Claim:
@@ -40,6 +43,8 @@ class Claim:
     pairs: Sequence[Pair]
     lead: float | None = None
     """The published size of the smallest difference, unless it follows from published cells."""
+    lead_applies_to_all: bool = False
+    """Whether the paper gives `lead` as the size of every difference, and not only the smallest."""
     between: tuple[float, float] = (0.0, math.inf)
     """The range in which each difference must lie, such as (-1, 1) for a tie."""
     needs_paper_scale: bool = False
@@ -72,6 +77,8 @@ class Item:
     claims: Sequence[Claim] = ()
     choice: str = ""
     """What we chose where the paper's text is silent."""
+    rows_with_another_model: Sequence[str] = ()
+    """The rows whose model is not the paper's at any scale, so that no size is judged for them."""
 
     @property
     def title(self) -> str:

@@ -13,6 +13,7 @@ import math
 from fedscale._papers.declaration import (
     Claim,
     Item,
+    Pair,
     Paper,
     Settings,
     cross,
@@ -67,6 +68,15 @@ def _leads(id: str, partition: str, lead: float) -> Claim:
     # A claim has an ID, such as "F1", and says that the first cell of each pair is the better one.
     # `lead` is the smallest of these margins according to the paper.
     return Claim(id, f"D-FROST beats every baseline ({partition})", pairs, lead=lead)
+
+
+def _denser_is_better(method: str) -> list[Pair]:
+    """Pair a method's topologies in the order of section 6.2, where the two random graphs tie."""
+    # `ranked` takes cells from best to worst, and pairs each one with the next.
+    pairs = ranked((method, "grid"), (method, "ring"))
+    for random_graph in ("regular", "Erdős–Rényi"):
+        pairs += ranked((method, "fully connected"), (method, random_graph), (method, "grid"))
+    return pairs
 
 
 ITEMS = (
@@ -162,9 +172,8 @@ ITEMS = (
         claims=(
             Claim(
                 "F16",
-                "Denser topologies raise D-FROST's accuracy",
-                # `ranked` takes cells from best to worst, and pairs each one with the next.
-                ranked(*((OURS, name) for name in ("fully connected", "regular", "grid", "ring"))),
+                "Denser topologies raise every method's accuracy",
+                [pair for method in METHODS for pair in _denser_is_better(method)],
             ),
         ),
     ),
@@ -211,7 +220,7 @@ ITEMS = (
             "data.name": "fmnist",
             "data.clients": 20,
             "graph.degree": 4,
-            "rounds": 10,
+            "rounds": 3,
             "eval_every": 1,
             "merge.limit": 2000,
         },
@@ -219,12 +228,14 @@ ITEMS = (
         claims=(
             Claim(
                 "F19",
-                "PFPT keeps fewer prompts with a server than without",
+                "Without a server, PFPT ends with over 20 more prompts",
                 versus("with a server", ["decentralized"]),
-                needs_paper_scale=True,  # A run with a small model cannot confirm or refute this.
+                between=(20, math.inf),
             ),
         ),
-        choice="We run 10 rounds and add PFPT with a server. A run fails above 2,000 prompts.",
+        choice="The text says only that the number grows exponentially. We add PFPT with a server, "
+        "and ask for 20 more prompts without one: a growth of about half per round. We stop after "
+        "3 rounds, in which five neighbouring clients can already collect 1,250 prompts.",
     ),
     Item(
         "figure7",

@@ -55,8 +55,7 @@ ITEMS = (
             OURS: {},
         },
         columns=cross(DATASETS, ALPHAS),
-        # The key of a cell is its row's label, followed by its column's heading. Section IV-B gives
-        # these two accuracies without an α, so we assign them to the default, α = 0.1.
+        # The key of a cell is its row's label, followed by its column's heading.
         published={(OURS, "DTD", "α = 0.1"): 64, ("FedCGS", "DTD", "α = 0.1"): 2.13},
         # A `Claim` has an ID, a text and pairs of cells, of which the first should be better.
         # `versus(row, other_rows, heading)` pairs a row with each of the others in one column.
@@ -71,20 +70,22 @@ ITEMS = (
                 "O3", "FedOPAL beats FedCGS on DTD", versus(OURS, ["FedCGS"], ("DTD", "α = 0.1"))
             ),
             Claim(
-                "O4", "FedCGS beats FedOPAL on SVHN", versus("FedCGS", [OURS], ("SVHN", "α = 0.1"))
+                "O4",
+                "FedCGS beats FedOPAL slightly on SVHN",
+                versus("FedCGS", [OURS], ("SVHN", "α = 0.1")),
+                between=(0, 5),  # Each pair's difference must lie in this range.
             ),
             Claim(
                 "O5",
                 "α changes FedOPAL's accuracy on CIFAR-10 by less than a point",
                 [*combinations([(OURS, "CIFAR-10", alpha) for alpha in ALPHAS], 2)],
-                # With `between`, the claim is that each pair's difference lies in this range. The
-                # published spread is 0.32.
-                between=(-1, 1),
+                between=(-1, 1),  # The published spread is 0.32.
             ),
         ),
-        choice="We join the lists of α in sections IV-A and IV-B. FedPFT has a frozen ResNet-50, "
-        "and the other baselines a ResNet-18. FedAvg has one round. FedCGS adds 0.001 to the "
-        "diagonal of its covariance.",
+        choice="The text has several lists of α; we use those below 1. It gives the results on "
+        "DTD and SVHN without an α; we assume the default, 0.1, and read “slightly” as under 5 "
+        "points. FedPFT has a frozen ResNet-50, and the other baselines a ResNet-18. FedAvg has "
+        "one round. FedCGS adds 0.001 to the diagonal of its covariance.",
     ),
     Item(
         "table1",
@@ -110,9 +111,11 @@ ITEMS = (
                 needs_paper_scale=True,  # The miniature's distillation is too short to learn.
             ),
         ),
-        choice="The text names only CIFAR-10; we use table 3's datasets. The baselines train a "
-        "five-layer CNN for 100 epochs and distil it for 200. The paper may have used ResNets, "
-        "which our distillation does not support.",
+        choice="The text names only CIFAR-10; we use table 3's datasets. The baselines train "
+        "SSD-FL's five-layer CNN for 100 epochs and distil it for 200. The paper gives them the "
+        "models of their own papers, which our distillation does not support, so the best verdict "
+        "on this table is that the direction holds.",
+        rows_with_another_model=("DENSE", "Co-Boosting"),
     ),
     Item(
         "table3",

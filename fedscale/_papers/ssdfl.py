@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from fedscale._papers.declaration import (
+    NEVER,
     Claim,
     Heading,
     Item,
@@ -63,6 +64,7 @@ THRESHOLDS = {"mild": (65, 72), "extreme": (40, 45)}
 """The target accuracies in percent, by label skew. The tables count the cycles to reach each."""
 TIE = (-2.0, 2.0)
 """The range of differences, in percentage points, that counts as a tie."""
+SCORE_CHOICE = "We use 10 devices, do not normalize the bound, and omit infinite values."
 
 
 def _cycles(name: str, subject: str, groups: Mapping[str, Settings], settings: Settings) -> Item:
@@ -157,7 +159,7 @@ def _scores(name: str, subject: str, settings: Settings) -> Item:
         # "best_clusters", is the number of clusters with the lowest bound.
         settings={**TEN_DEVICES, "rounds": 0, "measure": "best_clusters", **settings},
         kind="curves",
-        choice="We use 10 devices, do not normalize the bound, and omit infinite values.",
+        choice=SCORE_CHOICE,
     )
 
 
@@ -171,6 +173,12 @@ def _beats(id: str, others: list[str], *heading: str, lead: float | None = None)
     # `versus` pairs the cell of one row with those of the other rows, in each given column. By
     # default, a `Claim` says that the first cell of each pair is better.
     return Claim(id, text, versus(OURS, others, heading), lead=lead)
+
+
+def _leads_throughout(id: str, other: str, lead: float) -> Claim:
+    """Return appendix G-A's claim of a similar lead over `other` in every column of `LINKS`."""
+    pairs = versus(OURS, [other], *LINKS)
+    return Claim(id, f"SSD-FL beats {other} throughout", pairs, lead=lead, lead_applies_to_all=True)
 
 
 def _ties_on_complete_graph(id: str, skew: str) -> Claim:
@@ -191,6 +199,9 @@ ITEMS = (
             ("pDFL", "τr = 3", "mild", "72 %"): 13.80,
             (OURS, "τr = 3", "extreme", "40 %"): 8.98,
             ("pDFL", "τr = 3", "extreme", "40 %"): 11.01,
+            ("sDFL", "τr = 3", "extreme", "45 %"): NEVER,
+            ("pDFL", "τr = 3", "extreme", "45 %"): NEVER,
+            ("STC", "τr = 3", "extreme", "45 %"): NEVER,
         },
         claims=(
             _beats("S5", ["pDFL"], "τr = 3", "mild", "65 %"),
@@ -284,9 +295,9 @@ ITEMS = (
     _graphs("figure7", "on CIFAR10", CIFAR),
     replace(
         _links("figure8", "with heterogeneous optimizers", settings={}),
-        claims=(  # Appendix G-A makes these claims for every column, that is, every key of `LINKS`.
-            Claim("S19", "SSD-FL beats sDFL throughout", versus(OURS, ["sDFL"], *LINKS), lead=4),
-            Claim("S24", "SSD-FL beats pDFL throughout", versus(OURS, ["pDFL"], *LINKS), lead=13),
+        claims=(
+            _leads_throughout("S19", "sDFL", lead=4),
+            _leads_throughout("S24", "pDFL", lead=13),
         ),
     ),
     _links("figure9", "with plain SGD", SGD),
@@ -295,8 +306,9 @@ ITEMS = (
     _graphs("figure12", "with plain SGD", SGD, DATASETS),
     replace(
         _scores("figure13", "with heterogeneous optimizers", settings={}),
-        # Appendix G-C names the panel of mild skew, but no dataset.
-        published={("τa = 1", "mild", "FMNIST"): 4, ("τa = 5", "mild", "FMNIST"): 2},
+        published={("τa = 1", "mild", "FMNIST"): 4, ("τa = 5", "mild", "FMNIST"): 2},  # G-C
+        choice=f"{SCORE_CHOICE} The text gives the best numbers of clusters for mild skew without "
+        "a dataset; we assign them to FMNIST.",
         claims=(
             Claim(
                 "S20",

@@ -46,8 +46,7 @@ class Query:
         sweep: The sweep's name.
         method: The method that the claim is about.
         where: Required settings. A tuple lists the alternatives used at different scales.
-        against: The baseline method, or "best" for the best other method. `davg_adam_pt` is
-            excluded because the papers do not use it.
+        against: The baseline method, or "best" for the best of the rivals that the claim names.
         against_where: The baseline's settings, if they differ from `where`.
     """
 
@@ -67,9 +66,6 @@ _FMNIST = {"data.name": ("fmnist", "fashion")}
 # A "case" is a named scenario of a sweep. `tau_a` is the number of steps per cycle in which SSD-FL
 # mixes models within each cluster.
 _LONG_CYCLES = {"case": "extreme", "regime.tau_a": 5}
-
-_NOT_IN_THE_PAPERS = "davg_adam_pt"
-"""A control that never counts as the best other method."""
 
 
 def _on_graph(case: str, graph: str, against: str) -> Query:
@@ -105,10 +101,10 @@ QUERIES: dict[str, Query] = {
     "F11": Query(
         "dfrost_budget", "dfrost", {**_FIVE, "prompts.count": 10}, "dfrost", {"prompts.count": 5}
     ),
-    "F12": Query("dfrost_selection", "dfrost_pp", _FIVE, "dfedavgm_pp"),
+    "F12": Query("dfrost_selection", "dfrost_pp", _FIVE, "best"),
     "F13": Query("dfrost_selection", "dfedsam_pp", _FIVE, "dpsgd_pp"),
     "S1": Query("ssdfl_taua", "ssdfl", {**_FMNIST, **_LONG_CYCLES}, "stc"),
-    "S2": Query("ssdfl_taua", "ssdfl", {**_FMNIST, **_LONG_CYCLES}, "sdfl"),
+    "S2": Query("ssdfl_taua", "ssdfl", {**_FMNIST, **_LONG_CYCLES}, "best"),
     "S3": Query("ssdfl_taua", "ssdfl", {"data.name": "cifar10", **_LONG_CYCLES}, "stc"),
     "S12": Query("ssdfl_size", "ssdfl", {**_FMNIST, "case": "mild", "data.clients": 50}, "cstc"),
     "S13": _on_graph("mild", "barabasi_albert", "stc"),
@@ -132,6 +128,9 @@ QUERIES: dict[str, Query] = {
         "fedcgs",
     ),
 }
+
+_ON_OTHER_BACKBONES = {"O2"}
+"""Claims without a verdict: the paper's baselines have a ResNet, but the sweep's have its ViT."""
 
 
 # The claims N1 to N12 cover each dataset, partition and method of the sweep `niid_bench`.
@@ -213,13 +212,11 @@ def _by_seed(finals: pd.DataFrame, method: str, where: Mapping[str, Any]) -> pd.
     return 100 * matches.groupby("seed")["accuracy_mean"].mean()
 
 
-def _baseline_scores(finals: pd.DataFrame, query: Query) -> dict[str, pd.Series]:
-    """Return the accuracies by seed of each of the query's possible baselines that has runs."""
+def _baseline_scores(finals: pd.DataFrame, claim_id: str, query: Query) -> dict[str, pd.Series]:
+    """Return the accuracies by seed of each of the claim's baselines that has runs."""
     where = query.where if query.against_where is None else query.against_where
-    if query.against == "best":  # Every other method in the sweep is a candidate.
-        names = sorted(set(finals["method"]) - {query.method, _NOT_IN_THE_PAPERS})
-    else:  # For a claim without a baseline, this name is "", which matches no runs.
-        names = [query.against]
+    # For a claim without a baseline, `against` is "", which matches no runs.
+    names = listing.rivals(claim_id) if query.against == "best" else [query.against]
     by_name = {name: _by_seed(finals, name, where) for name in names}
     return {name: scores for name, scores in by_name.items() if not scores.empty}
 
@@ -274,7 +271,7 @@ def _verdict(claim_id: str, method_scores: pd.Series, baselines: list[pd.Series]
     paper, _, claim = listing.DECLARED[claim_id]
     # A claim has a direction if it only says which method is better. Other claims are about the
     # size of a difference, or need the paper's scale, and only `fedscale reproduce` judges those.
-    if not verdicts.has_direction(claim):
+    if not verdicts.has_direction(claim) or claim_id in _ON_OTHER_BACKBONES:
         return f"none: see fedscale reproduce {paper.name}"
     if not baselines:
         return verdicts.NOT_RUN
@@ -282,7 +279,12 @@ def _verdict(claim_id: str, method_scores: pd.Series, baselines: list[pd.Series]
     leads = [differences.paired(method_scores, baseline).dropna() for baseline in baselines]
     # The direction holds if all leads are significantly positive. Otherwise, the verdict says that
     # the claim fails or is undecided.
-    return verdicts.direction(leads)
+    verdict = verdicts.direction(leads)
+    # One baseline can refute the claim, but it takes all of them to confirm it.
+    lacks_a_rival = len(baselines) < len(listing.rivals(claim_id))
+    if verdict == verdicts.DIRECTION_HOLDS and lacks_a_rival:
+        return "none: a baseline has not run"
+    return verdict
 
 
 def _claim_rows(
@@ -300,7 +302,7 @@ def _claim_rows(
         method_scores = _by_seed(finals, query.method, query.where)
         if method_scores.empty:
             continue
-        baselines = _baseline_scores(finals, query)
+        baselines = _baseline_scores(finals, claim["id"], query)
         measured = _measure(query, method_scores, baselines)
         # A claim from `claims.csv` keeps the verdict that is recorded there.
         if claim["id"] in listing.DECLARED:

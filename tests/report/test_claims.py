@@ -74,6 +74,24 @@ def test_a_sweep_is_judged_by_its_own_runs_and_dataset():
     assert judged(("stc", "ssdfl"), "mnist") == []
 
 
+@pytest.mark.parametrize(
+    ("weakest_first", "verdict"),
+    [
+        (("sdfl", "pdfl", "ssdfl"), "direction holds"),
+        (("sdfl", "ssdfl", "pdfl"), "does not hold"),
+        (("sdfl", "ssdfl"), "none: a baseline has not run"),
+    ],
+)
+def test_a_claim_is_judged_against_all_its_rivals(weakest_first, verdict):
+    records = rounds(weakest_first, ("extreme",), 3, **{"regime.tau_a": 5})
+    assert claims.compare(records, "ssdfl_taua").set_index("id").loc["S2", "verdict"] == verdict
+
+
+def test_baselines_on_another_backbone_give_no_verdict():
+    records = rounds(("fedopal", "fedcgs"), ("alpha 0.01",), 3)
+    assert claims.compare(records, "fedopal_alpha")["verdict"].item().startswith("none")
+
+
 def test_only_seeds_that_both_methods_have_are_compared():
     """The weaker method lacks the seed in which all are weak."""
     records = rounds(("dfrost", "dpsgd_pt", "dfedsam_pt"), ("extreme",))

@@ -30,7 +30,7 @@ STATED = {
 EXCEPTIONS = {
     "dfrost": {
         "table1 figure7": "data.name=four data.clients=40 graph.degree=4",
-        "figure5": "data.name=fmnist data.clients=20 graph.degree=4 rounds=10",
+        "figure5": "data.name=fmnist data.clients=20 graph.degree=4 rounds=3",
         "figure10 figure12": "data.partition=extreme",
         "dpsgd_pt dpsgd_pp": "optimizer.name=sgd optimizer.momentum=0.0 local.epochs=1",
         "dfedavgm_pt dfedavgm_pp": "optimizer.name=sgd optimizer.momentum=0.99",
@@ -77,7 +77,8 @@ def test_every_cell_has_the_stated_settings(name, monkeypatch):
                 assert str(actual[key]) == stated[key], (item.name, position, key)
             for key in varied.keys() - {"measure", "threshold"}:
                 assert actual[key] == varied[key], (item.name, position, key)
-            assert cell.matches_paper and cell.matches_dataset
+            assert cell.is_full_scale and cell.matches_dataset
+            assert cell.matches_paper == (actual["method"] not in ("dense", "coboosting"))
     # A misspelled key would be ignored.
     assert {*parse(STATED[name]), *experiments.paper.settings} - seen == {"measure"}
 
@@ -111,6 +112,8 @@ def test_sweeps_that_name_a_table_run_its_methods():
     for name in ("topology", "consensus", "robustness", "backbones"):
         methods = {run.method for run in runs(f"dfrost_{name}")}
         assert methods == {"dfrost", "dfedavgm_pt", "dfedsam_pt", "dpsgd_pt"}
+    for name in ("mu", "lambda", "epochs"):
+        assert "fedopal" in {run.method for run in runs(f"fedopal_{name}")}
     assert {r.regime.clustering for r in runs("ssdfl_taur") if r.method == "ssdfl"} == {"paper"}
     backbones = {run.method: run.backbone.display_name for run in runs("fedopal_tables")}
     assert (backbones["fedopal"], backbones["fedcgs"]) == ("clip_b16", "timm:resnet18")

@@ -28,7 +28,7 @@ def invent(values, paper="dfrost", name="table2", noise=0.1, **options):
     for position, value in zip(item.positions, np.ravel(values), strict=True):
         cell = experiments.cell(item, position)
         for run_id in cell.run_ids.values():
-            noisy = None if math.isnan(value) else float(value + noise * rng.normal())
+            noisy = float(value + noise * rng.normal()) if math.isfinite(value) else None
             results.values.setdefault(run_id, {})[cell.quantity] = noisy
     return results, item
 
@@ -76,6 +76,86 @@ def test_fewer_cycles_are_better_and_unreached_thresholds_are_no_lead():
     assert outcome["S8"] == "does not hold"
 
 
+def verdict_on(paper, name, claim, value_at):
+    """Judge a claim, given a function from the labels of a cell to its value."""
+    item = next(item for item in PAPERS[paper].items if item.name == name)
+    values = [value_at(*position) for position in item.positions]
+    return judged(*invent(values, paper, name))[claim]
+
+
+@pytest.mark.parametrize(
+    ("rivals", "verdict"), [(math.inf, "holds"), (16, "direction holds, size does not")]
+)
+def test_rivals_that_never_reach_a_threshold_in_the_paper_must_not_reach_it(rivals, verdict):
+    def cycles(method, *column):
+        return 12 if method in ("SSD-FL", "cSTC") else rivals
+
+    assert verdict_on("ssdfl", "table1", "S8", cycles) == verdict
+    results, item = invent(None, "ssdfl", "table1")
+    assert markdown(tables.item_table(results, item)).count(r"\[never\]") == 3
+
+
+@pytest.mark.parametrize(
+    ("lead", "verdict"), [(4, "holds"), (30, "direction holds, size does not")]
+)
+def test_a_lead_that_is_published_for_every_column_is_judged_in_each(lead, verdict):
+    def accuracy(method, dataset, skew, probability):
+        if method == "SSD-FL":
+            return 60
+        return 56 if probability == "0.1" else 60 - lead
+
+    assert verdict_on("ssdfl", "figure8", "S19", accuracy) == verdict
+
+
+@pytest.mark.parametrize(("prompts", "verdict"), [(200, "holds"), (11, "does not hold")])
+def test_one_more_prompt_is_no_exponential_growth(prompts, verdict):
+    counts = {"with a server": 10, "decentralized": prompts}
+    assert verdict_on("dfrost", "figure5", "F19", counts.get) == verdict
+
+
+@pytest.mark.parametrize(
+    ("outlier", "verdict"),
+    [
+        (None, "holds"),
+        (("D-FROST", "Erdős–Rényi"), "does not hold"),
+        (("D-PSGD-PT", "grid"), "does not hold"),
+    ],
+)
+def test_the_order_of_the_topologies_covers_every_graph_and_method(outlier, verdict):
+    scores = {"ring": 50, "grid": 60, "Erdős–Rényi": 70, "regular": 70, "fully connected": 80}
+
+    def accuracy(method, graph):
+        return 20 if (method, graph) == outlier else scores[graph]
+
+    assert verdict_on("dfrost", "figure3", "F16", accuracy) == verdict
+
+
+@pytest.mark.parametrize(("fedopal", "verdict"), [(88, "holds"), (40, "does not hold")])
+def test_a_large_lead_is_not_a_slight_one(fedopal, verdict):
+    def accuracy(method, *column):
+        return fedopal if method == "FedOPAL" else 90
+
+    assert verdict_on("fedopal", "table2", "O4", accuracy) == verdict
+
+
+@pytest.mark.parametrize("claim", ["O1", "O8"])
+def test_baselines_with_another_model_confirm_only_the_direction(claim):
+    def accuracy(method, *column):
+        return 93.9 if method == "FedOPAL" else 30
+
+    assert verdict_on("fedopal", "table1", claim, accuracy) == "direction holds"
+
+
+@pytest.mark.parametrize(
+    ("paper", "name", "coordinate", "expected"),
+    [("dfrost", "figure9", 1, [66.74, 79.36]), ("ssdfl", "figure13", 0, [4, 2])],
+)
+def test_stars_show_published_values_on_their_own_axis(paper, name, coordinate, expected):
+    panels = figures.draw(*invent(None, paper, name)).axes
+    stars = [line for axes in panels for line in axes.lines if line.get_marker() == "*"]
+    assert [star.get_xydata()[0, coordinate] for star in stars] == expected
+
+
 def test_ties_and_stars_need_the_scale_of_the_paper():
     for scale, tie, stars in (("paper", "holds", 12), ("offline", verdicts.NEEDS_SCALE, 0)):
         results, item = invent(None, "ssdfl", "figure6", scale=scale)
@@ -102,4 +182,6 @@ def test_the_first_crossing_is_interpolated():
 def test_the_manual_shows_the_computed_verdicts():
     text = reproductions.PAGE.read_text()
     assert reproductions.render_page(text) == text, "Run: python -m analysis.reproductions render"
+    for name in PAPERS:
+        assert f"fedscale reproduce {name} --scale" in text
     assert "| not run |" not in text, "The declared runs have changed; record them again."

@@ -38,8 +38,10 @@ class Cell:
 
     That measure counts the cycles of rounds that a run needs to reach the target.
     """
-    matches_paper: bool
+    is_full_scale: bool
     """Whether dataset, model and settings are all as declared for the paper's scale."""
+    matches_paper: bool
+    """Whether, in addition, the declared model is the paper's."""
     matches_dataset: bool
     """Whether the dataset is the paper's or, at the offline scale, its substitute."""
 
@@ -139,12 +141,15 @@ class Experiments:
         changes_only_layout = all(key in LAYOUT_KEYS for key in overrides)
         is_as_declared = changes_only_layout or content == self._config(settings).content()
         is_own_data = bool(config.data.sha256)  # Only data that the user supplies has a hash.
+        is_full_scale = self.scale == "paper" and is_as_declared
+        row = position[0]
         return Cell(
             config=config,
             run_ids={seed: run_id_of({**content, "seed": seed}) for seed in self.seeds},
             measure=str(settings["measure"]),
             threshold=float(settings.get("threshold", 0)),
-            matches_paper=self.scale == "paper" and is_as_declared,
+            is_full_scale=is_full_scale,
+            matches_paper=is_full_scale and row not in item.rows_with_another_model,
             matches_dataset=config.data.name in valid_datasets and not is_own_data,
         )
 

@@ -20,6 +20,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.ticker import MaxNLocator
+from matplotlib.transforms import Transform
 
 from fedscale._papers.declaration import Heading, Item, Position
 from fedscale.report._reproduction.results import MEASURES, Results
@@ -88,11 +89,33 @@ def _label(results: Results, item: Item, heading: Heading) -> str:
 
 
 def _mark_published(axes: Axes, results: Results, item: Item, position: Position, x: float) -> None:
-    """Draw the paper's value for a position, if there is one, as a star in its row's colour."""
+    """Draw the paper's value for a position, if there is one, as the height of a star."""
     value = published(results.experiments, item, position)
     if value is not None:
-        color = COLORS[[*item.rows].index(position[0])]
-        axes.plot(x, value, "*", color=color, markeredgecolor="black", markersize=11, zorder=4)
+        _draw_star(axes, item, row=position[0], x=x, y=value, transform=axes.transData)
+
+
+def _mark_published_x(axes: Axes, results: Results, item: Item, position: Position) -> None:
+    """Draw the paper's value for a position, if there is one, as a star just above the x axis."""
+    value = published(results.experiments, item, position)
+    if value is not None:
+        # With this transform, y is a share of the panel's height.
+        transform = axes.get_xaxis_transform()
+        _draw_star(axes, item, row=position[0], x=value, y=0.05, transform=transform)
+
+
+def _draw_star(axes: Axes, item: Item, row: str, x: float, y: float, transform: Transform) -> None:
+    color = COLORS[[*item.rows].index(row)]
+    axes.plot(
+        x,
+        y,
+        "*",
+        color=color,
+        markeredgecolor="black",
+        markersize=11,
+        zorder=4,
+        transform=transform,
+    )
 
 
 def _curves(axes: Axes, results: Results, item: Item, headings: Sequence[Heading]) -> None:
@@ -108,9 +131,11 @@ def _curves(axes: Axes, results: Results, item: Item, headings: Sequence[Heading
                 axes, values_by_x, unit=1, color=COLORS[index], marker=_MARKERS[index], markersize=3
             )
             axes.set_xlabel(str(curves[0].index.name))
-        # A run without rounds only forms clusters, so it has no last round to mark.
         if cell.config.rounds:
             _mark_published(axes, results, item, position, x=cell.config.rounds)
+        else:
+            # A run without rounds only forms clusters, whose number is on the x axis.
+            _mark_published_x(axes, results, item, position)
     axes.xaxis.set_major_locator(MaxNLocator(nbins=6, integer=True))
 
 
@@ -148,6 +173,8 @@ def _scatter(axes: Axes, results: Results, item: Item, headings: Sequence[Headin
             color=COLORS[index],
             marker=_MARKERS[index],
         )
+        # Times depend on the hardware, so the star is placed at our own x.
+        _mark_published(axes, results, item, (row, *y_heading), x=x.mean)
     axes.set_xlabel(_label(results, item, x_heading))
 
 

@@ -8,7 +8,7 @@ that the method is better.
 from __future__ import annotations
 
 from fedscale._papers import PAPERS
-from fedscale._papers.declaration import Claim, Item, Paper
+from fedscale._papers.declaration import NEVER, Claim, Item, Paper
 
 DECLARED = {
     claim.id: (paper, item, claim)
@@ -40,10 +40,22 @@ def row(paper: Paper, item: Item, claim: Claim) -> dict[str, str]:
         "claimed": claimed,
         "unit": unit,
         "against": rival,
-        "against_claimed": "" if rival_value is None else f"{rival_value:g}",
+        "against_claimed": "" if rival_value is None else format_published(rival_value),
         "verdict": "",
         "setting_tested": "",
     }
+
+
+def format_published(value: float) -> str:
+    """Return a published value as text."""
+    return "never" if value == NEVER else f"{value:g}"
+
+
+def rivals(claim_id: str) -> list[str]:
+    """Return the keys of the methods with which a claim compares its own."""
+    paper, item, claim = DECLARED[claim_id]
+    methods = {str(paper.cell_settings(item, rival)["method"]) for _, rival in claim.pairs}
+    return sorted(methods)
 
 
 def _rival_value(item: Item, claim: Claim, method_value: float | None) -> float | None:

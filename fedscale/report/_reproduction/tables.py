@@ -15,6 +15,7 @@ from fedscale.report._export.cells import Sample, Style, format_column
 from fedscale.report._export.markup import plain
 from fedscale.report._export.typesetting import Cell, TextTable
 from fedscale.report._reproduction.experiments import Experiments
+from fedscale.report._reproduction.listing import format_published
 from fedscale.report._reproduction.results import MEASURES, Results
 from fedscale.report._reproduction.verdicts import judge
 
@@ -71,7 +72,7 @@ def _column(results: Results, item: Item, heading: Heading) -> dict[str, Cell]:
     for row, cell in cells.items():
         value = published(experiments, item, (row, *heading))
         if value is not None:
-            cells[row] = cell._replace(suffix=f"{cell.suffix} [{value:g}]")
+            cells[row] = cell._replace(suffix=f"{cell.suffix} [{format_published(value)}]")
     return cells
 
 

@@ -25,8 +25,8 @@ RULE = (
     "A claim compares pairs of cells, seed by seed. Its direction holds if the 95 % t-interval of "
     "every difference lies on the claimed side, or within the claimed range. It does not hold if "
     "one interval, Bonferroni-corrected for the claim's pairs, lies wholly outside. Otherwise, "
-    "and with fewer than three seeds, the seeds do not decide. The size holds if the smallest "
-    "lead and every published value are met within 2 points of accuracy, 1 cycle or half a "
+    "and with fewer than three seeds, the seeds do not decide. The size holds if every "
+    "published lead and value is met within 2 points of accuracy, 1 cycle or half a "
     "cluster; it does not if an interval excludes that. A threshold that is never reached counts "
     'as one cycle after the last. The verdict "holds" needs both direction and size, with the '
     "paper's dataset, model and settings. At any other scale, only the direction is judged."
@@ -56,14 +56,15 @@ def judge(results: Results, item: Item, claim: Claim) -> Verdict:
     cells = {position: results.experiments.cell(item, position) for position in claim.positions}
     first_cell = cells[claim.positions[0]]
     measure = MEASURES[first_cell.measure]  # the compared quantity, such as the test accuracy
-    # A cell matches the paper if it was run at the paper's scale: its dataset, model and settings.
+    is_full_scale = all(cell.is_full_scale for cell in cells.values())
+    # A cell matches the paper if it has the paper's dataset, model and settings.
     matches_paper = all(cell.matches_paper for cell in cells.values())
     published = published_lead(item, claim, measure) if matches_paper else None
 
     # First rule out the cases in which the runs allow no verdict.
     if not all(cell.matches_dataset for cell in cells.values()):
         return Verdict("none: another dataset")
-    if not matches_paper and not has_direction(claim):
+    if not is_full_scale and not has_direction(claim):
         return Verdict(NEEDS_SCALE)
     # `results.failure` returns "failed", "diverged" or "", and `max` prefers them in that order.
     if failure := max(map(results.failure, cells.values())):
@@ -74,13 +75,16 @@ def judge(results: Results, item: Item, claim: Claim) -> Verdict:
     }
     if any(seeds.empty for seeds in values.values()):
         return Verdict(NOT_RUN, published_lead=published)
+    # `item.published` has the paper's values of some cells.
+    published_values = {at: item.published[at] for at in cells if at in item.published}
     # If the cells have a threshold, a value is the number of cycles (rounds) that a run needed to
     # reach that accuracy, or NaN if it never did.
     if first_cell.threshold:
-        if not matches_paper and all(seeds.isna().all() for seeds in values.values()):
+        if not is_full_scale and all(seeds.isna().all() for seeds in values.values()):
             return Verdict("none: threshold not reached")
         never = first_cell.config.rounds + 1
         values = {position: seeds.fillna(never) for position, seeds in values.items()}
+        published_values = {at: min(value, never) for at, value in published_values.items()}
 
     # Judge the direction, and at the paper's scale also the size.
     sign = 1 if measure.best == "max" else -1  # A positive lead then always favours the first cell.
@@ -91,15 +95,11 @@ def judge(results: Results, item: Item, claim: Claim) -> Verdict:
     weakest = _weakest_lead(leads, claim.between)
     text = direction(leads, claim.between)
     if text == DIRECTION_HOLDS and matches_paper:
-        # `item.published` has the paper's values of some cells. Each of those cells is compared
-        # with its value, seed by seed, and the weakest lead with the paper's smallest one.
-        errors = [
-            values[position] - item.published[position]
-            for position in cells
-            if position in item.published
-        ]
+        # Cells and leads are compared with their published values, seed by seed.
+        errors = [values[position] - value for position, value in published_values.items()]
         if published is not None:
-            errors.append(weakest - published)
+            compared_leads = leads if claim.lead_applies_to_all else [weakest]
+            errors += [lead - published for lead in compared_leads]
         text = _judge_size(errors, measure.tolerance)
     return Verdict(text, lead=weakest.mean(), margin=_margin(weakest), published_lead=published)
 
