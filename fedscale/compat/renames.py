@@ -151,6 +151,13 @@ RENAMED_MODULES = {
 # "old.module:name" → "current.module:name", by defining module. Entries may form chains. When a
 # module is merged into another one, list its names here, not the module above.
 RENAMED_NAMES: dict[str, str] = {
+    "algorithms._checks:AttributeWatcher": "algorithms._runtime.attribute_watcher:AttributeWatcher",
+    "algorithms._checks:check_run": "algorithms._runtime.conflicts:check_run",
+    "algorithms._checks:check_upload": "algorithms._runtime.conflicts:check_upload",
+    "algorithms._checks:default_aggregation": "algorithms._runtime.conflicts:default_aggregation",
+    "algorithms._checks:unread_settings": "algorithms._runtime.unread_settings:unread_settings",
+    "algorithms._parties:Setting": "algorithms._runtime.setting:Setting",
+    "algorithms._parties:TrainResult": "algorithms._runtime.training_loop:TrainResult",
     "engine.aggregation:Exchange": "engine._exchange:Exchange",
     "engine.aggregation:Upload": "engine._server:Upload",
     "engine.aggregation:needs_all_messages": "engine._exchange:needs_all_messages",

@@ -12,7 +12,9 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from fedscale import algorithms
-from fedscale.algorithms._runtime import checks, declarations, sampling
+from fedscale.algorithms._runtime import checks, conflicts, declarations, sampling
+from fedscale.algorithms._runtime.attribute_watcher import STATE_ADVICE
+from fedscale.algorithms._runtime.unread_settings import unread_settings
 from fedscale.part import Part, RunSettings, overrides_hook
 
 if TYPE_CHECKING:
@@ -163,7 +165,7 @@ class Algorithm(Part, metaclass=declarations.AlgorithmClass):
             )
         # Client sampling may, for example, leave a client's private layers untrained.
         texts += sampling.sampling_warnings(run)
-        for name in checks.unread_settings(self):
+        for name in unread_settings(self):
             texts.append(
                 f"algorithm.{name} has no effect, because {type(self).__name__} never reads it; "
                 f"use self.{name} in a hook"
@@ -176,7 +178,7 @@ class Algorithm(Part, metaclass=declarations.AlgorithmClass):
 
         This is separate from the public hook `check`, so that it still runs if that is overridden.
         """
-        checks.check_run(self, run)
+        conflicts.check_run(self, run)
 
     @classmethod
     def _check_class(cls) -> None:
@@ -211,7 +213,7 @@ class Algorithm(Part, metaclass=declarations.AlgorithmClass):
         # All clients share one algorithm object, so a hook must not keep its state in attributes.
         if name.startswith("_") or name in type(self).model_fields:
             return super().__setattr__(name, value)
-        raise TypeError(f"self.{name} cannot be set: {checks.STATE_ADVICE}")
+        raise TypeError(f"self.{name} cannot be set: {STATE_ADVICE}")
 
 
 # The `LATER_HOOKS`, `select` and `metrics`, did not exist in earlier releases, so a user's subclass

@@ -1,12 +1,13 @@
 """Call the hooks of an `Algorithm` reproducibly, and check what they return and keep.
 
 A hook is a method of the algorithm, such as `client_update`. Its first argument is a party, which
-is the `Client` or the `Server`. `HookCaller` has three jobs, whose methods come in this order:
+is the `Client` or the `Server`. The methods of `HookCaller` come in this order:
 
-1. It observes the training that a hook does, such as its optimizer steps (`session`).
-2. It seeds the global random generators, and calls the hook (`call`).
-3. It checks the hook's result and the party's state, and converts them to the arrays that the
-   engine stores (`choice` and the methods after it).
+1. `call` seeds the global random generators and calls a hook, while a `session` observes the
+   hook's training. `choice` and `message` call two particular hooks, and check their results.
+2. `pack` and the methods after it check a hook's result and the party's state, and convert them to
+   the arrays that the engine stores.
+3. `error` builds the messages about mistakes in a hook.
 """
 
 from __future__ import annotations
@@ -27,8 +28,10 @@ from torch.optim.optimizer import (
 from fedscale import seeds
 from fedscale.algorithms._runtime import backward, checks, values
 from fedscale.algorithms._runtime.activity import fetch_numbers
-from fedscale.algorithms._runtime.effort import SCHEDULE
-from fedscale.algorithms._runtime.parties import Client, Party, Server, Setting
+from fedscale.algorithms._runtime.attribute_watcher import STATE_ADVICE, AttributeWatcher
+from fedscale.algorithms._runtime.parties import Client, Party, Server
+from fedscale.algorithms._runtime.setting import Setting
+from fedscale.algorithms._runtime.step_observer import StepObserver
 from fedscale.machine import is_out_of_memory
 from fedscale.models._transfers import to_host
 from fedscale.part import ConfigError, overrides_hook
@@ -45,13 +48,6 @@ RETURNS: dict[str, tuple[type, str]] = {
     "eval_model": (nn.Module, "return the torch.nn.Module to evaluate"),
 }
 """The type that each hook must return, and the advice if it does not."""
-
-_ORDINARY_WEIGHT = ""
-"""The parameter name with which the run's general learning rate is looked up.
-
-Rates are looked up by name, because some parameters, such as "prompts", have a rate of their own.
-No such parameter has the empty name.
-"""
 
 
 class HookCaller:
@@ -75,139 +71,8 @@ class HookCaller:
         # "optimizer.weight_decay". `conditions` observes which of them the hooks apply, so that the
         # run can warn about those that the algorithm ignores.
         self.conditions = setting.conditions
-        self._watcher: checks.AttributeWatcher | None = None  # It exists only during a `session`.
-        self._party: Party | None = None  # This is the party whose hook is running, if any.
-        self._had_state_before_step = False  # `_before_step` sets this for `_after_step`.
-
-    def error(self, hook: str, text: str) -> ConfigError:
-        """Return the error for a mistake in a hook; `text` has the cause and the remedy."""
-        where = checks.source_line(getattr(self.algorithm, hook))
-        return ConfigError(f"{self.algorithm.as_setting}, {hook}: {where}: {text}")
-
-    @contextmanager
-    def _converting_errors(self, hook: str) -> Iterator[None]:
-        """Turn unsupported values and a lack of main memory into errors that name the hook.
-
-        Entering a context manager takes time. Frequently called methods therefore enter this one
-        only after an error, and raise that error again inside it:
-
-            try:
-                return work()
-            except Exception:
-                with self._converting_errors(hook):
-                    raise
-        """
-        try:
-            yield
-        except values.UnsupportedValueError as error:
-            raise self.error(hook, str(error)) from None
-        except Exception as error:
-            # `is_out_of_memory` tests for GPU memory. With `host`, it tests for main memory too.
-            lacks_any_memory = is_out_of_memory(error, host=True)
-            lacks_gpu_memory = is_out_of_memory(error)
-            if lacks_any_memory and not lacks_gpu_memory:
-                raise self.error(hook, f"main memory ran out; {self._memory_advice()}") from error
-            raise
-
-    def _memory_advice(self) -> str:
-        """Advise lowering the algorithm's integer settings that exceed their defaults.
-
-        The setting with the largest ratio to its default is named first.
-        """
-        fields = type(self.algorithm).model_fields
-        ratios = {}
-        for name, value in vars(self.algorithm).items():
-            default = fields[name].default if name in fields else None
-            if type(value) is int and type(default) is int and value > default:
-                ratios[f"algorithm.{name}={value}"] = value / max(1, default)
-        settings = " or ".join(sorted(ratios, key=lambda setting: ratios[setting], reverse=True))
-        return f"lower {settings}" if settings else "use smaller tensors, or a smaller model"
-
-    @contextmanager
-    def session(self) -> Iterator[None]:
-        """Observe the hooks that are called in the `with` block, and then restore the generators.
-
-        Every hook runs in a session. Many calls can share one, so that it is set up only once.
-        """
-        if self._watcher is not None:  # An enclosing session does all this already.
-            yield
-            return
-        # The watcher detects changes to the algorithm's attributes, which all clients share.
-        self._watcher = checks.AttributeWatcher(self.algorithm)
-        try:
-            with (
-                self.engine._preserve_generators(self.models.device),
-                # PyTorch calls these two methods before and after the step of any optimizer.
-                register_optimizer_step_pre_hook(self._before_step),
-                register_optimizer_step_post_hook(self._after_step),
-                backward.measuring(),  # This counts the samples and weights of backward passes.
-                self.conditions.watching(),  # This notices when a hook reads a condition's value.
-            ):
-                yield
-        finally:
-            self._watcher = self._party = None
-
-    @property
-    def is_in_session(self) -> bool:
-        """Whether a `session` will restore the global generators."""
-        return self._watcher is not None
-
-    def _before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        """Note whether an optimizer has state, such as momentum, before it takes a step."""
-        self._had_state_before_step = any(optimizer.state.values())
-
-    def _after_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        """Count an optimizer's step, and record which of the run's conditions it has applied."""
-        party = self._party
-        if party is None:  # The step was taken outside a hook.
-            return
-        # Everything below is written to `activity`, the record of this hook call. The engine reads
-        # it afterwards for the results, the simulated time and the warnings.
-        activity = party._activity
-
-        # 1. Count the step and its weights. `count_weights` keeps the largest number so far.
-        groups = optimizer.param_groups
-        activity.steps += 1
-        stepped = (p for group in groups for p in group["params"] if p.grad is not None)
-        activity.meter.count_weights(sum(parameter.numel() for parameter in stepped))
-
-        # 2. Record the applied conditions. Suppose that the run has a weight decay of 0.01.
-        enabled_conditions = self.conditions.active
-        is_built_by_fedscale = optimizer in activity.optimizers.values()
-        if is_built_by_fedscale:
-            # An optimizer from `client.optimizer()` was built with that weight decay. It counts as
-            # applied unless the hook has set it to 0 in all parameter groups.
-            activity.record_step(enabled_conditions, optimizer)
-            return
-        # The hook has built the optimizer itself, as with `torch.optim.SGD(...)`. The weight decay
-        # counts as applied only if a parameter group has the same value, 0.01.
-        self.conditions.record_own_step(optimizer)
-
-        # 3. Such an optimizer may have lost the momentum of earlier calls, in which case this step
-        # has created its state. The engine warns about that if the hook runs once per mini-batch.
-        started_without_momentum = not self._had_state_before_step and any(optimizer.state.values())
-        activity.has_new_moments |= started_without_momentum
-
-        # 4. It may also have left the run's learning rate schedule. A sign of that is a first step
-        # with another rate than the one that was passed to the optimizer's constructor.
-        built_rate = optimizer.defaults.get("lr")
-        used_rate = groups[0].get("lr")
-        should_check_rate = activity.steps == 1 and SCHEDULE in enabled_conditions
-        if should_check_rate and used_rate != built_rate:
-            self._detect_restored_rate(party, built_rate, used_rate)
-
-    def _detect_restored_rate(self, party: Party, built_rate: Any, used_rate: Any) -> None:
-        """Record it if a hook has undone the learning rate schedule by accident.
-
-        Suppose that the rate was 0.1 in round 1 and is 0.05 now. The hook builds an optimizer with
-        0.05 (`built_rate`), and then calls `load_state_dict` to recover its momentum from round 1.
-        That also restores the old rate, so the step uses 0.1 (`used_rate`).
-        """
-        current_rates = party._rates([_ORDINARY_WEIGHT])  # This maps parameter names to rates.
-        was_built_on_schedule = built_rate == current_rates[_ORDINARY_WEIGHT]
-        if was_built_on_schedule and used_rate is not None and party._is_earlier_rate(used_rate):
-            # The run warns the user about the conditions in the set `violated`.
-            party._activity.effort.violated.add(SCHEDULE)
+        self._watcher: AttributeWatcher | None = None  # It exists only during a `session`.
+        self._step_observer = StepObserver(setting)
 
     def call(self, hook: str, party: Party, client: int, *arguments: Any) -> Any:
         """Return the result of `algorithm.<hook>(party, *arguments)`, with seeded generators.
@@ -226,6 +91,35 @@ class HookCaller:
         fetch_numbers([party._activity])  # This reads the losses and logged values from the GPU.
         return result
 
+    @contextmanager
+    def session(self) -> Iterator[None]:
+        """Observe the hooks that are called in the `with` block, and then restore the generators.
+
+        Every hook runs in a session. Many calls can share one, so that it is set up only once.
+        """
+        if self._watcher is not None:  # An enclosing session does all this already.
+            yield
+            return
+        # The watcher detects changes to the algorithm's attributes, which all clients share.
+        self._watcher = AttributeWatcher(self.algorithm)
+        try:
+            with (
+                self.engine._preserve_generators(self.models.device),
+                # PyTorch calls these two methods before and after the step of any optimizer.
+                register_optimizer_step_pre_hook(self._step_observer.before_step),
+                register_optimizer_step_post_hook(self._step_observer.after_step),
+                backward.measuring(),  # This counts the samples and weights of backward passes.
+                self.conditions.watching(),  # This notices when a hook reads a condition's value.
+            ):
+                yield
+        finally:
+            self._watcher = self._step_observer.party = None
+
+    @property
+    def is_in_session(self) -> bool:
+        """Whether a `session` will restore the global generators."""
+        return self._watcher is not None
+
     def seeds(self, hook: str, round: int, clients: Iterable[int]) -> list[int]:
         """Return the global generators' seed for each client's call of `hook` in `round`."""
         run_seed = self.run.seed
@@ -243,9 +137,9 @@ class HookCaller:
         thus do each of these once for many calls, whereas `call` does them every time.
         """
         self.engine._seed_generators(seed, party.device)
-        self._party = party
-        # Two observers of the session serve all calls, so they are told where to write for this
-        # one. Both places are parts of the call's record, `_activity`.
+        # The session's three observers serve all calls, so they are told where to write for this
+        # one. All places are parts of the call's record, `party._activity`.
+        self._step_observer.party = party  # It receives the optimizer steps.
         self.conditions.effort = party._activity.effort  # It receives the applied conditions.
         backward.use_meter(party._activity.meter)  # It receives the counts of backward passes.
         previous_threads = torch.get_num_threads()
@@ -261,7 +155,7 @@ class HookCaller:
             with self._converting_errors(hook), self.engine.attribute_errors(self.algorithm, hook):
                 raise
         finally:
-            self._party = None
+            self._step_observer.party = None
             backward.use_meter(None)
             if previous_threads != self.run.cpus:
                 torch.set_num_threads(previous_threads)
@@ -274,7 +168,7 @@ class HookCaller:
     def check_shared_values(self, hook: str) -> None:
         """Raise a ConfigError if a hook has changed the algorithm or the frozen weights."""
         if self._watcher is not None and (name := self._watcher.changed()):
-            raise self.error(hook, f"self.{name} changed, but {checks.STATE_ADVICE}")
+            raise self.error(hook, f"self.{name} changed, but {STATE_ADVICE}")
         try:
             self.models.factory.check_frozen()
         except ValueError as error:
@@ -300,6 +194,31 @@ class HookCaller:
         if not chosen and has_central_server:
             raise self.error("select", "the hook chose nobody; return at least one candidate")
         return np.array(sorted(chosen), np.int64)
+
+    def message(self, server: Server, client: int) -> tuple[np.ndarray, int]:
+        """Call `broadcast` for the client with this ID; return the encoded message and its size."""
+        # `call` takes the client's ID for the seed, and then the arguments of the hook. The only
+        # argument of `broadcast(server, client_id)` besides the server is that ID again.
+        hook_arguments = (client,)
+        message = self.call("broadcast", server, client, *hook_arguments)
+        # A round may have several exchanges of messages. Only the first one must deliver a model,
+        # because the clients keep their models for the later ones.
+        if "model" not in message and server.exchange == 1:
+            self._require_custom_readers()
+        return self.encode("broadcast", message, "message")
+
+    def _require_custom_readers(self) -> None:
+        """Raise a ConfigError if a default hook would read a message that has no "model"."""
+        readers = ["client_update"]
+        if self.algorithm._evaluates_separately:  # Each client is scored with its own model.
+            readers.append("eval_model")
+        for hook in readers:
+            if not overrides_hook(self.algorithm, hook):
+                raise self.error(
+                    "broadcast",
+                    f'the message has no "model", so the default {hook}() would use the initial '
+                    f'weights; send {{"model": ...}}, or define {hook}()',
+                )
 
     # The engine transfers and stores a message, an update or a state as one row of bytes. `encode`
     # creates that row in two stages, `pack` and `encode_packed`, and `decode` reverses both.
@@ -336,31 +255,6 @@ class HookCaller:
     def decode(self, row: np.ndarray) -> Any:
         """Return a new copy of an encoded value."""
         return values.decode(row, self.models.frozen, self.models.device)
-
-    def message(self, server: Server, client: int) -> tuple[np.ndarray, int]:
-        """Call `broadcast` for the client with this ID; return the encoded message and its size."""
-        # `call` takes the client's ID for the seed, and then the arguments of the hook. The only
-        # argument of `broadcast(server, client_id)` besides the server is that ID again.
-        hook_arguments = (client,)
-        message = self.call("broadcast", server, client, *hook_arguments)
-        # A round may have several exchanges of messages. Only the first one must deliver a model,
-        # because the clients keep their models for the later ones.
-        if "model" not in message and server.exchange == 1:
-            self._require_custom_readers()
-        return self.encode("broadcast", message, "message")
-
-    def _require_custom_readers(self) -> None:
-        """Raise a ConfigError if a default hook would read a message that has no "model"."""
-        readers = ["client_update"]
-        if self.algorithm._evaluates_separately:  # Each client is scored with its own model.
-            readers.append("eval_model")
-        for hook in readers:
-            if not overrides_hook(self.algorithm, hook):
-                raise self.error(
-                    "broadcast",
-                    f'the message has no "model", so the default {hook}() would use the initial '
-                    f'weights; send {{"model": ...}}, or define {hook}()',
-                )
 
     def weights(self, hook: str, items: Any, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return the state dict `items["model"]` after checking its keys and shapes.
@@ -440,6 +334,52 @@ class HookCaller:
         """Return the error for a hook after which the server's model is no longer finite."""
         text = f"server.model is not finite after round {round}; check for division by zero"
         return FloatingPointError(self.error(hook, text))
+
+    # Error messages
+
+    def error(self, hook: str, text: str) -> ConfigError:
+        """Return the error for a mistake in a hook; `text` has the cause and the remedy."""
+        where = checks.source_line(getattr(self.algorithm, hook))
+        return ConfigError(f"{self.algorithm.as_setting}, {hook}: {where}: {text}")
+
+    @contextmanager
+    def _converting_errors(self, hook: str) -> Iterator[None]:
+        """Turn unsupported values and a lack of main memory into errors that name the hook.
+
+        Entering a context manager takes time. Frequently called methods therefore enter this one
+        only after an error, and raise that error again inside it:
+
+            try:
+                return work()
+            except Exception:
+                with self._converting_errors(hook):
+                    raise
+        """
+        try:
+            yield
+        except values.UnsupportedValueError as error:
+            raise self.error(hook, str(error)) from None
+        except Exception as error:
+            # `is_out_of_memory` tests for GPU memory. With `host`, it tests for main memory too.
+            lacks_any_memory = is_out_of_memory(error, host=True)
+            lacks_gpu_memory = is_out_of_memory(error)
+            if lacks_any_memory and not lacks_gpu_memory:
+                raise self.error(hook, f"main memory ran out; {self._memory_advice()}") from error
+            raise
+
+    def _memory_advice(self) -> str:
+        """Advise lowering the algorithm's integer settings that exceed their defaults.
+
+        The setting with the largest ratio to its default is named first.
+        """
+        fields = type(self.algorithm).model_fields
+        ratios = {}
+        for name, value in vars(self.algorithm).items():
+            default = fields[name].default if name in fields else None
+            if type(value) is int and type(default) is int and value > default:
+                ratios[f"algorithm.{name}={value}"] = value / max(1, default)
+        settings = " or ".join(sorted(ratios, key=lambda setting: ratios[setting], reverse=True))
+        return f"lower {settings}" if settings else "use smaller tensors, or a smaller model"
 
 
 def _suggest_member(error: Exception) -> None:

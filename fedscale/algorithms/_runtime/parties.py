@@ -16,11 +16,10 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from functools import cached_property, partial
 from itertools import chain, islice, repeat
-from types import GeneratorType, MappingProxyType
-from typing import Any, NamedTuple
+from types import MappingProxyType
+from typing import Any
 
 import numpy as np
 import torch
@@ -29,213 +28,32 @@ from torch import Tensor, nn
 from fedscale import seeds
 from fedscale.algorithms._runtime import backward, features, values
 from fedscale.algorithms._runtime.activity import Activity
-from fedscale.algorithms._runtime.backward import leaves_of, trainable_parameters
-from fedscale.algorithms._runtime.conditions import ConditionWatcher
 from fedscale.algorithms._runtime.effort import LEARNING_RATE, SCHEDULE
 from fedscale.algorithms._runtime.fixed_layers import split_off_fixed_layers
 from fedscale.algorithms._runtime.loader import FIRST_BLOCK_BYTES, Loader, Samples, sample_order
-from fedscale.algorithms._runtime.models import Models, set_mode
-from fedscale.algorithms._runtime.optimizers import parameter_groups, torch_optimizer
+from fedscale.algorithms._runtime.models import set_mode
+from fedscale.algorithms._runtime.optimizer_groups import optimizer_groups
+from fedscale.algorithms._runtime.optimizers import torch_optimizer
+from fedscale.algorithms._runtime.rates import ORDINARY_WEIGHT, current_rates
 from fedscale.algorithms._runtime.reuse import ReusedModule
+from fedscale.algorithms._runtime.setting import Setting
+from fedscale.algorithms._runtime.training_loop import (
+    BACK_IN_TRAINING_MODE,
+    TrainResult,
+    layers_in_eval_mode,
+    record_training,
+    take_steps,
+)
 from fedscale.local._batch_loading import load_rows, plan_batches
-from fedscale.local._sgd import learning_rates
 from fedscale.local.batching import current_batch
 from fedscale.local.clients import Clients
-from fedscale.part import RunSettings, Step, overrides_hook
+from fedscale.part import Step
 from fedscale.payload import Payload
 from fedscale.tasks.base import as_targets
 from fedscale.updates._isolation import without_data
 
 Load = Callable[[np.ndarray], tuple[Any, Tensor]]
 """A function that returns the batch `(x, y)` of the samples with the given indices."""
-
-_Groups = tuple[list[dict[str, Any]], dict[int, str], str]
-"""An optimizer's parameter groups, each tensor's name by its `id`, and a description.
-
-The description lists the tensors' names and shapes, as in "['fc.bias'] [(10,)]". It identifies the
-same parameters in a later exchange, where they may be other tensor objects.
-"""
-
-_ORDINARY_WEIGHT = ""
-"""The parameter name with which the general learning rate is looked up.
-
-Learning rates are looked up by parameter name, because soft prompts may have a rate of their own.
-"""
-_BACK_IN_TRAINING_MODE = (
-    "client.train() put BatchNorm or dropout layers back in training mode; to keep them in "
-    "evaluation mode, call their eval() in the loss function"
-)
-
-
-# A `Setting` is the environment in which the hooks run. It is not one of the run's settings, such
-# as `local.lr`, which are in its field `run`.
-@dataclass(frozen=True)
-class Setting:
-    """The objects and caches that all clients and servers of a run share on one worker process.
-
-    Attributes:
-        run: the run's configuration. Hooks see a copy of it as `client.config` or `server.config`.
-        models: builds the parties' modules. Its `factory` knows how to call them on a batch.
-        public: the samples of `data.public`, or None.
-        reserved: the result columns that `log` must not overwrite.
-        train: the training set, before any distribution shift is applied to the clients' samples.
-        warnings: the run's warnings.
-        context: the worker's `RunContext`, which has the clients' data. For example,
-            `context.client_stats["samples"]` is an array with every client's number of samples.
-        fixed: the names of the parameters that the algorithm's `initialize` hook has frozen.
-    """
-
-    run: RunSettings
-    models: Models
-    num_classes: int
-    public: Samples | None
-    reserved: frozenset[str]
-    train: Any
-    warnings: set[str]
-    context: Any
-    fixed: set[str] = field(default_factory=set)
-
-    @cached_property
-    def conditions(self) -> ConditionWatcher:
-        """The watcher whose `config` is the copy of the configuration that hooks see.
-
-        Conditions are the training settings that every method should follow, such as weight decay.
-        The watcher notes which of them a hook reads, so that the run can warn about ignored ones.
-        """
-        return ConditionWatcher(self.run)
-
-    @cached_property
-    def batches_per_round(self) -> int:
-        """The number of mini-batches per round under `regime.mix_after=batch`, and otherwise 0."""
-        # The protocol (`regime`) derives the number from the size of the largest client.
-        max_samples = int(self.context.client_stats["samples"].max(initial=0))
-        return int(self.run.regime._batches_per_round(self.run, max_samples))
-
-    @cached_property
-    def members(self) -> dict[str, Any]:
-        """The public attributes of `Party` that are the same for all clients and servers."""
-        sizes = {"num_classes": self.num_classes, "num_clients": self.run.data.clients}
-        return {"device": self.models.device, "config": self.conditions.config, **sizes}
-
-    @cached_property
-    def perturbs(self) -> bool:
-        """Whether the run's optimizer computes each gradient twice, as SAM does."""
-        return overrides_hook(self.run.optimizer, "perturb")
-
-    @cached_property
-    def rates(self) -> dict[tuple[int, int], float]:
-        """A cache of the learning rate, by round and cycle.
-
-        In protocols such as SSD-FL, a cycle is a group of rounds that share one learning rate. The
-        other protocols always have the cycle 0.
-        """
-        return {}
-
-    def require(self, feature: str) -> None:
-        """Raise a ValueError if the run cannot support a feature, such as `count_bytes`."""
-        if feature in self._supported:
-            return
-        if reason := features.obstacle(self.run, feature):
-            raise ValueError(reason)
-        self._supported.add(feature)
-
-    @cached_property
-    def _supported(self) -> set[str]:
-        """The features that have passed `require`."""
-        return set()
-
-
-class TrainResult(NamedTuple):
-    """The mean mini-batch loss and the number of optimizer steps of `Client.train`."""
-
-    loss: float
-    steps: int
-
-
-class _PendingResult(TrainResult):
-    """A `TrainResult` that stores its loss as a GPU tensor, and converts it when it is read.
-
-    The conversion waits for the GPU, so a hook that ignores the result saves that wait.
-    """
-
-    __slots__ = ()
-
-    def _fetched(self) -> TrainResult:
-        # Unpacking `self` would call `__iter__` below, and thus this method again.
-        loss, steps = tuple.__iter__(self)
-        return TrainResult(float(loss), int(steps))
-
-    @property
-    def loss(self) -> float:
-        return self._fetched().loss
-
-    def __iter__(self) -> Iterator[Any]:
-        return iter(self._fetched())
-
-    def __getitem__(self, index: Any) -> Any:
-        return self._fetched()[index]
-
-    def __repr__(self) -> str:
-        return repr(self._fetched())
-
-
-class Update(dict[str, Any]):
-    """The dict that a client's `client_update` returned, as `aggregate` receives it.
-
-    Attributes:
-        client_id: the sender.
-        num_samples: the size of its training set; 1 under privacy, which does not reveal sizes.
-        weight: its aggregation or mixing weight. The weights of a round's updates sum to 1.
-        staleness: the number of server updates since it received its message; 0 if synchronous.
-
-    Examples:
-        >>> import fedscale as fs
-        >>> update = fs.Update({"loss": 0.5}, client_id=3, num_samples=20, weight=0.25)
-        >>> update["loss"], update.client_id, update.staleness
-        (0.5, 3, 0)
-    """
-
-    def __init__(
-        self,
-        items: Mapping[str, Any],
-        client_id: int,
-        num_samples: int,
-        weight: float,
-        staleness: int = 0,
-    ) -> None:
-        """Attach the sender's attributes to the `items` of an update."""
-        super().__init__(items)
-        self.client_id = client_id
-        self.num_samples = num_samples
-        self.weight = weight
-        self.staleness = staleness
-
-
-class _Call(nn.Module):
-    """A module whose forward pass is `call(model, x)`.
-
-    `functional_call` can only call a module, but the run passes batches to a model through the
-    function `call`, which also handles models with several inputs.
-    """
-
-    def __init__(self, model: nn.Module, call: Callable[[nn.Module, Any], Any]) -> None:
-        super().__init__()
-        self.model = model
-        self.call = call
-
-    def forward(self, x: Any) -> Any:
-        return self.call(self.model, x)
-
-
-class _RateInputs(NamedTuple):
-    """What `learning_rates` needs to know about the run and the current round.
-
-    That function is written for the engine's `Clients` objects, but reads only these two of their
-    attributes, so this tuple can be passed in place of one.
-    """
-
-    run: RunSettings
-    step: Step
 
 
 class Party:
@@ -342,11 +160,12 @@ class Party:
         """The clients' learning rate in this round, after warm-up, decay and scheduling."""
         # `applied` lists the settings that the hook has followed; the run warns about the others.
         self._activity.effort.applied.update((LEARNING_RATE, SCHEDULE))
-        rates = self._setting.rates
+        cache = self._setting.rates
         key = (self.round, self._step.cycle)
-        if key not in rates:
-            rates[key] = self._rates([_ORDINARY_WEIGHT])[_ORDINARY_WEIGHT]
-        return rates[key]
+        if key not in cache:
+            rates = current_rates(self._setting.run, self._step, [ORDINARY_WEIGHT])
+            cache[key] = rates[ORDINARY_WEIGHT]
+        return cache[key]
 
     @property
     def step(self) -> int:
@@ -370,38 +189,6 @@ class Party:
         It is reset in every call of a hook, and costs no communication.
         """
         return seeds.component_stream(self.config.seed, "<shared>", self.step)
-
-    def _rates(self, names: Sequence[str]) -> dict[str, float]:
-        """Return the current learning rate for each parameter name."""
-        run = self._setting.run
-        inputs: Any = _RateInputs(run, self._step)
-        # `initialize` runs in round 0, and gets the rates of round 1.
-        return learning_rates(run.local, names, max(1, self.round), inputs)
-
-    def _applied_rates(self, names: Sequence[str]) -> dict[str, float]:
-        """Return `_rates(names)`, and record that the hook follows the run's rate and schedule."""
-        self._activity.effort.applied.update((LEARNING_RATE, SCHEDULE))
-        return self._rates(names)
-
-    def _is_earlier_rate(self, rate: float) -> bool:
-        """Return whether `rate` is the learning rate of an earlier round, but not of this one.
-
-        The engine uses this to detect a hook that has undone the learning rate schedule by loading
-        an old `state_dict` into its optimizer.
-        """
-        run = self._setting.run
-        # A period is the time for which the rate is constant. It is a cycle of several rounds in a
-        # protocol such as SSD-FL. In any other protocol, `cycle` is 0 and the period is a round.
-        current_period = self._step.cycle or self.round
-        # `learning_rates` returns the rate of the period that it is given only if the step's cycle
-        # is 0. Otherwise, it would return the current cycle's rate for every period.
-        inputs: Any = _RateInputs(run, self._step.replace(cycle=0))
-        earlier_rates = (
-            learning_rates(run.local, [_ORDINARY_WEIGHT], period, inputs)[_ORDINARY_WEIGHT]
-            for period in range(1, current_period)
-        )
-        current_rate = self._rates([_ORDINARY_WEIGHT])[_ORDINARY_WEIGHT]
-        return rate != current_rate and rate in earlier_rates
 
     def loss(self, outputs: Any, y: Tensor) -> Tensor:
         """Return the task's mean loss, given a model's `outputs` and the targets `y`."""
@@ -444,7 +231,9 @@ class Party:
         if not self.round:
             raise ValueError("initialize() belongs to no round; call log() in another hook")
         # Of the reserved columns, only "loss" may be logged, and only in `client_update`.
-        is_taken = name in self._setting.reserved and not (name == "loss" and self._trains())
+        is_taken = name in self._setting.reserved and not (
+            name == "loss" and self._is_in_client_update()
+        )
         if not isinstance(name, str) or not name.isidentifier() or is_taken:
             raise ValueError(
                 f"the column name {name!r} is invalid or taken; use another Python identifier"
@@ -484,132 +273,9 @@ class Party:
         # `model` is a cached property, so `vars` has it only if the hook has already built it.
         return self._optimizer(parameters, vars(self).get("model"))
 
-    def _parameter_groups(
-        self, parameters: Iterable[Any] | None, model: nn.Module | None, internal: bool
-    ) -> _Groups:
-        """Sort the tensors to train into parameter groups with learning rates.
-
-        Args:
-            parameters: the tensors or groups to train; None stands for all parameters of `model`.
-            model: the module that gives the tensors their names, if there is one.
-            internal: whether the groups are for the optimizer of `train`. It leaves out frozen
-                parameters, whereas a hook's own optimizer keeps them in case they are unfrozen.
-        """
-        known = {}
-        if model is not None:
-            known = {id(parameter): name for name, parameter in model.named_parameters()}
-        if parameters is None:
-            parameters = () if model is None else model.parameters()
-        # `parameter_groups` calls `_applied_rates` for the groups that have no "lr" of their own.
-        groups, names = parameter_groups(
-            parameters, known, self._applied_rates, keep_frozen=not internal
-        )
-        shapes = [tuple(tensor.shape) for group in groups for tensor in group["params"]]
-        return groups, names, f"{[*names.values()]} {shapes}"
-
-    def _cached_groups(
-        self, parameters: Iterable[Any] | None, model: nn.Module | None, internal: bool
-    ) -> _Groups:
-        """Return the result of `_parameter_groups`, from a cache if possible.
-
-        Only the module of a live node lasts long enough for a cache. A result is cached if
-        `parameters` is None, or lists trainable parameters of that module, as
-        `model.fc.parameters()` does.
-        """
-        if self._module is None or model is None or model is not self._module.module:
-            return self._parameter_groups(parameters, model, internal)
-        trainable = trainable_parameters(model)  # This dict maps each tensor's `id` to the tensor.
-        if isinstance(parameters, GeneratorType):
-            parameters = list(parameters)
-        if parameters is None:
-            selected_ids = None  # All parameters are selected.
-        elif isinstance(parameters, list) and all(id(item) in trainable for item in parameters):
-            selected_ids = tuple(id(item) for item in parameters)
-        else:  # Parameter groups and other tensors may change from call to call.
-            return self._parameter_groups(parameters, model, internal)
-
-        # Two calls get the same groups if they agree in three things:
-        # - `internal`, which decides whether frozen parameters are left out;
-        # - the trainable parameters, because a hook may freeze some of them between two calls;
-        # - the parameters that the call has selected.
-        trainable_ids = tuple(trainable)
-        key = (internal, trainable_ids, selected_ids)
-        # This dict lasts as long as the module. Its values are pairs (`trainable`, `_Groups`).
-        cache = self._module.parameter_groups
-        if key not in cache:
-            # Storing `trainable` keeps its tensors alive, so that no other tensor gets their IDs.
-            cache[key] = trainable, self._parameter_groups(parameters, model, internal)
-        _, (groups, names, description) = cache[key]
-        # An optimizer changes its groups in place, so it gets copies.
-        copies = [{**group, "params": list(group["params"])} for group in groups]
-        return copies, names, description
-
-    def _optimizer(
-        self, parameters: Iterable[Any] | None, model: nn.Module | None, internal: bool = False
-    ) -> torch.optim.Optimizer:
-        """Create the run's optimizer, and load any state that it has from an earlier call.
-
-        The arguments are those of `_parameter_groups`.
-        """
-        groups, names, description = self._cached_groups(parameters, model, internal)
-        # `torch_optimizer` calls `_view` only for an optimizer that `torch.optim` does not have.
-        optimizer = torch_optimizer(
-            groups, names, self._setting.run.optimizer, self._view, internal
-        )
-
-        # A hook may create several optimizers. Each needs a key under which its state is stored, so
-        # that the corresponding optimizer of the next call finds that state in `_moments`.
-        created = self._activity.optimizers  # The optimizers of this call so far, by key
-        key: int | str
-        has_one_call_per_round = not self._step._position.is_split
-        if has_one_call_per_round:
-            # The calls are then assumed to create their optimizers in the same order, so the keys
-            # are 0, 1, … in that order.
-            key = len(created)
-        else:
-            # The exchanges of a round may differ: the first optimizer may train the body in one,
-            # and the head in the next. The key therefore describes the parameters, as in
-            # "['fc.bias'] [(10,)]". A further optimizer for the same ones gets an added apostrophe.
-            key = description
-            while key in created:
-                key += "'"
-        if key in self._moments:
-            optimizer.load_state_dict(optimizer.state_dict() | {"state": self._moments[key]})
-        created[key] = optimizer
-        return optimizer
-
-    def _new_moments(self) -> dict[Any, Any]:
-        """Return the earlier optimizer states, updated with those of this call's optimizers.
-
-        The engine calls this after the hook, and passes the result to the next call as `_moments`.
-        The result is {} if none of this call's optimizers has any state.
-        """
-        new = {}
-        for key, optimizer in self._activity.optimizers.items():
-            if state := optimizer.state_dict()["state"]:
-                new[key] = state
-        return {**self._moments, **new} if new else {}
-
-    def _view(self) -> Clients:
-        """Return the `clients` argument for the method `init` of a custom `fs.Optimizer`.
-
-        That method expects a `Clients` object, the engine's view of a group of clients and their
-        data. `Client` overrides this method to return its own view. A server has no data, so it
-        gets the view of client 0.
-        """
-        client_ids = np.zeros(1, int)
-        no_weights = Payload()  # A view normally also has the clients' model tensors.
-        clients: Clients = self._setting.context.view(client_ids, no_weights, self._step)
-        # Under differential privacy, the server must not see that client's data.
-        return without_data(clients) if self.config.privacy else clients
-
     def warn(self, text: str) -> None:
         """Add `text` to the run's warnings, for example if the method needs other conditions."""
         self._setting.warnings.add(f"{self.config.algorithm.as_setting}: {text}")
-
-    def _trains(self) -> bool:
-        """Return whether the running hook is `client_update`."""
-        return False
 
     def public_loader(
         self,
@@ -633,6 +299,78 @@ class Party:
         size = self.config.local.batch_size if batch_size is None else batch_size
         # The loader calls `drawn` with the size of each batch that it yields.
         return Loader(samples.subset(indices), size, rng, drawn=self._activity.count_batch)
+
+    # The methods above are for hooks. The remaining ones serve them and the engine.
+
+    def _optimizer(
+        self, parameters: Iterable[Any] | None, model: nn.Module | None, internal: bool = False
+    ) -> torch.optim.Optimizer:
+        """Create the run's optimizer, and load any state that it has from an earlier call.
+
+        Without `parameters`, it trains those of `model`. `internal` means that only `Client.train`
+        uses the optimizer, and the hook never sees it.
+        """
+        groups, names, description = optimizer_groups(
+            parameters, model, internal, self._applied_rates, self._module
+        )
+        optimizer = torch_optimizer(
+            groups, names, self._setting.run.optimizer, self._clients_for_optimizer, internal
+        )
+
+        # A hook may create several optimizers. Each needs a key under which its state is stored, so
+        # that the corresponding optimizer of the next call finds that state in `_moments`.
+        created = self._activity.optimizers  # The optimizers of this call so far, by key
+        key: int | str
+        has_one_call_per_round = not self._step._position.is_split
+        if has_one_call_per_round:
+            # The calls are then assumed to create their optimizers in the same order, so the keys
+            # are 0, 1, … in that order.
+            key = len(created)
+        else:
+            # The exchanges of a round may differ: the first optimizer may train the body in one,
+            # and the head in the next. The key therefore describes the parameters, as in
+            # "['fc.bias'] [(10,)]". A further optimizer for the same ones gets an added apostrophe.
+            key = description
+            while key in created:
+                key += "'"
+        if key in self._moments:
+            optimizer.load_state_dict(optimizer.state_dict() | {"state": self._moments[key]})
+        created[key] = optimizer
+        return optimizer
+
+    def _applied_rates(self, names: Sequence[str]) -> dict[str, float]:
+        """Return each parameter name's learning rate, and record that the hook follows it."""
+        self._activity.effort.applied.update((LEARNING_RATE, SCHEDULE))
+        return current_rates(self._setting.run, self._step, names)
+
+    def _clients_for_optimizer(self) -> Clients:
+        """Return the `clients` for `init` of an `fs.Optimizer` that `torch.optim` does not have.
+
+        That method expects a `Clients` object, the engine's view of a group of clients and their
+        data. `Client` overrides this method to return its own view. A server has no data, so it
+        gets the view of client 0.
+        """
+        client_ids = np.zeros(1, int)
+        no_weights = Payload()  # A view normally also has the clients' model tensors.
+        clients: Clients = self._setting.context.view(client_ids, no_weights, self._step)
+        # Under differential privacy, the server must not see that client's data.
+        return without_data(clients) if self.config.privacy else clients
+
+    def _new_moments(self) -> dict[Any, Any]:
+        """Return the earlier optimizer states, updated with those of this call's optimizers.
+
+        The engine calls this after the hook, and passes the result to the next call as `_moments`.
+        The result is {} if none of this call's optimizers has any state.
+        """
+        new = {}
+        for key, optimizer in self._activity.optimizers.items():
+            if state := optimizer.state_dict()["state"]:
+                new[key] = state
+        return {**self._moments, **new} if new else {}
+
+    def _is_in_client_update(self) -> bool:
+        """Return whether the running hook is `client_update`."""
+        return False
 
 
 class Server(Party):
@@ -680,27 +418,36 @@ class Server(Party):
         return 1 if self.config.privacy else samples
 
 
-def _layers_in_eval_mode(model: nn.Module) -> list[nn.Module]:
-    """Return the BatchNorm and dropout layers in evaluation mode whose parent is training."""
-    layers = (child for parent in model.modules() if parent.training for child in parent.children())
-    kinds = "BatchNorm", "Dropout"
-    return [
-        layer for layer in layers if not layer.training and type(layer).__name__.startswith(kinds)
-    ]
+class Update(dict[str, Any]):
+    """The dict that a client's `client_update` returned, as `aggregate` receives it.
 
+    Attributes:
+        client_id: the sender.
+        num_samples: the size of its training set; 1 under privacy, which does not reveal sizes.
+        weight: its aggregation or mixing weight. The weights of a round's updates sum to 1.
+        staleness: the number of server updates since it received its message; 0 if synchronous.
 
-def _without_model_copy(candidates: list[Tensor], model_parameters: list[Tensor]) -> list[Tensor]:
-    """Return the `candidates` that do not seem to belong to a copy of the model, such as a teacher.
-
-    A copy is recognized by the shape of the model's first trainable parameter. For example, let the
-    model have the shapes (10, 784) and (10,). If a candidate has the shape (10, 784), all
-    candidates with either of the two shapes are attributed to a copy.
+    Examples:
+        >>> import fedscale as fs
+        >>> update = fs.Update({"loss": 0.5}, client_id=3, num_samples=20, weight=0.25)
+        >>> update["loss"], update.client_id, update.staleness
+        (0.5, 3, 0)
     """
-    shapes = [parameter.shape for parameter in model_parameters if parameter.requires_grad]
-    has_model_copy = shapes and any(parameter.shape == shapes[0] for parameter in candidates)
-    if not has_model_copy:
-        return candidates
-    return [parameter for parameter in candidates if parameter.shape not in shapes]
+
+    def __init__(
+        self,
+        items: Mapping[str, Any],
+        client_id: int,
+        num_samples: int,
+        weight: float,
+        staleness: int = 0,
+    ) -> None:
+        """Attach the sender's attributes to the `items` of an update."""
+        super().__init__(items)
+        self.client_id = client_id
+        self.num_samples = num_samples
+        self.weight = weight
+        self.staleness = staleness
 
 
 class Client(Party):
@@ -726,6 +473,8 @@ class Client(Party):
     num_samples: int
     _hook: str
     """The name of the hook that is running."""
+    _has_one_batch: bool
+    """Whether this call trains on a single mini-batch, under `regime.mix_after=batch`."""
     _delivered: Mapping[str, Any] = MappingProxyType({})
     """The tensors that `message["model"]` had before the hook, which the engine stores here.
 
@@ -747,8 +496,9 @@ class Client(Party):
         # its size comes from `_rows_of`, which lists its samples' indices in the training set.
         is_unseen = id >= len(sizes)
         size = len(setting.context._rows_of(id)) if is_unseen else int(sizes[id])
-        vars(self).update(id=id, num_samples=size, _hook=hook)
-        if self._has_one_batch:
+        has_one_batch = hook == "client_update" and step._position.batch > 0
+        vars(self).update(id=id, num_samples=size, _hook=hook, _has_one_batch=has_one_batch)
+        if has_one_batch:
             # This configuration has `local.epochs=1` and `local.steps=0`, so that a hook's own loop
             # over the epochs takes one step.
             vars(self)["config"] = setting.conditions.batch_config
@@ -767,29 +517,272 @@ class Client(Party):
             ids = ids[self._setting.context.client_stats["samples"][ids] > 0]
         return [*ids.tolist()]
 
-    @property
-    def _has_one_batch(self) -> bool:
-        """Whether this call trains on a single mini-batch, under `regime.mix_after=batch`."""
-        return self._hook == "client_update" and self._step._position.batch > 0
+    @cached_property
+    def label_counts(self) -> Tensor:
+        """The number of the client's training samples in each class, on the device."""
+        view = self._own_view
+        dataset = view.dataset
+        trains_on_classes = dataset.train.targets is None and view.data.labels.ndim == 1
+        if trains_on_classes:
+            # These are the labels that training uses, which an attack may have flipped.
+            loaded_rows = view.data.rows[0].tolist()  # the client's indices in the loaded samples
+            labels = view.data.labels[loaded_rows].cpu().numpy()
+        else:
+            # Training uses other targets, as in regression, so the dataset's classes are counted.
+            dataset_rows = view.rows[0]  # the client's indices in the whole training set
+            labels = dataset.train.labels[dataset_rows]
+        return torch.from_numpy(np.bincount(labels, minlength=dataset.num_classes)).to(self.device)
 
     @cached_property
-    def _own_view(self) -> Clients:
-        """The engine's `Clients` object for a group that consists of only this client.
+    def dataset(self) -> Samples:
+        """The client's preprocessed, augmented samples as a `torch.utils.data.Dataset`."""
+        return self._new_dataset(augment=True)
 
-        Its `data` has the loaded samples, in the attributes `inputs`, `labels` and `rows`. `rows`
-        has one array of indices per client of the group, so this client's array is `rows[0]`.
+    def loader(
+        self,
+        batch_size: int | None = None,
+        shuffle: bool = True,
+        drop_last: bool = False,
+        augment: bool = True,
+        indices: Sequence[int] | Tensor | np.ndarray | None = None,
+    ) -> Loader:
+        """Return a loader that yields one epoch of preprocessed `(x, y)` batches on the device.
+
+        In `client_update` under `regime.mix_after=batch`, it yields only the current mini-batch,
+        unless `batch_size`, `shuffle` or `indices` is given.
+
+        Args:
+            batch_size: by default `local.batch_size`.
+            shuffle: whether each epoch has a new order.
+            drop_last: whether to leave out a smaller last batch.
+            augment: whether to apply `local.random_crop` and `local.random_flip`.
+            indices: the positions of the samples to load, from 0, or a boolean mask; by default
+                all. Both refer to the order of `dataset` and of `shuffle=False`.
         """
-        client_ids = np.array([self.id])
-        no_weights = Payload()
-        context = self._setting.context
-        clients: Clients = context.view(client_ids, no_weights, self._step, uses_data=True)
-        return clients
+        size = self.config.local.batch_size if batch_size is None else batch_size
+        drawn = self._activity.count_batch
+        if self._has_one_batch and shuffle and batch_size is None and indices is None:
+            # This loader's dataset consists of the current mini-batch, which needs no shuffling.
+            rows = self._current_batch_indices()
+            load = self._load_augmented if augment else self._new_load_function(augment=False)
+            batch = Samples(len(rows), lambda chosen: load(rows[chosen]))
+            return Loader(batch, size, rng=None, drop_last=drop_last, drawn=drawn)
+        samples = self.dataset if augment else self._new_dataset(augment=False)
+        samples = samples.subset(indices)
+        rng = self._batch_rng if shuffle else None
+        return Loader(samples, size, rng, drop_last, drawn)
 
-    def _view(self) -> Clients:
-        return self._own_view
+    def train(
+        self,
+        model: nn.Module,
+        loss: Callable[[nn.Module, Any, Tensor], Tensor] | None = None,
+        parameters: Iterable[Any] | None = None,
+        epochs: int | None = None,
+        loader: Iterable[tuple[Any, Any]] | None = None,
+    ) -> TrainResult:
+        """Train a model on the client's data with the run's optimizer.
+
+        Args:
+            model: the module, which is put in training mode.
+            loss: a function `loss(model, x, y)` that returns a scalar; by default the task's loss.
+            parameters: the tensors or parameter groups to update; by default those of `model`.
+            epochs: by default `local.epochs`. `local.steps` limits the number of steps.
+            loader: the `(x, y)` batches of one epoch; by default `client.loader()`.
+
+        Returns:
+            The mean mini-batch `loss` and the number of `steps`.
+        """
+        activity = self._activity
+        optimizer = self._optimizer(parameters, model, internal=True)
+        trained = [tensor for group in optimizer.param_groups for tensor in group["params"]]
+        uses_defaults = loss is None and loader is None
+        module_to_run = model
+        if uses_defaults and (shortcut := self._last_layers_and_inputs(model, trained, epochs)):
+            module_to_run, loader = shortcut
+        # A hook may have put single layers in evaluation mode, which `set_mode` undoes. A watched
+        # call notes those layers, and warns if they are still in training mode at the end.
+        eval_mode_layers = layers_in_eval_mode(model) if activity.is_watched else []
+        set_mode(model, training=True)
+
+        steps_before = activity.steps
+        # The run reports how many samples each method backpropagates, which `activity.meter`
+        # counts. `use_meter(meter)` makes it observe all module calls and backward passes to find
+        # their batch sizes, which a custom loss or loader requires. With the defaults, each pass
+        # covers exactly one batch, so `take_steps` reports the sizes directly. `use_meter(None)`
+        # then turns the observation off, so that nothing is counted twice.
+        previous_meter = backward.use_meter(None if uses_defaults else activity.meter)
+        try:
+            batches = self._training_batches(loader, epochs)
+            losses = take_steps(
+                module_to_run,
+                loss,
+                optimizer,
+                trained,
+                batches,
+                setting=self._setting,
+                activity=activity,
+                client_attributes=vars(self),
+                counts_passes=uses_defaults,
+            )
+        finally:
+            backward.use_meter(previous_meter)
+            # `unclaimed` is the size of the batch that was loaded last. The meter assumes this size
+            # for a backward pass whose batch it cannot observe. It is cleared because the last
+            # batch above has been counted, and has nothing to do with a later pass of the hook.
+            activity.meter.unclaimed = 0
+
+        # `activity.steps` counts all optimizer steps of the hook. It has already grown during the
+        # loop if the optimizer is from `torch.optim`, but not if it is a faster substitute.
+        # Starting from `steps_before` is correct in both cases.
+        activity.steps = steps_before + len(losses)
+        activity.train_steps += len(losses)  # This counts only the steps that `train` has taken.
+        if any(layer.training for layer in eval_mode_layers):
+            self._setting.warnings.add(BACK_IN_TRAINING_MODE)
+        partly_trained_model = None if parameters is None else model
+        return record_training(
+            self._setting, activity, optimizer, trained, losses, partly_trained_model
+        )
+
+    # The steps of `train`
+
+    def _last_layers_and_inputs(
+        self, model: nn.Module, trained: list[Tensor], epochs: int | None
+    ) -> tuple[nn.Module, Loader] | None:
+        """Return a model's last layers and a loader of their inputs, to train only those layers.
+
+        If the first layers are not trained, their outputs are the same in every epoch, and are
+        computed once. This needs several whole epochs without random augmentation. The result is
+        None if the whole model must run instead.
+        """
+        run = self._setting.run
+        local = self.config.local
+        num_epochs = local.epochs if epochs is None else epochs
+        repeats_samples = num_epochs > 1 and self.num_samples
+        # An epoch may be cut short by `local.steps`, by the protocol's limits for single clients,
+        # or by mixing after every mini-batch.
+        has_step_limit = local.steps or self._step.step_limits or self._step._position.batch
+        is_augmented = run.local.random_crop or run.local.random_flip
+        if not run.fast_paths or not repeats_samples or has_step_limit or is_augmented:
+            return None
+        if run.devices:  # Simulated time counts the operations of the method as it is written.
+            return None
+        # `split_off_fixed_layers` runs the first layers on all samples, if the model allows that.
+        split = split_off_fixed_layers(model, trained, self.dataset, local.batch_size)
+        if split is None:
+            return None
+        last_layers, cached_inputs = split
+        drawn = self._activity.count_batch
+        return last_layers, Loader(cached_inputs, local.batch_size, self._batch_rng, drawn=drawn)
+
+    def _training_batches(self, loader: Iterable[Any] | None, epochs: int | None) -> Iterator[Any]:
+        """Return the batches of all epochs of `train`, up to the run's limits on its steps."""
+        local = self.config.local
+        limits = [local.steps]  # A limit of 0 means that there is none.
+        if self._step.step_limits:  # The protocol may limit single clients, such as slow ones.
+            limits.extend(self._step.step_limits.at([self.id]))
+        max_steps = min((int(limit) for limit in limits if int(limit)), default=None)
+
+        # If clients mix after every mini-batch, an epoch is by default one step on that mini-batch.
+        # This also holds for a node that trains in `aggregate`.
+        mixes_every_batch = self._step._position.batch > 0
+        if mixes_every_batch:
+            epochs = 1 if epochs is None else epochs
+            if loader is None:
+                count = epochs if max_steps is None else min(epochs, max_steps)
+                return self._repeat_current_batch(count)
+        if loader is None:
+            loader = self.loader()
+        elif isinstance(loader, Iterator):  # An iterator would be exhausted after one epoch.
+            loader = list(loader)
+        num_epochs = local.epochs if epochs is None else epochs
+        batches = chain(*repeat(loader, num_epochs))
+        return islice(batches, max_steps)
+
+    def _repeat_current_batch(self, count: int) -> Iterator[tuple[Any, Tensor]]:
+        """Yield the current mini-batch `count` times, or never if it is empty."""
+        rows = self._current_batch_indices()
+        if not len(rows):
+            return
+        for _ in range(count):
+            self._activity.count_batch(len(rows))
+            yield self._load_augmented(rows)
+
+    def _current_batch_indices(self) -> np.ndarray:
+        """Return the indices of the current mini-batch's samples under `regime.mix_after=batch`."""
+        orders = self._setting.context._batch_orders  # This caches each client's shuffled epoch.
+        # The engine looks for this flag after the hook. If the hook has read several batches but
+        # never the current one, the flag is missing, and the engine warns the user.
+        vars(self)["_has_drawn_batch"] = True
+        return current_batch(self.config, self._step, self.id, self.num_samples, orders)
+
+    # Loading the client's samples
+
+    def _new_dataset(self, augment: bool) -> Samples:
+        """Return the client's samples as a dataset that loads them on demand."""
+        setting = self._setting
+        local = setting.run.local
+        inputs, _, rows = self._stored_samples
+        load = self._load_augmented if augment else self._new_load_function(augment=False)
+        is_augmented = augment and (local.random_crop or local.random_flip)
+
+        # `arrange()` returns the order in which a hook sees the samples: with [2, 0, 1], the hook's
+        # `dataset[0]` is the client's sample 2. Samples that are sorted by class may be shuffled,
+        # so that the first ones are representative. To detect them, `sample_order` looks up their
+        # labels in the whole training set, where they have the indices `dataset_rows`.
+        dataset_rows = setting.context._rows_of(self.id)
+        arrange = partial(sample_order, self.config, setting.train, dataset_rows, self.id)
+
+        # A loader is faster if it loads a block of several batches at once. Its first block is
+        # small, because the hook may stop after one batch. `at_once` is that block's number of
+        # samples, and 0 stands for a single batch.
+        if isinstance(inputs, Tensor) and not is_augmented and len(inputs) > 0:
+            # This is `FIRST_BLOCK_BYTES` divided by a sample's size, `inputs.nbytes / len(inputs)`.
+            at_once = FIRST_BLOCK_BYTES * len(inputs) // max(1, inputs.nbytes)
+        else:
+            at_once = 0
+        # When the hook reads `dataset[index]`, `drawn` adds those samples to the call's record.
+        return Samples(len(rows), load, arrange, drawn=self._activity.count, at_once=at_once)
 
     @cached_property
-    def _data(self) -> tuple[Any, Tensor, np.ndarray]:
+    def _load_augmented(self) -> Load:
+        """The function that loads augmented batches, which all loaders of this call share."""
+        return self._new_load_function(augment=True)
+
+    def _new_load_function(self, augment: bool) -> Load:
+        """Return a function that loads a batch, given indices from 0 to `num_samples` − 1."""
+        setting = self._setting
+        local = setting.run.local
+        device = self.device
+        # `batch` below must not refer to `self`, which would keep the client's tensors alive.
+        activity = self._activity
+        inputs, labels, rows = self._stored_samples
+        load_and_augment = None
+        if augment and (local.random_crop or local.random_flip):
+            stored = self._own_view.data.stored
+            # `plan_batches` returns two things: a schedule of batches, and a function that loads
+            # and augments a batch. Only the function is needed, because the hook chooses its own
+            # batches. The mask `nobody_trains` keeps the schedule empty.
+            nobody_trains = np.zeros(1, bool)
+            _, load_and_augment = plan_batches(
+                stored, nobody_trains, local, iter([self._batch_rng]), self._own_view
+            )
+
+        def batch(indices: np.ndarray) -> tuple[Any, Tensor]:
+            chosen = rows[indices]  # These index `inputs` and `labels`.
+            if load_and_augment:
+                # The second argument has the batch size of each client, of which there is one.
+                x, y = load_and_augment(chosen, [len(chosen)])
+                activity.effort.applied.update(("local.random_crop", "local.random_flip"))
+            else:
+                x = load_rows(inputs, chosen)
+                y = load_rows(labels, chosen)
+            # `factory.inputs` turns the stored samples into the inputs that the model takes.
+            return setting.models.factory.inputs(x), as_targets(y.to(device))
+
+        return batch
+
+    @cached_property
+    def _stored_samples(self) -> tuple[Any, Tensor, np.ndarray]:
         """The triple `(inputs, labels, rows)`, in which `inputs[rows]` are this client's inputs.
 
         `inputs` and `labels` are the worker's loaded samples, and may include those of other
@@ -804,7 +797,36 @@ class Client(Party):
         stored = self._own_view.data.stored
         return stored.inputs, stored.labels, stored.rows[0]
 
-    def _trains(self) -> bool:
+    @cached_property
+    def _own_view(self) -> Clients:
+        """The engine's `Clients` object for a group that consists of only this client.
+
+        Its `data` has the loaded samples, in the attributes `inputs`, `labels` and `rows`. `rows`
+        has one array of indices per client of the group, so this client's array is `rows[0]`.
+        """
+        client_ids = np.array([self.id])
+        no_weights = Payload()
+        context = self._setting.context
+        clients: Clients = context.view(client_ids, no_weights, self._step, uses_data=True)
+        return clients
+
+    @cached_property
+    def _batch_rng(self) -> np.random.Generator:
+        """The generator that shuffles and augments batches; each hook has its own stream."""
+        round = self._step.seed_round  # This number also differs between the exchanges of a round.
+        seed = self.config.seed
+        if self._is_in_client_update():
+            return seeds.stream(seed, "batches", round, self.id)
+        if self._step.train:  # Another hook runs during training, such as a node's `aggregate`.
+            return seeds.component_stream(seed, f"<{self._hook} batches>", round, self.id)
+        return seeds.stream(seed, "evaluation", round, self.id)
+
+    # Overrides of `Party`, and a method for `Algorithm`'s default hooks
+
+    def _clients_for_optimizer(self) -> Clients:
+        return self._own_view
+
+    def _is_in_client_update(self) -> bool:
         return self._hook == "client_update"
 
     def _model_from(self, message: Any) -> nn.Module:
@@ -834,341 +856,18 @@ class Client(Party):
         self.model.load_state_dict(changed, strict=False)
         return self.model
 
-    @cached_property
-    def label_counts(self) -> Tensor:
-        """The number of the client's training samples in each class, on the device."""
-        view = self._own_view
-        dataset = view.dataset
-        trains_on_classes = dataset.train.targets is None and view.data.labels.ndim == 1
-        if trains_on_classes:
-            # These are the labels that training uses, which an attack may have flipped.
-            loaded_rows = view.data.rows[0].tolist()  # the client's indices in the loaded samples
-            labels = view.data.labels[loaded_rows].cpu().numpy()
-        else:
-            # Training uses other targets, as in regression, so the dataset's classes are counted.
-            dataset_rows = view.rows[0]  # the client's indices in the whole training set
-            labels = dataset.train.labels[dataset_rows]
-        return torch.from_numpy(np.bincount(labels, minlength=dataset.num_classes)).to(self.device)
 
-    @cached_property
-    def dataset(self) -> Samples:
-        """The client's preprocessed, augmented samples as a `torch.utils.data.Dataset`."""
-        return self._samples(augment=True)
+class _Call(nn.Module):
+    """A module whose forward pass is `call(model, x)`.
 
-    @cached_property
-    def _load(self) -> Load:
-        """The function that loads augmented batches, which all loaders of this call share."""
-        return self._new_load(augment=True)
+    `functional_call` can only call a module, but the run passes batches to a model through the
+    function `call`, which also handles models with several inputs.
+    """
 
-    def _new_load(self, augment: bool) -> Load:
-        """Return a function that loads a batch, given indices from 0 to `num_samples` − 1."""
-        setting = self._setting
-        local = setting.run.local
-        device = self.device
-        # `batch` below must not refer to `self`, which would keep the client's tensors alive.
-        activity = self._activity
-        inputs, labels, rows = self._data
-        load_augmented = None
-        if augment and (local.random_crop or local.random_flip):
-            stored = self._own_view.data.stored
-            # `plan_batches` returns two things: a schedule of batches, and a function that loads
-            # and augments a batch. Only the function is needed, because the hook chooses its own
-            # batches. The mask `nobody_trains` keeps the schedule empty.
-            nobody_trains = np.zeros(1, bool)
-            _, load_augmented = plan_batches(
-                stored, nobody_trains, local, iter([self._rng]), self._own_view
-            )
+    def __init__(self, model: nn.Module, call: Callable[[nn.Module, Any], Any]) -> None:
+        super().__init__()
+        self.model = model
+        self.call = call
 
-        def batch(indices: np.ndarray) -> tuple[Any, Tensor]:
-            chosen = rows[indices]  # These index `inputs` and `labels`.
-            if load_augmented:
-                # The second argument has the batch size of each client, of which there is one.
-                x, y = load_augmented(chosen, [len(chosen)])
-                activity.effort.applied.update(("local.random_crop", "local.random_flip"))
-            else:
-                x = load_rows(inputs, chosen)
-                y = load_rows(labels, chosen)
-            # `factory.inputs` turns the stored samples into the inputs that the model takes.
-            return setting.models.factory.inputs(x), as_targets(y.to(device))
-
-        return batch
-
-    def _samples(self, augment: bool) -> Samples:
-        """Return the client's samples as a dataset that loads them on demand."""
-        setting = self._setting
-        local = setting.run.local
-        inputs, _, rows = self._data
-        load = self._load if augment else self._new_load(augment=False)
-        is_augmented = augment and (local.random_crop or local.random_flip)
-
-        # `arrange()` returns the order in which a hook sees the samples: with [2, 0, 1], the hook's
-        # `dataset[0]` is the client's sample 2. Samples that are sorted by class may be shuffled,
-        # so that the first ones are representative. To detect them, `sample_order` looks up their
-        # labels in the whole training set, where they have the indices `dataset_rows`.
-        dataset_rows = setting.context._rows_of(self.id)
-        arrange = partial(sample_order, self.config, setting.train, dataset_rows, self.id)
-
-        # A loader is faster if it loads a block of several batches at once. Its first block is
-        # small, because the hook may stop after one batch. `at_once` is that block's number of
-        # samples, and 0 stands for a single batch.
-        if isinstance(inputs, Tensor) and not is_augmented and len(inputs) > 0:
-            # This is `FIRST_BLOCK_BYTES` divided by a sample's size, `inputs.nbytes / len(inputs)`.
-            at_once = FIRST_BLOCK_BYTES * len(inputs) // max(1, inputs.nbytes)
-        else:
-            at_once = 0
-        # When the hook reads `dataset[index]`, `drawn` adds those samples to the call's record.
-        return Samples(len(rows), load, arrange, drawn=self._activity.count, at_once=at_once)
-
-    @cached_property
-    def _rng(self) -> np.random.Generator:
-        """The generator that shuffles and augments batches; each hook has its own stream."""
-        round = self._step.seed_round  # This number also differs between the exchanges of a round.
-        seed = self.config.seed
-        if self._trains():
-            return seeds.stream(seed, "batches", round, self.id)
-        if self._step.train:  # Another hook runs during training, such as a node's `aggregate`.
-            return seeds.component_stream(seed, f"<{self._hook} batches>", round, self.id)
-        return seeds.stream(seed, "evaluation", round, self.id)
-
-    def loader(
-        self,
-        batch_size: int | None = None,
-        shuffle: bool = True,
-        drop_last: bool = False,
-        augment: bool = True,
-        indices: Sequence[int] | Tensor | np.ndarray | None = None,
-    ) -> Loader:
-        """Return a loader that yields one epoch of preprocessed `(x, y)` batches on the device.
-
-        In `client_update` under `regime.mix_after=batch`, it yields only the current mini-batch,
-        unless `batch_size`, `shuffle` or `indices` is given.
-
-        Args:
-            batch_size: by default `local.batch_size`.
-            shuffle: whether each epoch has a new order.
-            drop_last: whether to leave out a smaller last batch.
-            augment: whether to apply `local.random_crop` and `local.random_flip`.
-            indices: the positions of the samples to load, from 0, or a boolean mask; by default
-                all. Both refer to the order of `dataset` and of `shuffle=False`.
-        """
-        size = self.config.local.batch_size if batch_size is None else batch_size
-        drawn = self._activity.count_batch
-        if self._has_one_batch and shuffle and batch_size is None and indices is None:
-            # This loader's dataset consists of the current mini-batch, which needs no shuffling.
-            rows = self._current_rows()
-            load = self._load if augment else self._new_load(augment=False)
-            batch = Samples(len(rows), lambda chosen: load(rows[chosen]))
-            return Loader(batch, size, rng=None, drop_last=drop_last, drawn=drawn)
-        samples = self.dataset if augment else self._samples(augment=False)
-        samples = samples.subset(indices)
-        rng = self._rng if shuffle else None
-        return Loader(samples, size, rng, drop_last, drawn)
-
-    def _current_rows(self) -> np.ndarray:
-        """Return the indices of the current mini-batch's samples under `regime.mix_after=batch`."""
-        orders = self._setting.context._batch_orders  # This caches each client's shuffled epoch.
-        # The engine looks for this flag after the hook. If the hook has read several batches but
-        # never the current one, the flag is missing, and the engine warns the user.
-        vars(self)["_has_drawn_batch"] = True
-        return current_batch(self.config, self._step, self.id, self.num_samples, orders)
-
-    def _repeat_current_batch(self, count: int) -> Iterator[tuple[Any, Tensor]]:
-        """Yield the current mini-batch `count` times, or never if it is empty."""
-        rows = self._current_rows()
-        if not len(rows):
-            return
-        for _ in range(count):
-            self._activity.count_batch(len(rows))
-            yield self._load(rows)
-
-    def _left_out(
-        self, loss: Tensor, model: nn.Module, trained: list[Tensor]
-    ) -> list[tuple[Tensor, int]]:
-        """Return the parameters in a custom `loss` that the user may have forgotten to train.
-
-        An example is a projection head that the loss calls, but that was not passed to `train`.
-        Each parameter comes with its version counter, which an update in place increases. After the
-        hook, the engine uses the counter to see whether the hook has trained it in another way.
-        """
-        # The client's own model is not built just for this check, so `model` may stand in for it.
-        own_model = vars(self).get("model", model)
-        own: list[Tensor] = list(own_model.parameters())
-        known = {id(parameter) for parameter in (*trained, *own, *model.parameters())}
-        # `leaves_of` yields the leaf tensors of the loss's autograd graph.
-        leaves = (leaf for leaf in leaves_of([loss]) if isinstance(leaf, nn.Parameter))
-        unknown: list[Tensor] = [leaf for leaf in leaves if id(leaf) not in known]
-        # A loss may use a copy of the model as a teacher, which is not meant to be trained.
-        return [(parameter, parameter._version) for parameter in _without_model_copy(unknown, own)]
-
-    def _shortcut(
-        self, model: nn.Module, trained: list[Tensor], epochs: int | None
-    ) -> tuple[nn.Module, Loader] | None:
-        """Return a model's last layers and a loader of their inputs, to train only those layers.
-
-        If the first layers are not trained, their outputs are the same in every epoch, and are
-        computed once. This needs several whole epochs without random augmentation. The result is
-        None if the whole model must run instead.
-        """
-        run = self._setting.run
-        local = self.config.local
-        num_epochs = local.epochs if epochs is None else epochs
-        repeats_samples = num_epochs > 1 and self.num_samples
-        # An epoch may be cut short by `local.steps`, by the protocol's limits for single clients,
-        # or by mixing after every mini-batch.
-        has_step_limit = local.steps or self._step.step_limits or self._step._position.batch
-        is_augmented = run.local.random_crop or run.local.random_flip
-        if not run.fast_paths or not repeats_samples or has_step_limit or is_augmented:
-            return None
-        if run.devices:  # Simulated time counts the operations of the method as it is written.
-            return None
-        # `split_off_fixed_layers` runs the first layers on all samples, if the model allows that.
-        split = split_off_fixed_layers(model, trained, self.dataset, local.batch_size)
-        if split is None:
-            return None
-        last_layers, cached_inputs = split
-        drawn = self._activity.count_batch
-        return last_layers, Loader(cached_inputs, local.batch_size, self._rng, drawn=drawn)
-
-    def _batches(self, loader: Iterable[Any] | None, epochs: int | None) -> Iterator[Any]:
-        """Return the batches of all epochs of `train`, up to the run's limits on its steps."""
-        local = self.config.local
-        limits = [local.steps]  # A limit of 0 means that there is none.
-        if self._step.step_limits:  # The protocol may limit single clients, such as slow ones.
-            limits.extend(self._step.step_limits.at([self.id]))
-        max_steps = min((int(limit) for limit in limits if int(limit)), default=None)
-
-        # If clients mix after every mini-batch, an epoch is by default one step on that mini-batch.
-        # This also holds for a node that trains in `aggregate`.
-        mixes_every_batch = self._step._position.batch > 0
-        if mixes_every_batch:
-            epochs = 1 if epochs is None else epochs
-            if loader is None:
-                count = epochs if max_steps is None else min(epochs, max_steps)
-                return self._repeat_current_batch(count)
-        if loader is None:
-            loader = self.loader()
-        elif isinstance(loader, Iterator):  # An iterator would be exhausted after one epoch.
-            loader = list(loader)
-        num_epochs = local.epochs if epochs is None else epochs
-        batches = chain(*repeat(loader, num_epochs))
-        return islice(batches, max_steps)
-
-    def train(
-        self,
-        model: nn.Module,
-        loss: Callable[[nn.Module, Any, Tensor], Tensor] | None = None,
-        parameters: Iterable[Any] | None = None,
-        epochs: int | None = None,
-        loader: Iterable[tuple[Any, Any]] | None = None,
-    ) -> TrainResult:
-        """Train a model on the client's data with the run's optimizer.
-
-        Args:
-            model: the module, which is put in training mode.
-            loss: a function `loss(model, x, y)` that returns a scalar; by default the task's loss.
-            parameters: the tensors or parameter groups to update; by default those of `model`.
-            epochs: by default `local.epochs`. `local.steps` limits the number of steps.
-            loader: the `(x, y)` batches of one epoch; by default `client.loader()`.
-
-        Returns:
-            The mean mini-batch `loss` and the number of `steps`.
-        """
-        activity = self._activity
-        optimizer = self._optimizer(parameters, model, internal=True)
-        trained = [tensor for group in optimizer.param_groups for tensor in group["params"]]
-        uses_defaults = loss is None and loader is None
-        module_to_run = model  # The shortcut replaces it by the model's last layers.
-        if uses_defaults and (shortcut := self._shortcut(model, trained, epochs)):
-            module_to_run, loader = shortcut
-        # A hook may have put single layers in evaluation mode, which `set_mode` undoes. A watched
-        # call notes those layers, and warns if they are still in training mode at the end.
-        eval_mode_layers = _layers_in_eval_mode(model) if activity.is_watched else []
-        set_mode(model, training=True)
-
-        steps_before = activity.steps
-        # The run reports how many samples each method backpropagates, which `activity.meter`
-        # counts. `use_meter(meter)` makes it observe all module calls and backward passes to find
-        # their batch sizes, which a custom loss or loader requires. With the defaults, each pass
-        # covers exactly one batch, so `_take_steps` reports the sizes directly. `use_meter(None)`
-        # then turns the observation off, so that nothing is counted twice.
-        previous_meter = backward.use_meter(None if uses_defaults else activity.meter)
-        try:
-            batches = self._batches(loader, epochs)
-            losses = self._take_steps(
-                module_to_run, loss, optimizer, trained, batches, counts_passes=uses_defaults
-            )
-        finally:
-            backward.use_meter(previous_meter)
-            # `unclaimed` is the size of the batch that was loaded last. The meter assumes this size
-            # for a backward pass whose batch it cannot observe. It is cleared because the last
-            # batch above has been counted, and has nothing to do with a later pass of the hook.
-            activity.meter.unclaimed = 0
-
-        # The rest of this method records what was done, for the run's results and warnings.
-        # `activity.steps` counts all optimizer steps of the hook. It has already grown during the
-        # loop if the optimizer is from `torch.optim`, but not if it is a faster substitute.
-        # Starting from `steps_before` is correct in both cases.
-        activity.steps = steps_before + len(losses)
-        activity.train_steps += len(losses)  # This counts only the steps that `train` has taken.
-        if any(layer.training for layer in eval_mode_layers):
-            self._setting.warnings.add(_BACK_IN_TRAINING_MODE)
-        if not losses:
-            return TrainResult(float("nan"), 0)
-        # This marks the optimizer settings that the steps have followed, such as weight decay.
-        activity.record_step(self._setting.conditions.active, optimizer)
-
-        # The run also reports the number of trained weights. `count_weights` does not add up its
-        # arguments, but keeps the largest one.
-        activity.meter.count_weights(sum([tensor.numel() for tensor in trained]))
-        if parameters is not None:
-            # A hand-written loop that updates only the head still computes the gradients of the
-            # whole model, so all trainable weights count for it. To be comparable with such a loop,
-            # a call of `train` for only some `parameters` counts all of them too.
-            trainable = trainable_parameters(model).values()
-            activity.meter.count_weights(sum(parameter.numel() for parameter in trainable))
-
-        mean = activity.number(torch.stack(losses).mean() if len(losses) > 1 else losses[0])
-        activity.losses.append(mean)
-        if isinstance(mean, Tensor):  # The loss stays on the GPU until the hook reads it.
-            return _PendingResult(mean, len(losses))  # type: ignore[arg-type]
-        return TrainResult(mean, len(losses))
-
-    def _take_steps(
-        self,
-        model: nn.Module,
-        loss: Callable[[nn.Module, Any, Tensor], Tensor] | None,
-        optimizer: torch.optim.Optimizer,
-        trained: list[Tensor],
-        batches: Iterator[Any],
-        counts_passes: bool,
-    ) -> list[Tensor]:
-        """Take one step per batch, and return the losses.
-
-        If `counts_passes`, each backward pass is recorded with the size of its batch.
-        """
-        factory = self._setting.models.factory
-        activity = self._activity
-        losses: list[Tensor] = []
-
-        def gradients() -> Tensor:
-            """Compute the gradients for `x` and `y`, the current batch of the loop below."""
-            optimizer.zero_grad()
-            value = loss(model, x, y) if loss else factory.loss(factory.call(model, x), y)
-            if not isinstance(value, Tensor) or value.numel() != 1:
-                raise TypeError("the loss function must return a scalar tensor; use .mean()")
-            is_first_batch = not losses
-            if loss and is_first_batch and activity.is_watched:
-                activity.left_out += self._left_out(value, model, trained)
-            value.backward(inputs=trained)
-            if counts_passes:
-                activity.meter.count_samples(y.shape[0])
-            return value.detach()
-
-        # SAM computes the gradients a second time, so its `step` gets `gradients` as a closure.
-        step_arguments = (gradients,) if self._setting.perturbs else ()
-        with torch.enable_grad():
-            for x, y in batches:  # noqa: B007
-                losses.append(gradients())
-                optimizer.step(*step_arguments)
-        optimizer.zero_grad()
-        return losses
+    def forward(self, x: Any) -> Any:
+        return self.call(self.model, x)

@@ -405,7 +405,7 @@ class ClientUpdates:
         # `client._activity` records what the hook does, such as its optimizer steps. Only a watched
         # client gets the expensive checks for mistakes, and `watches` picks the round's first one.
         client._activity.is_watched = self.runner.outcomes.watches(self.step.round)
-        _ = client._data  # Loading the data now keeps preprocessing out of the counted operations.
+        _ = client._stored_samples  # This keeps preprocessing out of the counted operations.
         with self.runner.counting_operations(client):
             return self.hooks.call("client_update", client, call.id, message)
 

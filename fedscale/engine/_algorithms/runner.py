@@ -25,7 +25,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from fedscale.algorithms._runtime import advice, checks, declarations, features
+from fedscale.algorithms._runtime import advice, conflicts, declarations, features
 from fedscale.algorithms._runtime.activity import Activity
 from fedscale.algorithms._runtime.effort import Effort
 from fedscale.algorithms._runtime.entries import (
@@ -43,7 +43,8 @@ from fedscale.algorithms._runtime.hooks import HookCaller
 from fedscale.algorithms._runtime.loader import samples_of
 from fedscale.algorithms._runtime.models import Models
 from fedscale.algorithms._runtime.outcomes import OutcomeChecker
-from fedscale.algorithms._runtime.parties import Client, Party, Server, Setting
+from fedscale.algorithms._runtime.parties import Client, Party, Server
+from fedscale.algorithms._runtime.setting import Setting
 from fedscale.algorithms._runtime.values import EMPTY
 from fedscale.config import RunConfig
 from fedscale.engine import hooks
@@ -128,7 +129,7 @@ class AlgorithmRunner:
         )
         # This lists the run's aggregation rule, unless it is the weighted mean, and any server
         # optimizer. A custom `aggregate` must call `super().aggregate()` if the list is not empty.
-        self.default_aggregation = checks.default_aggregation(run)
+        self.default_aggregation = conflicts.default_aggregation(run)
 
     def _prepare_updates(self) -> None:
         """Set the attributes with which the results of `client_update` are stored and checked."""
@@ -292,7 +293,7 @@ class AlgorithmRunner:
         if model or (has_seen_all_exchanges and not any(has_model.values())):
             # This raises a ConfigError if, for example, privacy would leave an item such as
             # "control" unprotected, or an attack on prompts finds no prompts.
-            checks.check_upload(self.run, update, model)
+            conflicts.check_upload(self.run, update, model)
 
     def defers_step(self, client: Client, keeps_values: bool) -> bool:
         """Return whether a client that sent unchanged weights may take its gradient step later.

@@ -1,0 +1,92 @@
+"""Observe the steps of all optimizers while the hooks of an `Algorithm` run.
+
+A hook may use the optimizer from `client.optimizer()`, or build one itself. Either way, the run
+reports the number of steps, and warns if they have ignored one of its conditions. A condition is a
+training setting that all compared methods should follow, such as "optimizer.weight_decay".
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from fedscale.algorithms._runtime.effort import SCHEDULE
+from fedscale.algorithms._runtime.parties import Party
+from fedscale.algorithms._runtime.rates import ORDINARY_WEIGHT, current_rates, is_earlier_rate
+from fedscale.algorithms._runtime.setting import Setting
+
+
+class StepObserver:
+    """Records optimizer steps for the client or server whose hook is running.
+
+    `HookCaller` registers `before_step` and `after_step` with PyTorch, and sets `party`.
+    """
+
+    def __init__(self, setting: Setting) -> None:
+        self.run = setting.run
+        self.conditions = setting.conditions
+        self.party: Party | None = None  # It is None between the calls of hooks.
+        self._had_state_before_step = False
+
+    def before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        """Note whether an optimizer has state, such as momentum, before it takes a step."""
+        self._had_state_before_step = any(optimizer.state.values())
+
+    def after_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        """Count an optimizer's step, and record which of the run's conditions it has applied."""
+        party = self.party
+        if party is None:  # The step was taken outside a hook.
+            return
+        # Everything below is written to `activity`, the record of this hook call. The engine reads
+        # it afterwards for the results, the simulated time and the warnings.
+        activity = party._activity
+
+        # 1. Count the step and its weights. `count_weights` keeps the largest number so far.
+        groups = optimizer.param_groups
+        activity.steps += 1
+        stepped = (p for group in groups for p in group["params"] if p.grad is not None)
+        activity.meter.count_weights(sum(parameter.numel() for parameter in stepped))
+
+        # 2. Record the applied conditions. Suppose that the run has a weight decay of 0.01.
+        enabled_conditions = self.conditions.active
+        is_built_by_fedscale = optimizer in activity.optimizers.values()
+        if is_built_by_fedscale:
+            # An optimizer from `client.optimizer()` was built with that weight decay. It counts as
+            # applied unless the hook has set it to 0 in all parameter groups.
+            activity.record_step(enabled_conditions, optimizer)
+            return
+        # The hook has built the optimizer itself, as with `torch.optim.SGD(...)`. The weight decay
+        # counts as applied only if a parameter group has the same value, 0.01.
+        self.conditions.record_own_step(optimizer)
+
+        # 3. Such an optimizer may have lost the momentum of earlier calls, in which case this step
+        # has created its state. The engine warns about that if the hook runs once per mini-batch.
+        started_without_momentum = not self._had_state_before_step and any(optimizer.state.values())
+        activity.has_new_moments |= started_without_momentum
+
+        # 4. It may also have left the run's learning rate schedule. A sign of that is a first step
+        # with another rate than the one that was passed to the optimizer's constructor.
+        built_rate = optimizer.defaults.get("lr")
+        used_rate = groups[0].get("lr")
+        should_check_rate = activity.steps == 1 and SCHEDULE in enabled_conditions
+        if should_check_rate and used_rate != built_rate:
+            self._detect_restored_rate(party, built_rate, used_rate)
+
+    def _detect_restored_rate(self, party: Party, built_rate: Any, used_rate: Any) -> None:
+        """Record it if a hook has undone the learning rate schedule by accident.
+
+        Suppose that the rate was 0.1 in round 1 and is 0.05 now. The hook builds an optimizer with
+        0.05 (`built_rate`), and then calls `load_state_dict` to recover its momentum from round 1.
+        That also restores the old rate, so the step uses 0.1 (`used_rate`).
+        """
+        step = party._step
+        scheduled_rate = current_rates(self.run, step, [ORDINARY_WEIGHT])[ORDINARY_WEIGHT]
+        was_built_on_schedule = built_rate == scheduled_rate
+        if (
+            was_built_on_schedule
+            and used_rate is not None
+            and is_earlier_rate(self.run, step, used_rate)
+        ):
+            # The run warns the user about the conditions in the set `violated`.
+            party._activity.effort.violated.add(SCHEDULE)

@@ -1,0 +1,189 @@
+"""The mini-batch loop of `client.train`, and the record that it leaves.
+
+`Client.train` chooses the optimizer and the batches. It then calls `take_steps` to train, and
+`record_training` to add the work to the `Activity` of the hook's call. The engine reads that record
+afterwards, for the run's results and warnings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from fedscale.algorithms._runtime.activity import Activity
+from fedscale.algorithms._runtime.backward import leaves_of, trainable_parameters
+from fedscale.algorithms._runtime.setting import Setting
+
+
+class TrainResult(NamedTuple):
+    """The mean mini-batch loss and the number of optimizer steps of `Client.train`."""
+
+    loss: float
+    steps: int
+
+
+class _PendingResult(TrainResult):
+    """A `TrainResult` that stores its loss as a GPU tensor, and converts it when it is read.
+
+    The conversion waits for the GPU, so a hook that ignores the result saves that wait.
+    """
+
+    __slots__ = ()
+
+    def _fetched(self) -> TrainResult:
+        # Unpacking `self` would call `__iter__` below, and thus this method again.
+        loss, steps = tuple.__iter__(self)
+        return TrainResult(float(loss), int(steps))
+
+    @property
+    def loss(self) -> float:
+        return self._fetched().loss
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._fetched())
+
+    def __getitem__(self, index: Any) -> Any:
+        return self._fetched()[index]
+
+    def __repr__(self) -> str:
+        return repr(self._fetched())
+
+
+def take_steps(
+    model: nn.Module,
+    loss: Callable[[nn.Module, Any, Tensor], Tensor] | None,
+    optimizer: torch.optim.Optimizer,
+    trained: list[Tensor],
+    batches: Iterator[Any],
+    *,
+    setting: Setting,
+    activity: Activity,
+    client_attributes: Mapping[str, Any],
+    counts_passes: bool,
+) -> list[Tensor]:
+    """Take one step per batch, and return the losses.
+
+    Args:
+        model: the module to run.
+        loss: a function `loss(model, x, y)`, or None for the task's loss.
+        optimizer: updates the tensors in `trained`.
+        trained: the only tensors whose gradients are computed.
+        batches: the `(x, y)` batches of all epochs.
+        setting: has the task's loss and the way to call the model.
+        activity: the record of the hook's call.
+        client_attributes: `vars(client)`, which has "model" once the hook or `loss` has built it.
+        counts_passes: whether to record each backward pass with the size of its batch.
+    """
+    factory = setting.models.factory
+    losses: list[Tensor] = []
+
+    def gradients() -> Tensor:
+        """Compute the gradients for `x` and `y`, the current batch of the loop below."""
+        optimizer.zero_grad()
+        value = loss(model, x, y) if loss else factory.loss(factory.call(model, x), y)
+        if not isinstance(value, Tensor) or value.numel() != 1:
+            raise TypeError("the loss function must return a scalar tensor; use .mean()")
+        is_first_batch = not losses
+        if loss and is_first_batch and activity.is_watched:
+            # The client's model is not built just for this check, so `model` may stand in for it.
+            client_model = client_attributes.get("model", model)
+            activity.left_out += _forgotten_parameters(value, model, client_model, trained)
+        value.backward(inputs=trained)
+        if counts_passes:
+            activity.meter.count_samples(y.shape[0])
+        return value.detach()
+
+    # SAM computes the gradients a second time, so its `step` gets `gradients` as a closure.
+    step_arguments = (gradients,) if setting.perturbs else ()
+    with torch.enable_grad():
+        for x, y in batches:  # noqa: B007
+            losses.append(gradients())
+            optimizer.step(*step_arguments)
+    optimizer.zero_grad()
+    return losses
+
+
+def record_training(
+    setting: Setting,
+    activity: Activity,
+    optimizer: torch.optim.Optimizer,
+    trained: list[Tensor],
+    losses: list[Tensor],
+    partly_trained_model: nn.Module | None,
+) -> TrainResult:
+    """Record the followed settings, the trained weights and the mean of the steps' `losses`.
+
+    `partly_trained_model` is the model if the hook has chosen the parameters to train, else None.
+    """
+    if not losses:
+        return TrainResult(float("nan"), 0)
+    # This marks the optimizer settings that the steps have followed, such as weight decay.
+    activity.record_step(setting.conditions.active, optimizer)
+
+    # `count_weights` does not add up its arguments, but keeps the largest one.
+    activity.meter.count_weights(sum([tensor.numel() for tensor in trained]))
+    if partly_trained_model is not None:
+        # A hand-written loop that updates only the head still computes the gradients of the whole
+        # model, so all trainable weights count for it. To be comparable with such a loop, a call of
+        # `train` for only some parameters counts all of them too.
+        trainable = trainable_parameters(partly_trained_model).values()
+        activity.meter.count_weights(sum(parameter.numel() for parameter in trainable))
+
+    mean = activity.number(torch.stack(losses).mean() if len(losses) > 1 else losses[0])
+    activity.losses.append(mean)
+    if isinstance(mean, Tensor):  # The loss stays on the GPU until the hook reads it.
+        return _PendingResult(mean, len(losses))  # type: ignore[arg-type]
+    return TrainResult(mean, len(losses))
+
+
+# The remaining definitions look for a user's mistakes. They are slow, so they run only in the few
+# calls of a hook that the engine marks with `activity.is_watched`.
+
+BACK_IN_TRAINING_MODE = (
+    "client.train() put BatchNorm or dropout layers back in training mode; to keep them in "
+    "evaluation mode, call their eval() in the loss function"
+)
+
+
+def layers_in_eval_mode(model: nn.Module) -> list[nn.Module]:
+    """Return the BatchNorm and dropout layers in evaluation mode whose parent is training."""
+    layers = (child for parent in model.modules() if parent.training for child in parent.children())
+    kinds = "BatchNorm", "Dropout"
+    return [
+        layer for layer in layers if not layer.training and type(layer).__name__.startswith(kinds)
+    ]
+
+
+def _forgotten_parameters(
+    loss: Tensor, model: nn.Module, client_model: nn.Module, trained: list[Tensor]
+) -> list[tuple[Tensor, int]]:
+    """Return the parameters in a custom `loss` that the user may have forgotten to train.
+
+    An example is a projection head that the loss calls, but that was not passed to `train`. Each
+    parameter comes with its version counter, which an update in place increases. After the hook,
+    the engine uses the counter to see whether the hook has trained it in another way.
+    """
+    own: list[Tensor] = list(client_model.parameters())
+    known = {id(parameter) for parameter in (*trained, *own, *model.parameters())}
+    # `leaves_of` yields the leaf tensors of the loss's autograd graph.
+    leaves = (leaf for leaf in leaves_of([loss]) if isinstance(leaf, nn.Parameter))
+    unknown: list[Tensor] = [leaf for leaf in leaves if id(leaf) not in known]
+    # A loss may use a copy of the model as a teacher, which is not meant to be trained.
+    return [(parameter, parameter._version) for parameter in _without_model_copy(unknown, own)]
+
+
+def _without_model_copy(candidates: list[Tensor], model_parameters: list[Tensor]) -> list[Tensor]:
+    """Return the `candidates` that do not seem to belong to a copy of the model, such as a teacher.
+
+    A copy is recognized by the shape of the model's first trainable parameter. For example, let the
+    model have the shapes (10, 784) and (10,). If a candidate has the shape (10, 784), all
+    candidates with either of the two shapes are attributed to a copy.
+    """
+    shapes = [parameter.shape for parameter in model_parameters if parameter.requires_grad]
+    has_model_copy = shapes and any(parameter.shape == shapes[0] for parameter in candidates)
+    if not has_model_copy:
+        return candidates
+    return [parameter for parameter in candidates if parameter.shape not in shapes]
