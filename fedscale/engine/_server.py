@@ -20,6 +20,7 @@ import numpy as np
 
 from fedscale.config import RunConfig
 from fedscale.engine import blocks, scheduling
+from fedscale.engine._algorithms.broadcast import create_inboxes
 from fedscale.engine._algorithms.selection import selected_step
 from fedscale.engine._exchange import Exchange, needs_all_messages
 from fedscale.engine._stages import Future, Stages, Workers
@@ -235,7 +236,7 @@ def create_messages(worker: ClientWorker, step: Step, cohort: list[np.ndarray]) 
     assert worker.algorithm is not None
     report = StageReport()
     # `state.shared` has the values that all clients share: the global model and the server's state.
-    inboxes = worker.algorithm.broadcast(step, cohort, worker.state.shared, report)
+    inboxes = create_inboxes(worker.algorithm, step, cohort, worker.state.shared, report)
     # The hook may have changed them. Every inbox carries the same new values in its field `server`,
     # and `share` stores these on this worker.
     worker.state.share(inboxes[0].server)

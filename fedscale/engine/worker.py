@@ -30,6 +30,7 @@ from fedscale.data.partitioning import Partition
 from fedscale.engine import blocks, devices
 from fedscale.engine._algorithms.client_updates import ClientUpdates
 from fedscale.engine._algorithms.custom_aggregation import aggregate_updates
+from fedscale.engine._algorithms.initial_state import initial_state
 from fedscale.engine._algorithms.live_mixing import LiveMixing
 from fedscale.engine._algorithms.live_nodes import LiveNodes, Parcel
 from fedscale.engine._algorithms.live_training import LiveTraining
@@ -57,21 +58,6 @@ from fedscale.payload import ClientStats, Payload
 from fedscale.records.state import Block, ClientStore, Rows, as_rows, assemble
 from fedscale.steps.step import Step
 from fedscale.updates._transform import transforms
-
-
-def _call_client_update(
-    runner: AlgorithmRunner,
-    inbox: Inbox | None,
-    step: Step,
-    report: StageReport,
-    ids: np.ndarray,
-    block: Block,
-) -> list[tuple[slice, LocalResult]]:
-    """Call an algorithm's hook `client_update` for the clients `ids`, whose state is `block`.
-
-    Each item of the result is a slice of `ids` with those clients' new tensors and losses.
-    """
-    return ClientUpdates(runner, inbox, step, report, ids, block).results()
 
 
 class ClientWorker:
@@ -304,7 +290,7 @@ class ClientWorker:
         if self.algorithm is not None:
             # `initial_state` calls the algorithm's `initialize` hook, and `share` gives the
             # resulting tensors to all clients.
-            self.state.share(self.algorithm.initial_state(self.state.shared))
+            self.state.share(initial_state(self.algorithm, self.state.shared))
 
     # Checkpoints. The orchestrator saves and restores the clients' state through these methods.
 
@@ -604,3 +590,18 @@ class ClientWorker:
         with error_context(f"round {round}, evaluation", ids):
             result = self.evaluator(round).population(ids, summaries)
         return result | {"seconds": time.perf_counter() - started}
+
+
+def _call_client_update(
+    runner: AlgorithmRunner,
+    inbox: Inbox | None,
+    step: Step,
+    report: StageReport,
+    ids: np.ndarray,
+    block: Block,
+) -> list[tuple[slice, LocalResult]]:
+    """Call an algorithm's hook `client_update` for the clients `ids`, whose state is `block`.
+
+    Each item of the result is a slice of `ids` with those clients' new tensors and losses.
+    """
+    return ClientUpdates(runner, inbox, step, report, ids, block).results()

@@ -1,9 +1,9 @@
 """Call an `Algorithm`'s `client_update` for a chunk of clients, one after another.
 
 A chunk is the group of clients that a worker processes at a time. `ClientUpdates.results` passes
-each client to `_train`, which calls the hook, or to `_rest` if the client does not train. Both
-fill in the client's `LocalResult`. The results of consecutive clients are then joined where
-possible, so that they pass through the rest of the round together.
+each client to `_train`, which calls the hook and fills in the client's `LocalResult`. A client that
+does not train gets its result from `idle_result`. The results of consecutive clients are then
+joined where possible, so that they pass through the rest of the round together.
 
 The clients' state is stored as a block: a dict of named arrays, called entries, each with one row
 per client or a single row that all share. There is an entry for each of the model's tensors. The
@@ -16,8 +16,7 @@ results, counts their traffic, and passes the entries to the aggregation.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import groupby
 from typing import Any
 
@@ -25,7 +24,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedscale.algorithms._runtime import advice
 from fedscale.algorithms._runtime.entries import (
     CLIENT,
     LOGS,
@@ -35,11 +33,18 @@ from fedscale.algorithms._runtime.entries import (
     UPDATE,
     WEIGHTS,
 )
-from fedscale.algorithms._runtime.outcomes import has_values, untrained_module_warnings
+from fedscale.algorithms._runtime.outcomes import untrained_module_warnings
 from fedscale.algorithms._runtime.parties import Client
-from fedscale.algorithms._runtime.values import EMPTY, is_empty
+from fedscale.algorithms._runtime.values import EMPTY
 from fedscale.engine import blocks
+from fedscale.engine._algorithms.client_call import ClientCall, concatenate_results
+from fedscale.engine._algorithms.idle_clients import idle_result
 from fedscale.engine._algorithms.runner import AlgorithmRunner, Inbox, as_notes
+from fedscale.engine._algorithms.server_hooks import finish_server_hook
+from fedscale.engine._algorithms.training_checks import (
+    check_training_is_used,
+    warn_if_model_was_missed,
+)
 from fedscale.engine._algorithms.updates import check_update
 from fedscale.engine.blocks import Entries
 from fedscale.engine.deployment import model_entries
@@ -53,45 +58,6 @@ from fedscale.timing.fleet import step_samples
 
 MAX_ENCODED_BYTES = 2**24
 """A chunk ends early once its clients' new state and updates have this size."""
-
-
-@dataclass
-class _ClientCall:
-    """One client's part of a chunk.
-
-    Attributes:
-        place: the client's position in the chunk.
-        block: its stored state, with one row per entry. It has the model tensors only if the client
-            trains.
-        result: what the engine gets back. The dict `result.changed` has the entries with new
-            values. The other fields have the client's loss, traffic and computation.
-        written: the model tensors that its update contains, by entry name. They have been written
-            to the client's row of `ClientUpdates.new_models`, and these are views of that row.
-    """
-
-    id: int
-    place: int
-    block: Entries
-    result: LocalResult
-    written: dict[str, Tensor] = field(default_factory=dict)
-
-    @property
-    def join_key(self) -> object:
-        """A value that is equal for clients whose results can be joined."""
-        result = self.result
-        # Two fields can describe only a single client: `links`, the receivers of an update that
-        # differs by receiver, and `counted`, the bytes that the hook has counted itself.
-        if result.links is not None or result.counted is not None:
-            return self.id  # No other client has this key.
-        return (
-            list(result.changed),
-            list(self.written),
-            result.withheld,  # the model tensors that the client does not send
-            result.not_downloaded,  # the model tensors that it does not receive
-            result.has_loss,
-            # `download` has the size of a custom message in bytes, or is None for the global model.
-            result.download is None,
-        )
 
 
 class ClientUpdates:
@@ -152,163 +118,37 @@ class ClientUpdates:
         # generators.
         with self.hooks.session():
             for place, client_id in enumerate(self.ids.tolist()):
-                result = LocalResult(changed={}, loss=np.full(1, np.nan, np.float32))
-                call = _ClientCall(client_id, place, _client_row(other_entries, place), result)
-                calls.append(call)
+                block = _client_row(other_entries, place)
                 try:
-                    self._update_or_rest(call, is_active[place])
+                    call = self._process_client(client_id, place, block, is_active[place])
                 except WORKER_ERRORS:  # These already have a complete message for the user.
                     raise
                 except Exception as error:
                     text = failure_text(f"round {self.step.round}", [client_id], error)
                     raise ClientFailedError(text) from error
-                encoded_bytes += sum(value.nbytes for value in result.changed.values())
+                calls.append(call)
+                encoded_bytes += sum(value.nbytes for value in call.result.changed.values())
                 if encoded_bytes > MAX_ENCODED_BYTES:
                     break
         # A group consists of consecutive clients whose results can be joined.
         groups = groupby(calls, key=lambda call: call.join_key)
         return [self._joined(list(group)) for _, group in groups]
 
-    def _joined(self, calls: list[_ClientCall]) -> tuple[slice, LocalResult]:
-        """Return the part of the chunk that consecutive calls cover, and their joint result."""
-        part = slice(calls[0].place, calls[-1].place + 1)
-        joint = calls[0].result
-        if len(calls) > 1:
-            joint = _concatenate([call.result for call in calls])
-        new_models = {name: self.new_models[name][part] for name in calls[0].written}
-        joint.changed = new_models | joint.changed
-        return part, joint
-
-    @cached_property
-    def _stored_models(self) -> Block:
-        """The model tensors among the chunk's stored entries."""
-        return model_entries(self.block)
-
-    @cached_property
-    def _start_models(self) -> Entries:
-        """The stored model tensors, moved to the device on which the clients train."""
-        return blocks.views(self._stored_models, self.runner.context.device)
-
-    @cached_property
-    def _shared_weights(self) -> dict[str, Tensor] | None:
-        """The state dict from which all clients start, or None if their models differ."""
-        if all(len(rows) == 1 for rows in self._stored_models.values()):
-            return self.models.state_dict(self._start_models)
-        return None
-
-    def _update_or_rest(self, call: _ClientCall, is_active: bool) -> None:
-        """Call `client_update`, unless the client is idle or has no data."""
-        has_data = bool(self.runner.context.client_stats["samples"][call.id])
+    def _process_client(
+        self, client_id: int, place: int, block: Entries, is_active: bool
+    ) -> ClientCall:
+        """Return a client's finished call, in which it has trained unless it is idle or empty."""
+        has_data = bool(self.runner.context.client_stats["samples"][client_id])
         if not (self.step.train and is_active and has_data):
-            self._rest(call, is_active, has_data)
-            return
+            result = idle_result(self.runner, self.step, block, is_active, has_data)
+            return ClientCall(client_id, place, block, result)
+        result = LocalResult(changed={}, loss=np.full(1, np.nan, np.float32))
+        call = ClientCall(client_id, place, block, result)
         self._train(call)
         self._record_sent_tensors(call)
+        return call
 
-    def _record_sent_tensors(self, call: _ClientCall) -> None:
-        """Record which model tensors a client sends after training, such as the body in FedPer."""
-        # The tensors named in `result.withheld` do not count as traffic. They are those that the
-        # update lacks. Under differential privacy (`protects_whole_message`), the set stays empty,
-        # because the client's choice of tensors could reveal its data.
-        result = call.result
-        names = self.models.names
-        if not self.runner.protects_whole_message:
-            result.withheld = set(names) - call.written.keys()
-        # The entry MASK has one number per model tensor, which is 1 if the client sends it. The
-        # aggregation reads it, and it stays stored for the steps in which the client is idle.
-        is_sent = [name not in result.withheld for name in names]
-        result.changed[MASK] = np.array([is_sent], np.float32)
-
-    # The following methods handle a client that does not train in this step.
-
-    def _rest(self, call: _ClientCall, is_active: bool, has_data: bool) -> None:
-        """Decide what a client sends and receives if it does not train in this step."""
-        if not self.runner.has_custom_aggregate:
-            self._rest_with_default_aggregation(call)
-        elif self._only_exchanges_model(is_active, has_data):
-            self._resend_model(call)
-        elif self.runner.protects_whole_message:
-            self._rest_with_privacy(call, is_active)
-        else:
-            self._rest_without_update(call)
-
-    def _rest_with_default_aggregation(self, call: _ClientCall) -> None:
-        """Offer the default aggregation the same model tensors as in the client's last update."""
-        self._record_empty_download(call)
-        call.result.withheld = self._unsent_names(self._last_sent(call))
-
-    def _rest_without_update(self, call: _ClientCall) -> None:
-        """Send nothing, so that a custom `aggregate` gets no update from this client."""
-        self._record_empty_download(call)
-        call.result.withheld = set(self.models.names)
-
-    def _rest_with_privacy(self, call: _ClientCall, is_active: bool) -> None:
-        """Keep a custom `aggregate` from noticing that a sampled client has no data.
-
-        A missing update would reveal that, so such a client sends its whole, unchanged model. A
-        client that was not meant to train creates no update.
-        """
-        self._record_empty_download(call)
-        was_meant_to_train = self.step.train and is_active
-        if was_meant_to_train:
-            # The entry UPDATE holds the encoded dict of an update, without the model's tensors. A
-            # custom `aggregate` gets an update only from the clients that have set this entry.
-            # `model_only_update` is the encoding of {"model": {}}, an update with no other items.
-            call.result.changed[UPDATE] = self.runner.model_only_update
-            call.result.changed[MASK] = np.ones_like(call.block[MASK])
-
-    def _record_empty_download(self, call: _ClientCall) -> None:
-        """Record that a custom `broadcast`, if there is one, has sent the client 0 bytes."""
-        if self.runner.has_custom_broadcast:
-            call.result.download = np.zeros(1)
-
-    def _only_exchanges_model(self, is_active: bool, has_data: bool) -> bool:
-        """Return whether a client takes part in a step that has messages but no training."""
-        if self.step.train or not is_active:
-            return False
-        # A client without data stays out, except under privacy, where its absence would show that.
-        if not has_data and not self.runner.protects_whole_message:
-            return False
-        return bool(self.step.message_counts.values.any())
-
-    def _last_sent(self, call: _ClientCall) -> np.ndarray:
-        """Return a flag per model tensor, which says whether the client's last update had it."""
-        is_sent: np.ndarray = call.block[MASK][0] > 0
-        if self.runner.protects_whole_message:  # Under privacy, every tensor is always sent.
-            is_sent[:] = True
-        return is_sent
-
-    def _unsent_names(self, is_sent: np.ndarray) -> set[str]:
-        """Return the entry names of the model tensors whose flag in `is_sent` is False."""
-        return {name for name, flag in zip(self.models.names, is_sent, strict=True) if not flag}
-
-    def _resend_model(self, call: _ClientCall) -> None:
-        """Create an update without training, from the same model tensors as in the last one.
-
-        A custom `aggregate` reads only updates, so this is how it gets the client's model.
-        """
-        result = call.result
-        is_sent = self._last_sent(call)
-        # An algorithm declares the keys of its updates in `uploads`. Only "model" can be resent.
-        other_uploads = set(self.runner.algorithm.uploads or ()) - {"model"}
-        if other_uploads or not is_sent.any():
-            raise self.hooks.error(
-                "aggregate",
-                f"{self.run.regime.as_setting} has a round without training, in which clients can "
-                'send only "model"; train in every round, or upload only "model"',
-            )
-        # Frozen weights are the same for all clients, so they never travel. An update with the
-        # whole model only lists their keys, as in {"model": {"encoder.weight": None}}, and the
-        # receiver fills in its own copies.
-        frozen_keys = dict.fromkeys(self.models.frozen) if is_sent.all() else {}
-        update = {"model": frozen_keys}
-        result.changed[UPDATE], _ = self.hooks.encode("client_update", update, name="")
-        result.changed[MASK] = is_sent.astype(np.float32)[None]
-        result.withheld = self._unsent_names(is_sent)
-
-    # The following methods handle a client that trains.
-
-    def _train(self, call: _ClientCall) -> None:
+    def _train(self, call: ClientCall) -> None:
         """Call `client_update`, and store the client's update, state and costs in `call`."""
         runner = self.runner
         result = call.result
@@ -346,17 +186,36 @@ class ClientUpdates:
 
         # 4. Warn about likely mistakes in the hook. The run reports the set `context.warnings`.
         if sent_weights:
-            self._warn_if_model_was_missed(client, received_weights)
-        self._warn_of_untrained_parameters(client, custom_message)
+            warn_if_model_was_missed(runner, client, received_weights)
+        # A loss may have used new parameters, such as a projection head, that nothing has trained.
+        # Those that came with the message, such as a teacher's, are not new.
+        runner.context.warnings.update(untrained_module_warnings(client, custom_message))
 
         # 5. Store what stays on the client, and its loss and costs.
         self._store_state(call, client, received_weights)
         self._store_measurements(result, client)
 
         # 6. Check that the training takes effect.
-        self._check_training_is_used(call, client, update, received_weights, sent_weights)
+        check_training_is_used(runner, call, client, update, received_weights, sent_weights)
 
-    def _receive_message(self, call: _ClientCall) -> np.ndarray:
+    @cached_property
+    def _stored_models(self) -> Block:
+        """The model tensors among the chunk's stored entries."""
+        return model_entries(self.block)
+
+    @cached_property
+    def _start_models(self) -> Entries:
+        """The stored model tensors, moved to the device on which the clients train."""
+        return blocks.views(self._stored_models, self.runner.context.device)
+
+    @cached_property
+    def _shared_weights(self) -> dict[str, Tensor] | None:
+        """The state dict from which all clients start, or None if their models differ."""
+        if all(len(rows) == 1 for rows in self._stored_models.values()):
+            return self.models.state_dict(self._start_models)
+        return None
+
+    def _receive_message(self, call: ClientCall) -> np.ndarray:
         """Return the encoded message of a custom `broadcast`, and count it as a download."""
         if self.inbox:
             message, size = self.inbox.messages[call.id]
@@ -365,7 +224,7 @@ class ClientUpdates:
         call.result.download = np.array([float(size)])
         return message
 
-    def _call_broadcast(self, call: _ClientCall) -> tuple[np.ndarray, int]:
+    def _call_broadcast(self, call: ClientCall) -> tuple[np.ndarray, int]:
         """Call `broadcast` for a client without an inbox; return the encoded message and its size.
 
         There are two such cases. In gossip, every client has a server of its own. In asynchronous
@@ -375,8 +234,8 @@ class ClientUpdates:
         server = runner.server(self.step, call.block, "broadcast", call.id)
         with runner.counting_operations(server):
             message = self.hooks.message(server, call.id)
-        # `finish` returns the entries that the hook has changed. SERVER holds `server.state`.
-        changed = runner.finish("broadcast", server, call.id, self.report)
+        # This returns the entries that the hook has changed. SERVER holds `server.state`.
+        changed = finish_server_hook(runner, "broadcast", server, call.id, self.report)
         if SERVER in changed and self._is_asynchronous():
             raise self.hooks.error(
                 "broadcast",
@@ -400,7 +259,7 @@ class ClientUpdates:
         private = {key: received[key] for key in keys if key in received}
         return set(self.models.factory.to_entries(private))  # This renames keys to entry names.
 
-    def _call_hook(self, call: _ClientCall, client: Client, message: dict[str, Any]) -> Any:
+    def _call_hook(self, call: ClientCall, client: Client, message: dict[str, Any]) -> Any:
         """Return the update that the algorithm's `client_update(client, message)` returns."""
         # `client._activity` records what the hook does, such as its optimizer steps. Only a watched
         # client gets the expensive checks for mistakes, and `watches` picks the round's first one.
@@ -411,7 +270,7 @@ class ClientUpdates:
 
     def _store_update(
         self,
-        call: _ClientCall,
+        call: ClientCall,
         client: Client,
         update: Mapping[Any, Any],
         stored_weights: Mapping[str, Tensor],
@@ -441,7 +300,7 @@ class ClientUpdates:
                 result.changed[UPDATE] = self.hooks.encode_packed("client_update", checked.items)
         return checked.model
 
-    def _measure_change_from(self, call: _ClientCall, received: Mapping[str, Tensor]) -> None:
+    def _measure_change_from(self, call: ClientCall, received: Mapping[str, Tensor]) -> None:
         """Set `result.start` to the weights from which a custom `broadcast` has started the client.
 
         Transforms, which are privacy, attacks and compression, act on the difference between the
@@ -461,29 +320,8 @@ class ClientUpdates:
                 "started from other weights; send server.model, or use regime.name=server",
             )
 
-    def _warn_if_model_was_missed(self, client: Client, received: Mapping[str, Tensor]) -> None:
-        """Warn if a client has started a later exchange of the round from the initial weights.
-
-        This happens if a custom `broadcast` has sent it no model in any exchange so far.
-        """
-        # `step._position` says that this step is exchange number `exchange` of `exchanges`, from 1.
-        is_later_exchange = self.step._position.exchange > 1
-        if received or not is_later_exchange:
-            return
-        # `client._stored` is the encoded `client.state` from before the call. Unless it is empty,
-        # the client may have kept a model there.
-        if is_empty(client._stored):
-            self.runner.context.warnings.add(advice.MISSED_MODEL)
-
-    def _warn_of_untrained_parameters(self, client: Client, message: np.ndarray | None) -> None:
-        """Warn if a loss has used new parameters, such as a projection head, that nothing trained.
-
-        Parameters that came with the encoded custom `message`, such as a teacher's, are not new.
-        """
-        self.runner.context.warnings.update(untrained_module_warnings(client, message))
-
     def _store_state(
-        self, call: _ClientCall, client: Client, received: Mapping[str, Tensor]
+        self, call: ClientCall, client: Client, received: Mapping[str, Tensor]
     ) -> None:
         """Store what a client keeps for later rounds, or for the round's other exchanges."""
         changed = call.result.changed
@@ -580,65 +418,29 @@ class ClientUpdates:
         ordinary_work = step_samples(self.run.local, self.step, [client.id], sizes)[0]
         return float(work / ordinary_work)
 
-    def _check_training_is_used(
-        self,
-        call: _ClientCall,
-        client: Client,
-        update: Mapping[Any, Any],
-        received: Mapping[str, Tensor],
-        sent: Mapping[str, Tensor],
-    ) -> None:
-        """Check that a client's training takes effect, in its model or in values such as gradients.
+    def _record_sent_tensors(self, call: ClientCall) -> None:
+        """Record which model tensors a client sends after training, such as the body in FedPer."""
+        # The tensors named in `result.withheld` do not count as traffic. They are those that the
+        # update lacks. Under differential privacy (`protects_whole_message`), the set stays empty,
+        # because the client's choice of tensors could reveal its data.
+        result = call.result
+        names = self.models.names
+        if not self.runner.protects_whole_message:
+            result.withheld = set(names) - call.written.keys()
+        # The entry MASK has one number per model tensor, which is 1 if the client sends it. The
+        # aggregation reads it, and it stays stored for the steps in which the client is idle.
+        is_sent = [name not in result.withheld for name in names]
+        result.changed[MASK] = np.array([is_sent], np.float32)
 
-        `received` is the state dict with which the client has started, and `sent` is the update's.
-        """
-        other_values = _values_besides_model(call, client, update)
-        # `has_values` looks for arrays. Single numbers, such as a loss, cannot carry any training.
-        self._check_change(call, client, keeps_values=has_values(other_values))
-        # `record_update` notes whether the hook has trained parameters that it has neither sent nor
-        # stored in any form. If so, the user gets a warning when the run ends.
-        is_kept = self._keeps_whole_model(call)
-        self.runner.outcomes.record_update(client, received, sent, other_values, is_kept)
-
-    def _check_change(self, call: _ClientCall, client: Client, keeps_values: bool) -> None:
-        """Warn about a suspect update, such as an unchanged model.
-
-        `keeps_values` is whether the client has stored or sent arrays besides its model.
-        """
-        runner = self.runner
-        parameters = blocks.trained(call.written)  # the sent parameters, without the buffers
-        has_same_parameters = _equals_start(parameters, call.result.start)
-        # Unchanged parameters are no mistake if the gradient step is deferred to a later hook.
-        # `defers_step` assumes so if the client keeps other arrays, which may be a gradient, or if
-        # it has run no backward pass and a custom `aggregate` may train instead.
-        is_deferred = has_same_parameters and runner.defers_step(client, keeps_values)
-        sends_model = bool(call.written)
-        is_unchanged = (
-            sends_model
-            and has_same_parameters
-            and not is_deferred
-            and _equals_start(call.written, call.result.start)  # This includes the buffers.
-        )
-        # `update_warnings` returns the warnings about this call, which are normally none.
-        runner.context.warnings.update(advice.update_warnings(client, sends_model, is_unchanged))
-        if runner.has_custom_aggregate and runner.has_transforms and parameters:
-            self._schedule_transform_check(call, is_deferred)
-
-    def _schedule_transform_check(self, call: _ClientCall, is_deferred: bool) -> None:
-        """Have the engine check later that an attack or compression had something to act on.
-
-        These transforms act on the change of the model, which is zero if the gradient step is
-        deferred. The method would then falsely appear robust.
-        """
-        # The engine calls `on_transformed` with the transformed update, which becomes the last
-        # argument of `record`. That method raises an error if the transforms keep having no effect.
-        record = self.runner.unreached.record
-        call.result.on_transformed = partial(record, self.step, call.id, is_deferred)
-
-    def _keeps_whole_model(self, call: _ClientCall) -> bool:
-        """Return whether the client's whole model is sent, or is stored for the next exchange."""
-        sends_whole_model = len(call.written) == len(self.models.names)
-        return WEIGHTS in call.result.changed or sends_whole_model
+    def _joined(self, calls: list[ClientCall]) -> tuple[slice, LocalResult]:
+        """Return the part of the chunk that consecutive calls cover, and their joint result."""
+        part = slice(calls[0].place, calls[-1].place + 1)
+        joint = calls[0].result
+        if len(calls) > 1:
+            joint = concatenate_results([call.result for call in calls])
+        new_models = {name: self.new_models[name][part] for name in calls[0].written}
+        joint.changed = new_models | joint.changed
+        return part, joint
 
 
 def _merge_optimizer_states(
@@ -654,56 +456,9 @@ def _merge_optimizer_states(
     return merged if merged or earlier else None
 
 
-def _values_besides_model(
-    call: _ClientCall, client: Client, update: Mapping[Any, Any]
-) -> list[Any]:
-    """Return the two places besides the model in which a client's training can take effect.
-
-    The first is the list of the update's other items. The second is `client.state`, or None if the
-    hook has not changed it.
-    """
-    other_items = [value for key, value in update.items() if key != "model"]
-    # `client.state` is a cached property, so it is in `vars` only if the hook has used it.
-    has_new_state = CLIENT in call.result.changed and "state" in vars(client)
-    return [other_items, client.state if has_new_state else None]
-
-
-def _equals_start(tensors: Mapping[str, Tensor], start: Entries) -> bool:
-    """Return whether a client's tensors equal the one-row entries from which it has started."""
-    return all(row.equal(start[name][0]) for name, row in tensors.items())
-
-
 def _client_row(block: Mapping[str, Any], place: int) -> Entries:
     """Return one client's row of each entry; an entry with a single row belongs to all clients."""
     return {
         name: rows if rows.shape[0] == 1 else rows[place : place + 1]
         for name, rows in block.items()
     }
-
-
-def _concatenate(results: list[LocalResult]) -> LocalResult:
-    """Join the results of single clients that have the same `join_key`."""
-    first = results[0]
-    changed = {
-        name: blocks.stack([result.changed[name] for result in results]) for name in first.changed
-    }
-    # A column of notes gets the values of those clients that have logged it.
-    columns = dict.fromkeys(column for result in results for column in result.notes)
-    notes = {
-        column: np.hstack([result.notes.get(column, ()) for result in results])
-        for column in columns
-    }
-    downloads = [result.download for result in results if result.download is not None]
-    return replace(
-        first,
-        changed=changed,
-        loss=np.concatenate([result.loss for result in results]),
-        notes=notes,
-        fits=np.array([result.fits for result in results]),
-        steps=sum(result.steps for result in results),
-        # Only the transforms read `start` from here on, and a run with transforms joins no results,
-        # because its chunks have a single client.
-        start={},
-        extra_bytes=np.array([result.extra_bytes for result in results]),
-        download=np.concatenate(downloads) if downloads else None,
-    )

@@ -25,24 +25,16 @@ import torch
 from torch import Tensor
 
 from fedscale.algorithms._runtime import advice
-from fedscale.algorithms._runtime.entries import (
-    CLIENT,
-    NODE_OPTIMIZERS,
-    SERVER,
-    UPDATE,
-    UPLOADS,
-)
+from fedscale.algorithms._runtime.entries import CLIENT, NODE_OPTIMIZERS, SERVER, UPDATE, UPLOADS
 from fedscale.algorithms._runtime.parties import Server, Update
 from fedscale.algorithms._runtime.values import EMPTY
 from fedscale.engine import blocks
 from fedscale.engine._algorithms.default_aggregation import DefaultAggregation
 from fedscale.engine._algorithms.partial_updates import aggregate_partial_updates
 from fedscale.engine._algorithms.runner import AlgorithmRunner
+from fedscale.engine._algorithms.server_hooks import finish_server_hook
 from fedscale.engine._algorithms.update_decoder import UpdateDecoder
-from fedscale.engine._algorithms.updates import (
-    replaces_weights,
-    weights_of,
-)
+from fedscale.engine._algorithms.updates import replaces_weights, weights_of
 from fedscale.engine.aggregation import Combine
 from fedscale.engine.blocks import Entries
 from fedscale.engine.rows import StageReport
@@ -190,7 +182,7 @@ class _CustomAggregation:
         # costs of the repetitions go to a report that is discarded.
         repeats_central_server = neighbourhood.ids[receiver_row] != receiver
         report = StageReport() if repeats_central_server else self.report
-        state_rows = runner.finish("aggregate", server, receiver, report)
+        state_rows = finish_server_hook(runner, "aggregate", server, receiver, report)
 
         model_rows = {}
         if "model" in vars(server):  # This cached property is there only if the hook has used it.

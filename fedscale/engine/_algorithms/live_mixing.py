@@ -31,6 +31,7 @@ from fedscale.algorithms._runtime.reuse import copy_all
 from fedscale.algorithms._runtime.values import pack
 from fedscale.engine._algorithms.live_nodes import LiveNodes
 from fedscale.engine._algorithms.node import FlatModel, Message, Node
+from fedscale.engine._algorithms.server_hooks import record_server_hook
 from fedscale.engine._algorithms.updates import (
     Arrival,
     as_updates,
@@ -163,7 +164,7 @@ class LiveMixing:
         # calls are copied from the GPU together, and are then added to the report.
         fetch_numbers([server._activity for server, _, _ in calls])
         for server, node_id, has_state in calls:
-            self.runner.record_server(server, node_id, self.report, has_state)
+            record_server_hook(self.runner, server, node_id, self.report, has_state)
         # A finite sum shows quickly that all weights are finite. Any other sum may be an overflow,
         # so the weights are then tested one by one.
         if not math.isfinite(live.weights.sum()) and not live.weights.isfinite().all():

@@ -42,6 +42,7 @@ from fedscale.algorithms._runtime.values import EMPTY, KeptValue, encode_packed,
 from fedscale.engine import blocks, devices
 from fedscale.engine._algorithms.node import FlatLayout, FlatModel, Message, Node
 from fedscale.engine._algorithms.runner import AlgorithmRunner
+from fedscale.engine._algorithms.server_hooks import record_server_hook
 from fedscale.engine.rows import StageReport
 from fedscale.records.state import Block, ClientStore, as_rows
 from fedscale.steps.step import Step
@@ -355,7 +356,7 @@ class LiveNodes:
                 raise hooks.error("select", advice.CHANGED_IN_SELECT)
         has_state = self.keep_server_state("select", server)
         # This adds the hook's logs and costs to `report`.
-        self.runner.record_server(server, id, report, has_state)
+        record_server_hook(self.runner, server, id, report, has_state)
         return chosen
 
     def send(self, ids: np.ndarray) -> Parcel:

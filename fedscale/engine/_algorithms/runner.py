@@ -5,9 +5,9 @@ dict. The engine instead stores everything in a `Block`: a dict of named arrays,
 with one row per client. Each tensor of the model is an entry. Other values, such as a party's
 `state`, are encoded as a row of bytes.
 
-`AlgorithmRunner` creates the parties from blocks, and afterwards collects their changed state, logs
-and costs. It calls `check_model`, `initialize`, `broadcast` and `eval_model` itself. The other
-modules of this package use it to call the remaining hooks.
+`AlgorithmRunner` creates the parties from blocks (`server` and `client`), and knows which hooks the
+algorithm overrides. It calls `check_model` and `eval_model` itself. The other modules of this
+package use it to call the remaining hooks.
 
 In gossip, there is no central server. Every client, then called a node, has a `Server` of its own,
 and reaches its `Client` from there as `server.client`.
@@ -25,20 +25,10 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from fedscale.algorithms._runtime import advice, conflicts, declarations, features
+from fedscale.algorithms._runtime import conflicts, declarations, features
 from fedscale.algorithms._runtime.activity import Activity
 from fedscale.algorithms._runtime.effort import Effort
-from fedscale.algorithms._runtime.entries import (
-    CLIENT,
-    FIXED,
-    LOGS,
-    MASK,
-    OPTIMIZERS,
-    SERVER,
-    STALENESS,
-    UPDATE,
-    WEIGHTS,
-)
+from fedscale.algorithms._runtime.entries import CLIENT, FIXED, OPTIMIZERS, SERVER, WEIGHTS
 from fedscale.algorithms._runtime.hooks import HookCaller
 from fedscale.algorithms._runtime.loader import samples_of
 from fedscale.algorithms._runtime.models import Models
@@ -52,18 +42,14 @@ from fedscale.engine._algorithms.unreached import UnreachedTransforms
 from fedscale.engine.context import NO_STEP, RunContext
 from fedscale.engine.errors import error_context
 from fedscale.engine.problems import public_samples
-from fedscale.engine.rows import StageReport
 from fedscale.part import overrides_hook
 from fedscale.records.schemas import SCHEMAS, UNRESERVED_COLUMNS
 from fedscale.records.state import Block
 from fedscale.steps.step import Step
 from fedscale.timing._flops import count_operations
-from fedscale.timing.fleet import CENTRAL_SERVER
-from fedscale.updates._transform import is_faulty, transforms
+from fedscale.updates._transform import transforms
 
-RECENT_MESSAGES = 4
-"""The number of earlier clients whose messages are searched for a duplicate of a new message."""
-_SERVER_ID = 0
+SERVER_ID = 0
 """The client ID that stands for the server, for example in the seed of a hook's call."""
 
 
@@ -174,89 +160,6 @@ class AlgorithmRunner:
             features.OWN_CLIENT in declarations.attributes_read(algorithm_class)
         )
 
-    def check_model(self) -> None:
-        """Let the algorithm reject the model, given a server that is then discarded."""
-        # A `Step` is the plan of one exchange, and `NO_STEP` stands in for it outside training.
-        # The entry SERVER holds the encoded `server.state`, which is still `EMPTY`.
-        server = self.server(NO_STEP, self.models.initial | {SERVER: EMPTY})
-        self.hooks.call("check_model", server, _SERVER_ID)
-
-    def initial_state(self, block: Block) -> Block:
-        """Call `initialize`, and return the entries that all clients and the server start with."""
-        entries = self._empty_entries()
-        has_empty_clients = not self.context.client_stats["samples"].all()
-        if self.has_custom_aggregate and self.run.regime.key == "push_sum" and has_empty_clients:
-            raise self.hooks.error(
-                "aggregate",
-                "push-sum needs an update from every client, but some have no samples; choose a "
-                "partition without empty clients",
-            )
-        server = self.server(NO_STEP, block | entries)
-        if overrides_hook(self.algorithm, "initialize"):
-            entries |= self._initialize(server, block)
-        return entries
-
-    def _empty_entries(self) -> Block:
-        """Return the entries besides the model's tensors, as they are before any hook has run."""
-        # `uploads` declares the keys of the algorithm's updates, and is None if it declares none.
-        sends_model = self.algorithm.uploads is None or "model" in self.algorithm.uploads
-        num_tensors = len(self.models.names)
-        entries: Block = {
-            # An update may hold only a part of the model. For example, the row [1, 1, 0, 0] says
-            # that the client sends the first two of four tensors, so only those are aggregated.
-            MASK: np.full((1, num_tensors), sends_model, np.float32),
-            CLIENT: EMPTY,  # the encoded `client.state`
-            SERVER: EMPTY,  # the encoded `server.state`
-            LOGS: EMPTY,  # the encoded values that the client has last passed to `client.log`
-        }
-        if self.has_custom_aggregate:
-            # These two entries supply the rest of each `Update` that the hook receives.
-            entries[UPDATE] = EMPTY  # the encoded items besides the model's tensors
-            entries[STALENESS] = np.zeros(1, np.int64)  # `update.staleness`
-        return entries
-
-    def _initialize(self, server: Server, block: Block) -> Block:
-        """Call `initialize`, and return the entries that it has changed."""
-        # `setting.fixed` names the parameters that `initialize` has frozen. It may still hold those
-        # of an earlier call.
-        self.setting.fixed.clear()
-        trainable = [key for key, value in server.model.named_parameters() if value.requires_grad]
-        # The engine stores only tensors, so it warns if the hook changes the model's structure,
-        # such as the classes and options of its layers.
-        structure_before = advice.structure(server.model)
-
-        self.hooks.call("initialize", server, _SERVER_ID)
-
-        # A party's `_activity` records what the hook has done besides returning a value. Its
-        # `effort` counts the samples and the trainable weights in the hook's backward passes.
-        measured = server._activity.effort
-        self.initial_effort = Effort(measured.samples, measured.weights)
-        changed = self.hooks.changed_model("initialize", server, block)
-        changed |= self.hooks.stored_state("initialize", server, SERVER)
-        self.outcomes.add_initial(changed)
-        structure_after = advice.structure(server.model)
-        self.context.warnings.update(advice.structure_warnings(structure_before, structure_after))
-
-        frozen = [
-            key
-            for key, value in server.model.named_parameters()
-            if key in trainable and not value.requires_grad
-        ]
-        # Parameters that the hook has frozen, such as a head, are to be frozen on the clients too.
-        # The entry FIXED carries their names to `restore`. If the hook has frozen all parameters,
-        # however, the clients would have nothing to train, so the freezing is not passed on.
-        if frozen and frozen != trainable:
-            changed[FIXED], _ = self.hooks.encode("initialize", frozen, name="")
-        return changed
-
-    def restore(self, shared: Block) -> None:
-        """Restore, from the stored entries, the set of parameters that `initialize` has frozen.
-
-        Every model that this worker builds afterwards has these parameters frozen.
-        """
-        if FIXED in shared:
-            self.setting.fixed.update(self.hooks.decode(shared[FIXED]))
-
     def server(
         self, step: Step, block: Mapping[str, Any], hook: str = "", node: int | None = None
     ) -> Server:
@@ -276,186 +179,6 @@ class AlgorithmRunner:
             # assignment goes through `vars`, because a party refuses to have attributes set.
             vars(server)["_node"] = create_client
         return server
-
-    def check_transforms(self, step: Step, update: Mapping[Any, Any], model: list[str]) -> None:
-        """Refuse an update that privacy, an attack or compression cannot act on.
-
-        `update` is the dict that `client_update` has returned. `model` has the names of its model
-        tensors, and is empty if it has no model.
-        """
-        # In the second of a round's three exchanges, `exchange` is 2 and `exchanges` is 3.
-        position = step._position
-        has_model = self.exchanges_with_model
-        has_model[position.exchange] = bool(model)
-        # One exchange with a model is enough for the transforms. An update without a model is
-        # therefore checked only once all exchanges of a round have turned out to lack one.
-        has_seen_all_exchanges = len(has_model) == position.exchanges
-        if model or (has_seen_all_exchanges and not any(has_model.values())):
-            # This raises a ConfigError if, for example, privacy would leave an item such as
-            # "control" unprotected, or an attack on prompts finds no prompts.
-            conflicts.check_upload(self.run, update, model)
-
-    def defers_step(self, client: Client, keeps_values: bool) -> bool:
-        """Return whether a client that sent unchanged weights may take its gradient step later.
-
-        If `client_update` returns the weights that it has received, the engine normally warns that
-        the model is unchanged. It first calls this method, and omits the warning if the result is
-        True. `keeps_values` says whether the client has stored or sent tensors besides its model.
-        """
-        if keeps_values:  # These tensors may be a gradient that a later hook applies.
-            return True
-        # A client without a backward pass may leave all its training to a custom `aggregate`.
-        backward_passes = client._activity.meter.passes
-        return self.has_custom_aggregate and not backward_passes
-
-    def counting_operations(self, party: Party) -> AbstractContextManager[None]:
-        """Return a context that counts a client's or node's FLOPs, if the clock needs them."""
-        # `devices` is None unless time is simulated. With `sample_flops`, the user gives the FLOPs.
-        devices = self.run.devices
-        if devices is None or devices.sample_flops:
-            return nullcontext()
-        if isinstance(party, Client) or self._nodes_may_train_in_server_hooks:
-            return _counting_operations(party._activity)
-        return nullcontext()
-
-    def finish(self, hook: str, server: Server, id: int, report: StageReport) -> Block:
-        """After a server's hook, add its logs and costs to `report`; return the changed state.
-
-        The result has the entry SERVER if the hook has changed `server.state`, and the entry CLIENT
-        if it has changed `server.client.state`. In gossip, `id` is the node's client ID.
-        """
-        changed = self.hooks.stored_state(hook, server, SERVER)
-        # `client`, like `model`, is a cached property, so `vars` has it only if the hook used it.
-        if "client" in vars(server):
-            changed |= self.hooks.stored_state(hook, server.client, CLIENT)
-        self.record_server(server, id, report, has_state=bool(changed))
-        return changed
-
-    def record_server(self, server: Server, id: int, report: StageReport, has_state: bool) -> None:
-        """Add the logs and costs of a server's hook to `report`, and warn about likely mistakes.
-
-        `has_state` is whether the hook has stored anything in the server's or its client's state.
-        """
-        activity = server._activity
-        used_client = "client" in vars(server)
-        if activity.logs:
-            report.notes.append(as_notes(activity.logged()))
-
-        # These are the bytes that the hook has declared with `count_bytes`. The report takes the
-        # clients' point of view, so what a central server receives counts as sent.
-        if self.run.regime.server:
-            report.bytes_sent += activity.received
-            report.bytes_downloaded += activity.sent
-        else:
-            report.bytes_sent += activity.sent
-            report.bytes_downloaded += activity.received
-
-        # The effort is the number of samples and of weights in the hook's backward passes.
-        report.effort.add(activity.effort)
-        backward_passes = activity.meter.passes
-        if used_client and backward_passes:  # A gossip node has trained in this hook.
-            # If the hook has called `client.train`, `train_steps` is the exact number of steps.
-            # Otherwise, it is 0 and the hook has its own training loop. `gradient_steps` estimates
-            # that loop's steps from its optimizer calls, backward passes and batches.
-            report.gradient_steps += activity.train_steps or activity.gradient_steps
-        if activity.losses:  # The node has called `server.client.train`.
-            # Both arrays have one element. The mask drops the loss if the node is an attacker.
-            last_loss = np.array(activity.losses[-1:])
-            is_honest = ~is_faulty(self.run, np.array([id]))
-            report.losses.append(last_loss[is_honest])
-            self._warn_about_training(server, has_state)
-
-        # If nodes mix after every mini-batch, the hook is called once per mini-batch, and `batch`
-        # counts these calls from 1. `has_new_moments` says that the hook has built an optimizer
-        # itself, whose momentum has started from nothing. That is expected in the first call, but
-        # in a later one it means that the momentum of the previous mini-batch was lost.
-        optimizer_started_empty = activity.has_new_moments
-        if optimizer_started_empty and server._step._position.batch > 1:
-            self.context.warnings.add(advice.LOST_MOMENTUM)
-        if self.run.devices is not None:
-            self._record_delay(server, id, report)
-
-    def _warn_about_training(self, server: Server, has_state: bool) -> None:
-        """Warn if the training in a node's server hook is discarded, or escapes an attack."""
-        used_server_model = "model" in vars(server)
-        # `server.client.model` is a copy that is discarded after the hook. Its training is lost
-        # unless the hook has transferred it to `server.model` or to a state.
-        used_client_model = "model" in vars(server.client)
-        if used_client_model and not used_server_model and not has_state:
-            self.context.warnings.add(advice.TRAINED_COPY)
-        # An attack's `corrupt` falsifies only the change that `client_update` makes.
-        attack = self.run.attack
-        if used_server_model and attack and overrides_hook(attack, "corrupt"):
-            self.context.warnings.add(advice.UNATTACKED)
-
-    def _record_delay(self, server: Server, node_id: int, report: StageReport) -> None:
-        """Add the bytes and operations of a server's hook to the inputs of the simulated clock."""
-        activity = server._activity
-        flops = 0.0
-        if activity.operations:  # `counting_operations` has measured them.
-            flops = activity.operations.total
-        elif "client" in vars(server):  # Estimate them from the samples that the node has loaded.
-            training_flops, _ = self.context.flops_per_sample
-            flops = activity.samples * training_flops
-        if activity.sent or activity.received or flops:
-            party = CENTRAL_SERVER if self.run.regime.server else node_id
-            report.delays.append((party, activity.sent, activity.received, flops))
-
-    def broadcast(
-        self, step: Step, cohort: list[np.ndarray], block: Block, report: StageReport
-    ) -> list[Inbox]:
-        """Return each worker's inbox; `cohort` has the IDs of each worker's sampled clients."""
-        server = self.server(step, block)
-        messages = self._create_messages(server, step, np.sort(np.concatenate(cohort)))
-        with error_context(f"round {step.round}", step.cohort.ids):
-            changed = self.hooks.changed_model("broadcast", server, block)
-            changed |= self.finish("broadcast", server, _SERVER_ID, report)
-        if changed:
-            self._refuse_if_cohort_is_secret()
-
-        inboxes = []
-        for ids in cohort:
-            own_messages = {
-                client: messages[client] for client in ids.tolist() if client in messages
-            }
-            inboxes.append(Inbox(own_messages, changed))
-        return inboxes
-
-    def _create_messages(
-        self, server: Server, step: Step, ids: np.ndarray
-    ) -> dict[int, tuple[np.ndarray, int]]:
-        """Call `broadcast` for the clients with samples; return each encoded message and size."""
-        messages = {}
-        recent: list[tuple[np.ndarray, int]] = []  # The latest messages, newest first
-        with self.hooks.session():  # The calls share one setup, such as saving the RNG state.
-            for client in ids.tolist():
-                if not self.context.client_stats["samples"][client]:
-                    continue
-                with error_context(f"round {step.round}", [client]):
-                    message = self.hooks.message(server, client)
-                # A message is (encoded bytes, size). If a recent one has the same bytes, reuse that
-                # object, so that it is stored and sent to a worker only once.
-                equal = (earlier for earlier in recent if np.array_equal(earlier[0], message[0]))
-                messages[client] = next(equal, message)
-                recent = [messages[client], *recent[: RECENT_MESSAGES - 1]]
-        return messages
-
-    def _refuse_if_cohort_is_secret(self) -> None:
-        """Raise an error under central privacy, where `broadcast` must not change the server.
-
-        The hook sees the IDs of the sampled clients, and could leak them through such a change.
-        """
-        for transform in transforms(self.run):
-            is_privacy = transform._covers_message  # No other transform has this flag.
-            # In central privacy, the server adds the noise to the average of the updates. In local
-            # privacy, each client adds its own, so the transform does not need that average.
-            if is_privacy and transform._needs_average(self.run):
-                raise self.hooks.error(
-                    "broadcast",
-                    "the server changed, which could reveal the sampled clients that "
-                    f"{transform.as_setting} keeps secret; leave the server as it is, or set "
-                    "privacy.mode=local",
-                )
 
     def client(
         self,
@@ -509,6 +232,62 @@ class AlgorithmRunner:
             # the optimizers were created. Their keys are then their positions in that list.
             vars(client)["_moments"] = states if type(states) is dict else dict(enumerate(states))
         return client, message, start_weights
+
+    def restore(self, shared: Block) -> None:
+        """Restore, from the stored entries, the set of parameters that `initialize` has frozen.
+
+        Every model that this worker builds afterwards has these parameters frozen.
+        """
+        if FIXED in shared:
+            self.setting.fixed.update(self.hooks.decode(shared[FIXED]))
+
+    def check_transforms(self, step: Step, update: Mapping[Any, Any], model: list[str]) -> None:
+        """Refuse an update that privacy, an attack or compression cannot act on.
+
+        `update` is the dict that `client_update` has returned. `model` has the names of its model
+        tensors, and is empty if it has no model.
+        """
+        # In the second of a round's three exchanges, `exchange` is 2 and `exchanges` is 3.
+        position = step._position
+        has_model = self.exchanges_with_model
+        has_model[position.exchange] = bool(model)
+        # One exchange with a model is enough for the transforms. An update without a model is
+        # therefore checked only once all exchanges of a round have turned out to lack one.
+        has_seen_all_exchanges = len(has_model) == position.exchanges
+        if model or (has_seen_all_exchanges and not any(has_model.values())):
+            # This raises a ConfigError if, for example, privacy would leave an item such as
+            # "control" unprotected, or an attack on prompts finds no prompts.
+            conflicts.check_upload(self.run, update, model)
+
+    def defers_step(self, client: Client, keeps_values: bool) -> bool:
+        """Return whether a client that sent unchanged weights may take its gradient step later.
+
+        If `client_update` returns the weights that it has received, the engine normally warns that
+        the model is unchanged. It first calls this method, and omits the warning if the result is
+        True. `keeps_values` says whether the client has stored or sent tensors besides its model.
+        """
+        if keeps_values:  # These tensors may be a gradient that a later hook applies.
+            return True
+        # A client without a backward pass may leave all its training to a custom `aggregate`.
+        backward_passes = client._activity.meter.passes
+        return self.has_custom_aggregate and not backward_passes
+
+    def counting_operations(self, party: Party) -> AbstractContextManager[None]:
+        """Return a context that counts a client's or node's FLOPs, if the clock needs them."""
+        # `devices` is None unless time is simulated. With `sample_flops`, the user gives the FLOPs.
+        devices = self.run.devices
+        if devices is None or devices.sample_flops:
+            return nullcontext()
+        if isinstance(party, Client) or self._nodes_may_train_in_server_hooks:
+            return _counting_operations(party._activity)
+        return nullcontext()
+
+    def check_model(self) -> None:
+        """Let the algorithm reject the model, given a server that is then discarded."""
+        # A `Step` is the plan of one exchange, and `NO_STEP` stands in for it outside training.
+        # The entry SERVER holds the encoded `server.state`, which is still `EMPTY`.
+        server = self.server(NO_STEP, self.models.initial | {SERVER: EMPTY})
+        self.hooks.call("check_model", server, SERVER_ID)
 
     def evaluation_step(self, round: int) -> Step:
         """Return the step that hooks see during the evaluation after `round`."""

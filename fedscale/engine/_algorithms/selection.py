@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fedscale.engine._algorithms.server_hooks import finish_server_hook
 from fedscale.engine.errors import error_context
 from fedscale.engine.rows import StageReport
 from fedscale.records.state import Block, as_rows
@@ -128,8 +129,8 @@ def _call_select(
         from fedscale.algorithms._runtime import advice  # This imports torch.
 
         raise runner.hooks.error("select", advice.CHANGED_IN_SELECT)
-    # `finish` adds the hook's logs to `report`, and returns the state that the hook has changed.
-    changed_state = runner.finish("select", server, id, report)
+    # This adds the hook's logs to `report`, and returns the state that the hook has changed.
+    changed_state = finish_server_hook(runner, "select", server, id, report)
     return chosen, changed_state
 
 

@@ -1,0 +1,111 @@
+"""Warn if the training in a client's call of `client_update` seems to be lost.
+
+Typical mistakes are to return the weights that were received, to train a copy of the model that is
+neither sent nor stored, and to start from the initial weights because no model was sent. The
+warnings go to the set `runner.context.warnings`, which the run reports.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+
+from fedscale.algorithms._runtime import advice
+from fedscale.algorithms._runtime.entries import CLIENT, WEIGHTS
+from fedscale.algorithms._runtime.outcomes import has_values
+from fedscale.algorithms._runtime.parties import Client
+from fedscale.algorithms._runtime.values import is_empty
+from fedscale.engine import blocks
+from fedscale.engine._algorithms.client_call import ClientCall
+from fedscale.engine._algorithms.runner import AlgorithmRunner
+from fedscale.engine.blocks import Entries
+
+
+def warn_if_model_was_missed(
+    runner: AlgorithmRunner, client: Client, received: Mapping[str, Tensor]
+) -> None:
+    """Warn if a client has started a later exchange of the round from the initial weights.
+
+    This happens if a custom `broadcast` has sent it no model in any exchange so far.
+    """
+    # `_position` says that this step is exchange number `exchange` of `exchanges`, from 1.
+    is_later_exchange = client._step._position.exchange > 1
+    if received or not is_later_exchange:
+        return
+    # `client._stored` is the encoded `client.state` from before the call. Unless it is empty,
+    # the client may have kept a model there.
+    if is_empty(client._stored):
+        runner.context.warnings.add(advice.MISSED_MODEL)
+
+
+def check_training_is_used(
+    runner: AlgorithmRunner,
+    call: ClientCall,
+    client: Client,
+    update: Mapping[Any, Any],
+    received: Mapping[str, Tensor],
+    sent: Mapping[str, Tensor],
+) -> None:
+    """Check that a client's training takes effect, in its model or in values such as gradients.
+
+    `received` is the state dict with which the client has started, and `sent` is the update's.
+    """
+    other_values = _values_besides_model(call, client, update)
+    # `has_values` looks for arrays. Single numbers, such as a loss, cannot carry any training.
+    _check_change(runner, call, client, keeps_values=has_values(other_values))
+    sends_whole_model = len(call.written) == len(runner.models.names)
+    # The entry WEIGHTS keeps the client's whole model for the round's next exchange.
+    is_kept = WEIGHTS in call.result.changed or sends_whole_model
+    # `record_update` notes whether the hook has trained parameters that it has neither sent nor
+    # stored in any form. If so, the user gets a warning when the run ends.
+    runner.outcomes.record_update(client, received, sent, other_values, is_kept)
+
+
+def _check_change(
+    runner: AlgorithmRunner, call: ClientCall, client: Client, keeps_values: bool
+) -> None:
+    """Warn about a suspect update, such as an unchanged model.
+
+    `keeps_values` is whether the client has stored or sent arrays besides its model.
+    """
+    parameters = blocks.trained(call.written)  # the sent parameters, without the buffers
+    has_same_parameters = _equals_start(parameters, call.result.start)
+    # Unchanged parameters are no mistake if the gradient step is deferred to a later hook.
+    # `defers_step` assumes so if the client keeps other arrays, which may be a gradient, or if
+    # it has run no backward pass and a custom `aggregate` may train instead.
+    is_deferred = has_same_parameters and runner.defers_step(client, keeps_values)
+    sends_model = bool(call.written)
+    is_unchanged = (
+        sends_model
+        and has_same_parameters
+        and not is_deferred
+        and _equals_start(call.written, call.result.start)  # This includes the buffers.
+    )
+    # `update_warnings` returns the warnings about this call, which are normally none.
+    runner.context.warnings.update(advice.update_warnings(client, sends_model, is_unchanged))
+    if runner.has_custom_aggregate and runner.has_transforms and parameters:
+        # An attack or compression acts on the change of the model, which is zero if the step is
+        # deferred. The method would then falsely appear robust. The engine calls `on_transformed`
+        # with the transformed update, and `record` raises an error if this keeps having no effect.
+        record = runner.unreached.record
+        call.result.on_transformed = partial(record, client._step, call.id, is_deferred)
+
+
+def _values_besides_model(call: ClientCall, client: Client, update: Mapping[Any, Any]) -> list[Any]:
+    """Return the two places besides the model in which a client's training can take effect.
+
+    The first is the list of the update's other items. The second is `client.state`, or None if the
+    hook has not changed it.
+    """
+    other_items = [value for key, value in update.items() if key != "model"]
+    # `client.state` is a cached property, so it is in `vars` only if the hook has used it.
+    has_new_state = CLIENT in call.result.changed and "state" in vars(client)
+    return [other_items, client.state if has_new_state else None]
+
+
+def _equals_start(tensors: Mapping[str, Tensor], start: Entries) -> bool:
+    """Return whether a client's tensors equal the one-row entries from which it has started."""
+    return all(row.equal(start[name][0]) for name, row in tensors.items())
