@@ -5,11 +5,20 @@ that do not depend on each other's results, so they can be computed together.
 
 Each protocol has a `Stages` class, whose methods run in the orchestrator, the process that directs
 the run. They are called in the order `select`, `broadcast`, `train`, `aggregate` and `finish`, and
-have the workers execute the functions in the second half of this file:
+have the workers execute the two functions that follow the class:
 
     class               training        aggregation
     AsyncServerStages   `train_stale`   `apply_updates`
     AsyncGossipStages   `train_peers`   `mix_peers`
+
+The workers hold the clients' tensors in two forms:
+
+- A `Block` is {name: array}. An array has one row per client, or one row that all share.
+- `Rows` is {name: (client IDs, array)}, and so also says whose rows the array holds.
+
+`as_rows(block, ids)` converts a block to `Rows`. `assemble` converts back: it collects the rows of
+the clients `ids` from several `sources`. A client without a row there gets its value from the block
+`shared`.
 """
 
 from __future__ import annotations
@@ -32,7 +41,7 @@ from fedscale.steps.step import Step
 from fedscale.steps.waves import START, GossipWave, ServerWave, uniform_step
 
 if TYPE_CHECKING:
-    from fedscale.engine.training import LocalResult
+    from fedscale.engine._local_result import LocalResult
     from fedscale.engine.worker import ClientWorker
 
 
@@ -106,109 +115,6 @@ class AsyncServerStages(Stages[list[Future]]):
         """Give every worker the new global model."""
         drop_moments = False  # The clients keep their optimizer state.
         self.reports += self.workers.call_all("finish_step", drop_moments, *results)
-
-
-@dataclass
-class AsyncGossipStages(Stages[tuple[list[Future], dict[int, Future]]]):
-    """The stages of a wave of asynchronous gossip, in which a few clients exchange models.
-
-    A neighbour may average its model with that of a client that is still training. Each client
-    therefore stores two models: its current one, and the start copy from which it began to train.
-    When the client finishes, the change from the start copy is added to its current model.
-    """
-
-    wave: GossipWave
-
-    def select(self) -> list[np.ndarray]:
-        """Return the IDs of the clients that take part in this wave, as one array per worker."""
-        # A run is `dense` if it has custom components that need all of its clients at once.
-        if self.workers.dense:
-            population = self.step.cohort.size  # `step.cohort` is a mask over all clients.
-            return self.workers.by_owner(np.arange(population))
-        # The receivers are the clients that aggregate in this wave. Their `neighbourhood` consists
-        # of themselves and of the clients that send to them.
-        return self.workers.by_owner(self.step.mixing.neighbourhood(self.wave.receivers))
-
-    def train(
-        self, cohort: list[np.ndarray], messages: list[Future]
-    ) -> tuple[list[Future], dict[int, Future]]:
-        """Train the clients in `cohort`, which has one array of IDs per worker.
-
-        Gossip has no broadcast, so `messages` is ignored.
-
-        Returns:
-            A list with the tensors that each worker's clients send, and a dict from each worker's
-            index to its clients' private state, which is the new state that they do not send.
-        """
-        pool = self.workers.pool
-        sent_by_worker = []
-        private_by_worker = {}
-        for worker_index, ids in enumerate(cohort):
-            if not len(ids):
-                continue
-            sent, private, report = pool.call(worker_index, train_peers, self.step, ids, returns=3)
-            sent_by_worker.append(sent)
-            private_by_worker[worker_index] = private
-            self.reports.append(report)
-        return sent_by_worker, private_by_worker
-
-    def aggregate(self, updates: tuple[list[Future], dict[int, Future]]) -> list[Future]:
-        """Have each worker aggregate and store the models of its own receivers."""
-        sent_by_worker, private_by_worker = updates
-        workers = self.workers
-        # A worker aggregates its receivers in groups to limit its memory, except in a dense run.
-        if workers.dense:
-            group_size = self.step.cohort.size  # This is the number of clients in the run.
-        else:
-            group_size = min(workers.chunk, scheduling.MAX_RECEIVERS)
-        for worker_index, receivers in enumerate(workers.by_owner(self.wave.receivers)):
-            for ids in scheduling.chunks(receivers, group_size):
-                private = private_by_worker[worker_index]
-                report = workers.pool.call(
-                    worker_index, mix_peers, self.step, ids, private, *sent_by_worker
-                )
-                self.reports.append(report)
-        return []
-
-    def finish(self, results: list[Future]) -> None:
-        """Do nothing, because the clients share no model."""
-
-
-# The functions below run on the workers, which hold the clients' tensors in two forms:
-#
-# - A `Block` is {name: array}. An array has one row per client, or one row that all share.
-# - `Rows` is {name: (client IDs, array)}, and so also says whose rows the array holds.
-#
-# `as_rows(block, ids)` converts a block to `Rows`. `assemble` converts back: it collects the rows
-# of the clients `ids` from several `sources`. A client without a row there gets its value from
-# the block `shared`.
-
-
-def _per_row(values: np.ndarray, like: np.ndarray) -> np.ndarray:
-    """Reshape one value per client so that it broadcasts over the rows of `like`."""
-    return values.reshape(-1, *[1] * (like.ndim - 1))
-
-
-def _is_difference(wave: ServerWave, name: str) -> bool:
-    """Return whether clients upload the change in tensor `name` instead of its new value.
-
-    FedBuff uploads changes (`wave.uploads_changes`), and FedAsync uploads new values. Two kinds of
-    tensors are always uploaded as values:
-
-    - Module state such as BatchNorm statistics, whose names start with `BUFFERS`. Adding a stale
-      change could make a running variance negative.
-    - What an `Algorithm` sends besides its model. These names start with `UPLOADS`.
-    """
-    return wave.uploads_changes and not name.startswith((BUFFERS, UPLOADS))
-
-
-def _split_result(result: LocalResult, stored: Block) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Divide a training result into the tensors to send, and the changed ones that stay private.
-
-    A tensor that is sent although training has not changed it is taken from `stored`.
-    """
-    sent = result.take_message(stored)  # This removes the sent tensors from `result.changed`.
-    return sent, result.changed
 
 
 def train_stale(
@@ -309,17 +215,6 @@ def apply_updates(worker: ClientWorker, wave: ServerWave, *messages: list[Rows])
     return new_model, report, *models_in_use
 
 
-def _step_of_server_update(wave: ServerWave, ids: np.ndarray, population: int) -> Step:
-    """Return a plan that lists only the clients `ids`, which one server update aggregates.
-
-    `update_server` expects a model from every client in its plan. `wave.step` lists all clients of
-    the wave, so it can serve as that plan only if the wave has a single server update.
-    """
-    if len(wave.buffers) > 1:
-        return uniform_step(wave.step.round, population, ids, wave.step.wave)
-    return wave.step
-
-
 def _rebased_models(
     wave: ServerWave, received: Block, positions: np.ndarray, current: Block, version: int
 ) -> Block:
@@ -348,12 +243,94 @@ def _rebased_models(
     return models
 
 
-def _names_with_start(block: Block) -> list[str]:
-    """Return the names of the tensors of which `block` also holds a start copy.
+def _step_of_server_update(wave: ServerWave, ids: np.ndarray, population: int) -> Step:
+    """Return a plan that lists only the clients `ids`, which one server update aggregates.
 
-    The start copy of "head.bias", for example, has the name f"{START}.head.bias".
+    `update_server` expects a model from every client in its plan. `wave.step` lists all clients of
+    the wave, so it can serve as that plan only if the wave has a single server update.
     """
-    return [name for name in block if f"{START}.{name}" in block]
+    if len(wave.buffers) > 1:
+        return uniform_step(wave.step.round, population, ids, wave.step.wave)
+    return wave.step
+
+
+def _is_difference(wave: ServerWave, name: str) -> bool:
+    """Return whether clients upload the change in tensor `name` instead of its new value.
+
+    FedBuff uploads changes (`wave.uploads_changes`), and FedAsync uploads new values. Two kinds of
+    tensors are always uploaded as values:
+
+    - Module state such as BatchNorm statistics, whose names start with `BUFFERS`. Adding a stale
+      change could make a running variance negative.
+    - What an `Algorithm` sends besides its model. These names start with `UPLOADS`.
+    """
+    return wave.uploads_changes and not name.startswith((BUFFERS, UPLOADS))
+
+
+@dataclass
+class AsyncGossipStages(Stages[tuple[list[Future], dict[int, Future]]]):
+    """The stages of a wave of asynchronous gossip, in which a few clients exchange models.
+
+    A neighbour may average its model with that of a client that is still training. Each client
+    therefore stores two models: its current one, and the start copy from which it began to train.
+    When the client finishes, the change from the start copy is added to its current model.
+    """
+
+    wave: GossipWave
+
+    def select(self) -> list[np.ndarray]:
+        """Return the IDs of the clients that take part in this wave, as one array per worker."""
+        # A run is `dense` if it has custom components that need all of its clients at once.
+        if self.workers.dense:
+            population = self.step.cohort.size  # `step.cohort` is a mask over all clients.
+            return self.workers.by_owner(np.arange(population))
+        # The receivers are the clients that aggregate in this wave. Their `neighbourhood` consists
+        # of themselves and of the clients that send to them.
+        return self.workers.by_owner(self.step.mixing.neighbourhood(self.wave.receivers))
+
+    def train(
+        self, cohort: list[np.ndarray], messages: list[Future]
+    ) -> tuple[list[Future], dict[int, Future]]:
+        """Train the clients in `cohort`, which has one array of IDs per worker.
+
+        Gossip has no broadcast, so `messages` is ignored.
+
+        Returns:
+            A list with the tensors that each worker's clients send, and a dict from each worker's
+            index to its clients' private state, which is the new state that they do not send.
+        """
+        pool = self.workers.pool
+        sent_by_worker = []
+        private_by_worker = {}
+        for worker_index, ids in enumerate(cohort):
+            if not len(ids):
+                continue
+            sent, private, report = pool.call(worker_index, train_peers, self.step, ids, returns=3)
+            sent_by_worker.append(sent)
+            private_by_worker[worker_index] = private
+            self.reports.append(report)
+        return sent_by_worker, private_by_worker
+
+    def aggregate(self, updates: tuple[list[Future], dict[int, Future]]) -> list[Future]:
+        """Have each worker aggregate and store the models of its own receivers."""
+        sent_by_worker, private_by_worker = updates
+        workers = self.workers
+        # A worker aggregates its receivers in groups to limit its memory, except in a dense run.
+        if workers.dense:
+            group_size = self.step.cohort.size  # This is the number of clients in the run.
+        else:
+            group_size = min(workers.chunk, scheduling.MAX_RECEIVERS)
+        for worker_index, receivers in enumerate(workers.by_owner(self.wave.receivers)):
+            for ids in scheduling.chunks(receivers, group_size):
+                private = private_by_worker[worker_index]
+                report = workers.pool.call(
+                    worker_index, mix_peers, self.step, ids, private, *sent_by_worker
+                )
+                self.reports.append(report)
+        return []
+
+    def finish(self, results: list[Future]) -> None:
+        """Do nothing, because the clients share no model."""
 
 
 def train_peers(
@@ -455,3 +432,28 @@ def mix_peers(
         new_state = assemble(shared={}, ids=receivers, sources=[as_rows(after, ids)])
         state.write(as_rows(new_state, receivers))
     return report
+
+
+def _names_with_start(block: Block) -> list[str]:
+    """Return the names of the tensors of which `block` also holds a start copy.
+
+    The start copy of "head.bias", for example, has the name f"{START}.head.bias".
+    """
+    return [name for name in block if f"{START}.{name}" in block]
+
+
+# Both protocols use the remaining functions.
+
+
+def _split_result(result: LocalResult, stored: Block) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Divide a training result into the tensors to send, and the changed ones that stay private.
+
+    A tensor that is sent although training has not changed it is taken from `stored`.
+    """
+    sent = result.take_message(stored)  # This removes the sent tensors from `result.changed`.
+    return sent, result.changed
+
+
+def _per_row(values: np.ndarray, like: np.ndarray) -> np.ndarray:
+    """Reshape one value per client so that it broadcasts over the rows of `like`."""
+    return values.reshape(-1, *[1] * (like.ndim - 1))

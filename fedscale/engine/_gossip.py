@@ -37,7 +37,7 @@ from fedscale.steps.step import Step
 from fedscale.updates._transform import transforms
 
 if TYPE_CHECKING:
-    from fedscale.engine.training import LocalResult
+    from fedscale.engine._local_result import LocalResult
     from fedscale.engine.worker import ClientWorker
 
 MAX_VIEWED_CLIENTS = 1024

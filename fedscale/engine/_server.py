@@ -36,99 +36,12 @@ from fedscale.updates._transform import transforms
 
 if TYPE_CHECKING:
     from fedscale.engine._algorithms.runner import Inbox
-    from fedscale.engine.training import LocalResult
+    from fedscale.engine._local_result import LocalResult
     from fedscale.engine.worker import ClientWorker
 
 MOVED_CHUNKS = 4
 """Load balancing moves at most this many chunks of clients per worker and round. A chunk is the
 group of clients that a worker trains at a time."""
-
-
-@dataclass
-class Upload:
-    """The data that one worker uploads to the server for the clients that it trained.
-
-    Its tensors stay on the worker's GPU, unless they are sent to another process.
-
-    Attributes:
-        sums: the weighted sum of the clients' tensors by name, if they only need averaging.
-        rows: each client's training loss, and its tensors if the aggregation needs them separately.
-            Each item is a `Rows` dict, which maps a name to (client IDs, one array row per ID).
-            For example, {"head.bias": ([3, 7], values)} has the bias of client 7 in `values[1]`.
-        device: where the sum is computed.
-    """
-
-    sums: Entries = field(default_factory=dict)
-    rows: list[Rows] = field(default_factory=list)
-    device: str = "cpu"
-
-    def add(self, run: RunConfig, ids: np.ndarray, models: Entries, weights: np.ndarray) -> None:
-        """Add the models of clients `ids` to `sums`, or to `rows` if the server needs each one.
-
-        `models` maps names to arrays or tensors with one row per client.
-        """
-        if needs_all_messages(run):  # The aggregation is not a weighted mean, as with a median.
-            self.rows.append(as_rows(models, ids))  # `as_rows` pairs each array with the IDs.
-        else:
-            tensors = blocks.views(models, self.device, len(ids))  # All become tensors on `device`.
-            # Runs of an `Algorithm` class sum in float64 (`exact`), so that their mean does not
-            # depend on how the clients are divided among workers.
-            Mean._accumulate(self.sums, tensors, weights, exact=run.algorithm is not None)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Move the tensors to main memory when Ray sends the upload to another process."""
-        return Upload, (blocks.arrays(self.sums), [_in_main_memory(rows) for rows in self.rows])
-
-
-def _in_main_memory(rows: Rows) -> Rows:
-    """Return `rows` with each tensor converted to a NumPy array."""
-    values = blocks.arrays({name: value for name, (_, value) in rows.items()})
-    return {name: (ids, values[name]) for name, (ids, _) in rows.items()}
-
-
-def _needs_separate_clients(workers: Workers, step: Step) -> bool:
-    """Return whether a round must treat clients separately, so that one aggregate is not enough."""
-    run = workers.run
-    cohort_size = len(step.cohort.ids)
-    # `dense` is set if a custom component needs all of a worker's clients at once.
-    if workers.dense:
-        return True
-    # `mixing.row` is the vector of aggregation weights that all clients share, if there is one.
-    if step.mixing.row is None:
-        return True
-    # The order "adapt" averages the trained models. In the other order, each client averages the
-    # models from before training and then adds its own update.
-    if step.order != "adapt":
-        return True
-    # With `serves`, the server trains a final model from every client's model after the last round.
-    if step.round == run.total_steps and run.serves:
-        return True
-    # With `describe`, the round collects feature statistics, also from the unsampled clients.
-    return bool(step.describe and cohort_size < run.data.clients)
-
-
-def _has_aggregate(run: RunConfig, step: Step) -> bool:
-    """Return whether a round has sampled any client, or adds noise even without one."""
-    if len(step.cohort.ids):
-        return True
-    # Transforms are the privacy, compression and attack components. One that adds noise in an empty
-    # round, as differential privacy does, has the flag `_covers_message`.
-    return any(transform._covers_message for transform in transforms(run))
-
-
-def _peers_may_differ(run: RunConfig) -> bool:
-    """Return whether peers with equal aggregation weights may still end up with different models.
-
-    This happens if a component acts on each receiver separately.
-    """
-    has_receive_hook = run.trains and overrides_hook(run.local, "receive")
-    transforms_per_receiver = any(transform._per_receiver for transform in transforms(run))
-    # Without a server, each peer runs an algorithm's server hooks, such as `aggregate`, itself.
-    has_server_hooks = run.algorithm is not None and run.algorithm._has_server_hooks
-    # `needs_all_messages` is true if the aggregation is not a plain weighted mean.
-    return bool(
-        needs_all_messages(run) or has_receive_hook or transforms_per_receiver or has_server_hooks
-    )
 
 
 # The type argument is what `train` passes to `aggregate`: (uploads, borrowed clients' new state).
@@ -228,6 +141,51 @@ class ServerStages(Stages[tuple[list[Future], list[Future]]]):
         return [model, *returned]
 
 
+def _needs_separate_clients(workers: Workers, step: Step) -> bool:
+    """Return whether a round must treat clients separately, so that one aggregate is not enough."""
+    run = workers.run
+    cohort_size = len(step.cohort.ids)
+    # `dense` is set if a custom component needs all of a worker's clients at once.
+    if workers.dense:
+        return True
+    # `mixing.row` is the vector of aggregation weights that all clients share, if there is one.
+    if step.mixing.row is None:
+        return True
+    # The order "adapt" averages the trained models. In the other order, each client averages the
+    # models from before training and then adds its own update.
+    if step.order != "adapt":
+        return True
+    # With `serves`, the server trains a final model from every client's model after the last round.
+    if step.round == run.total_steps and run.serves:
+        return True
+    # With `describe`, the round collects feature statistics, also from the unsampled clients.
+    return bool(step.describe and cohort_size < run.data.clients)
+
+
+def _has_aggregate(run: RunConfig, step: Step) -> bool:
+    """Return whether a round has sampled any client, or adds noise even without one."""
+    if len(step.cohort.ids):
+        return True
+    # Transforms are the privacy, compression and attack components. One that adds noise in an empty
+    # round, as differential privacy does, has the flag `_covers_message`.
+    return any(transform._covers_message for transform in transforms(run))
+
+
+def _peers_may_differ(run: RunConfig) -> bool:
+    """Return whether peers with equal aggregation weights may still end up with different models.
+
+    This happens if a component acts on each receiver separately.
+    """
+    has_receive_hook = run.trains and overrides_hook(run.local, "receive")
+    transforms_per_receiver = any(transform._per_receiver for transform in transforms(run))
+    # Without a server, each peer runs an algorithm's server hooks, such as `aggregate`, itself.
+    has_server_hooks = run.algorithm is not None and run.algorithm._has_server_hooks
+    # `needs_all_messages` is true if the aggregation is not a plain weighted mean.
+    return bool(
+        needs_all_messages(run) or has_receive_hook or transforms_per_receiver or has_server_hooks
+    )
+
+
 def create_messages(worker: ClientWorker, step: Step, cohort: list[np.ndarray]) -> tuple[Any, ...]:
     """Call an algorithm's `broadcast` for every client; return a report and each worker's inbox.
 
@@ -241,6 +199,48 @@ def create_messages(worker: ClientWorker, step: Step, cohort: list[np.ndarray]) 
     # and `share` stores these on this worker.
     worker.state.share(inboxes[0].server)
     return report, *inboxes
+
+
+@dataclass
+class Upload:
+    """The data that one worker uploads to the server for the clients that it trained.
+
+    Its tensors stay on the worker's GPU, unless they are sent to another process.
+
+    Attributes:
+        sums: the weighted sum of the clients' tensors by name, if they only need averaging.
+        rows: each client's training loss, and its tensors if the aggregation needs them separately.
+            Each item is a `Rows` dict, which maps a name to (client IDs, one array row per ID).
+            For example, {"head.bias": ([3, 7], values)} has the bias of client 7 in `values[1]`.
+        device: where the sum is computed.
+    """
+
+    sums: Entries = field(default_factory=dict)
+    rows: list[Rows] = field(default_factory=list)
+    device: str = "cpu"
+
+    def add(self, run: RunConfig, ids: np.ndarray, models: Entries, weights: np.ndarray) -> None:
+        """Add the models of clients `ids` to `sums`, or to `rows` if the server needs each one.
+
+        `models` maps names to arrays or tensors with one row per client.
+        """
+        if needs_all_messages(run):  # The aggregation is not a weighted mean, as with a median.
+            self.rows.append(as_rows(models, ids))  # `as_rows` pairs each array with the IDs.
+        else:
+            tensors = blocks.views(models, self.device, len(ids))  # All become tensors on `device`.
+            # Runs of an `Algorithm` class sum in float64 (`exact`), so that their mean does not
+            # depend on how the clients are divided among workers.
+            Mean._accumulate(self.sums, tensors, weights, exact=run.algorithm is not None)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Move the tensors to main memory when Ray sends the upload to another process."""
+        return Upload, (blocks.arrays(self.sums), [_in_main_memory(rows) for rows in self.rows])
+
+
+def _in_main_memory(rows: Rows) -> Rows:
+    """Return `rows` with each tensor converted to a NumPy array."""
+    values = blocks.arrays({name: value for name, (_, value) in rows.items()})
+    return {name: (ids, values[name]) for name, (ids, _) in rows.items()}
 
 
 def train_cohort(

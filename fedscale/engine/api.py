@@ -106,75 +106,6 @@ class Run:
         return dict(decode(row, {}, "cpu"))
 
 
-class _Session:
-    """A wrapper that starts, advances and finishes one run, in this process or as a Ray actor."""
-
-    def __init__(
-        self, config: RunConfig, problem: tuple[Any], dataset: Dataset, pool: pools.Pool, sink: Sink
-    ) -> None:
-        self.config = config
-        # The tuple holds the `Problem` or a Ray object reference to it. Ray would fetch a reference
-        # that is passed directly, but only the workers need the samples and weights.
-        (self.problem,) = problem
-        self.dataset = dataset
-        self.pool = pool
-        self.sink = sink
-        self.capture = OutputCapture()
-
-    def captured(self, method: str) -> Any:
-        """Call a method of this Ray actor and capture what it prints."""
-        with self.capture.active():
-            return getattr(self, method)()
-
-    def output(self) -> str:
-        """Return what this Ray actor and the run's workers have printed since the last call."""
-        return self.pool.output() + self.capture.take()
-
-    def start(self) -> bool:
-        """Set up the run's workers and return whether there are no rounds left to train.
-
-        Setup happens here because Ray hides the type of an exception that `__init__` raises.
-        """
-        self.orchestrator = RoundOrchestrator(
-            self.config, self.problem, self.dataset, self.pool, self.sink
-        )
-        return self.orchestrator.done
-
-    def advance(self) -> tuple[dict[str, Any], bool]:
-        """Train until the next evaluation; return its metrics, and whether the run has ended."""
-        record = self.orchestrator.advance()
-        return record, self.orchestrator.done
-
-    def finish(self) -> Run:
-        """Return the result. The caller adds the clients' state if the run has trained."""
-        import pandas as pd  # The import takes a third of a second.
-
-        orchestrator = self.orchestrator
-        config = orchestrator.config
-        # `run_record` is the run's row of the `runs` table. The summary omits its serialized
-        # configuration and its reason for a failure.
-        record = {
-            column: value
-            for column, value in orchestrator.run_record.items()
-            if column not in ("config", "reason")
-        }
-        # These are the tables `rounds`, `clients` and `clusters`.
-        frames = {
-            name: pd.DataFrame([{"run_id": config.run_id, **row} for row in rows])
-            for name, rows in orchestrator.tables.items()
-        }
-        return Run(
-            **frames,
-            # A run without rounds has no checkpoint from which the caller could read its state.
-            payload={} if config.total_steps else orchestrator.payload(),
-            summary=record | orchestrator.last(),  # `last` returns the final round's metrics.
-            config=config,
-            client_stats=orchestrator.shares,  # each client's sample and label counts
-            # `machine` is the first worker's setup report, which also describes the dataset.
-            samples=orchestrator.machine["samples"],
-        )
-
-
 @with_float32_default
 def run(
     config: RunConfig,
@@ -256,6 +187,19 @@ def _run(
                 packs.pack(sink.root, sink.sweep, [config.run_id], alone=True)
 
 
+def _check_model_and_make_inline_pool(
+    config: RunConfig, problem: Problem, gpu_share: float
+) -> pools.InlinePool | None:
+    """Check the model, and return an in-process pool that reuses it; None if the run uses Ray."""
+    learner = check_model(config, problem)
+    if config.uses_ray:
+        return None
+    cpus = config.cpus_per_worker or min(sessions.cpu_count(), MAX_DEFAULT_CPUS)
+    pool = pools.InlinePool(cpus, "cuda" if gpu_share else "cpu")
+    pool.workers[0].reuse_learner(config, learner)
+    return pool
+
+
 def _run_inline(
     config: RunConfig, problem: Problem, pool: pools.InlinePool, sink: Sink, on_measure: _OnMeasure
 ) -> Run:
@@ -272,34 +216,6 @@ def _run_inline(
         # The pool's only worker holds the parameters and state of all clients.
         state = PopulationPayload.from_store(pool.workers[0].state)
         return replace(result, payload=state.load())
-
-
-def _check_model_and_make_inline_pool(
-    config: RunConfig, problem: Problem, gpu_share: float
-) -> pools.InlinePool | None:
-    """Check the model, and return an in-process pool that reuses it; None if the run uses Ray."""
-    learner = check_model(config, problem)
-    if config.uses_ray:
-        return None
-    cpus = config.cpus_per_worker or min(sessions.cpu_count(), MAX_DEFAULT_CPUS)
-    pool = pools.InlinePool(cpus, "cuda" if gpu_share else "cpu")
-    pool.workers[0].reuse_learner(config, learner)
-    return pool
-
-
-def _with_saved_payload(result: Run, sink: Sink) -> Run:
-    """Return `result` with the clients' final parameters and state loaded from the checkpoint."""
-    if not result.config.total_steps:  # Without rounds, `_Session.finish` has added the payload.
-        return result
-    folder = files.join(sink.root or sink.scratch, sink.sweep)
-    saved = checkpoint.read(folder, result.config.run_id)
-    if saved is None:
-        raise files.StoreError(
-            f"{files.display_path(folder)}: the final checkpoint was deleted; run again to "
-            "recreate the trained models"
-        )
-    # `saved.result()` is the best round's checkpoint under early stopping, and otherwise `saved`.
-    return replace(result, payload=PopulationPayload.of(saved.result().payload).load())
 
 
 def _run_on_ray(
@@ -350,6 +266,21 @@ def _run_on_ray(
         pool.close()
 
 
+def _with_saved_payload(result: Run, sink: Sink) -> Run:
+    """Return `result` with the clients' final parameters and state loaded from the checkpoint."""
+    if not result.config.total_steps:  # Without rounds, `_Session.finish` has added the payload.
+        return result
+    folder = files.join(sink.root or sink.scratch, sink.sweep)
+    saved = checkpoint.read(folder, result.config.run_id)
+    if saved is None:
+        raise files.StoreError(
+            f"{files.display_path(folder)}: the final checkpoint was deleted; run again to "
+            "recreate the trained models"
+        )
+    # `saved.result()` is the best round's checkpoint under early stopping, and otherwise `saved`.
+    return replace(result, payload=PopulationPayload.of(saved.result().payload).load())
+
+
 def _drive_session(call: Callable[[str], Any], on_measure: _OnMeasure) -> Run:
     """Start a run and train it from one evaluation to the next until it is complete.
 
@@ -362,3 +293,72 @@ def _drive_session(call: Callable[[str], Any], on_measure: _OnMeasure) -> Run:
             on_measure(record)
     result: Run = call("finish")
     return result
+
+
+class _Session:
+    """A wrapper that starts, advances and finishes one run, in this process or as a Ray actor."""
+
+    def __init__(
+        self, config: RunConfig, problem: tuple[Any], dataset: Dataset, pool: pools.Pool, sink: Sink
+    ) -> None:
+        self.config = config
+        # The tuple holds the `Problem` or a Ray object reference to it. Ray would fetch a reference
+        # that is passed directly, but only the workers need the samples and weights.
+        (self.problem,) = problem
+        self.dataset = dataset
+        self.pool = pool
+        self.sink = sink
+        self.capture = OutputCapture()
+
+    def captured(self, method: str) -> Any:
+        """Call a method of this Ray actor and capture what it prints."""
+        with self.capture.active():
+            return getattr(self, method)()
+
+    def output(self) -> str:
+        """Return what this Ray actor and the run's workers have printed since the last call."""
+        return self.pool.output() + self.capture.take()
+
+    def start(self) -> bool:
+        """Set up the run's workers and return whether there are no rounds left to train.
+
+        Setup happens here because Ray hides the type of an exception that `__init__` raises.
+        """
+        self.orchestrator = RoundOrchestrator(
+            self.config, self.problem, self.dataset, self.pool, self.sink
+        )
+        return self.orchestrator.done
+
+    def advance(self) -> tuple[dict[str, Any], bool]:
+        """Train until the next evaluation; return its metrics, and whether the run has ended."""
+        record = self.orchestrator.advance()
+        return record, self.orchestrator.done
+
+    def finish(self) -> Run:
+        """Return the result. The caller adds the clients' state if the run has trained."""
+        import pandas as pd  # The import takes a third of a second.
+
+        orchestrator = self.orchestrator
+        config = orchestrator.config
+        # `run_record` is the run's row of the `runs` table. The summary omits its serialized
+        # configuration and its reason for a failure.
+        record = {
+            column: value
+            for column, value in orchestrator.run_record.items()
+            if column not in ("config", "reason")
+        }
+        # These are the tables `rounds`, `clients` and `clusters`.
+        frames = {
+            name: pd.DataFrame([{"run_id": config.run_id, **row} for row in rows])
+            for name, rows in orchestrator.tables.items()
+        }
+        return Run(
+            **frames,
+            # A run without rounds has no checkpoint from which the caller could read its state.
+            payload={} if config.total_steps else orchestrator.payload(),
+            summary=record | orchestrator.last(),  # `last` returns the final round's metrics.
+            config=config,
+            client_stats=orchestrator.shares,  # each client's sample and label counts
+            # `machine` is the first worker's setup report, which also describes the dataset.
+            samples=orchestrator.machine["samples"],
+        )

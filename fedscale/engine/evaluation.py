@@ -11,8 +11,9 @@ The clients' models are evaluated in one of two ways:
 - A run's `Algorithm`, which is a method written in ordinary PyTorch, may instead choose an
   `nn.Module` for each client. `_module_report` evaluates these one at a time.
 
-Both ways lead to `Evaluator.report`. It scores the models on the global test set or, with
-`data.local_test`, on samples that each client has held out from its own training data.
+Both ways lead to `Evaluator.report`. It has `GlobalTestEvaluator` score the models on the global
+test set. With `data.local_test`, `HeldOutEvaluator` instead scores them on samples that each client
+has held out from its own training data.
 """
 
 from __future__ import annotations
@@ -36,45 +37,17 @@ from fedscale.engine import blocks
 from fedscale.engine._algorithms.metrics import AlgorithmMetrics
 from fedscale.engine._algorithms.module_model import ModuleModel
 from fedscale.engine._algorithms.runner import AlgorithmRunner, as_notes
+from fedscale.engine._global_test import GlobalTestEvaluator, choose_test_samples
 from fedscale.engine._held_out import HeldOutEvaluator
 from fedscale.engine._scoring import Models, StackedModels
 from fedscale.engine._success_rate import add_success_rate
 from fedscale.engine.deployment import ModelReader, model_entries
-from fedscale.engine.hooks import attribute_errors
-from fedscale.local.ondemand import OnDemand, select_inputs
+from fedscale.local.ondemand import OnDemand
 from fedscale.metrics import Moments
-from fedscale.metrics._local_scores import (
-    count_local_samples,
-    score_on_local_labels,
-    score_on_local_samples,
-)
-from fedscale.models.passes import CLIENTS_PER_PASS
 from fedscale.part import overrides_hook
 from fedscale.payload import Payload, find_distinct_models
 from fedscale.records.state import Block, Rows, as_rows, assemble, broadcast
 from fedscale.updates._transform import count_honest
-
-MAX_METRIC_LOGITS = 2**26
-"""The most logits that are held at once for a custom metric."""
-
-
-@dataclass(frozen=True)
-class EvaluationSet:
-    """The test samples of one evaluation, which are the same for all clients.
-
-    Attributes:
-        inputs: the model inputs, with one row per sample.
-        labels: the prediction targets.
-        classes: each sample's class, as used for non-IID partitioning.
-        clients: the client that each sample belongs to, if the dataset defines clients.
-        rows: the samples' positions in the test set; None if all of it is used.
-    """
-
-    inputs: Tensor | OnDemand
-    labels: Tensor
-    classes: np.ndarray
-    clients: np.ndarray | None
-    rows: np.ndarray | None = None
 
 
 @dataclass
@@ -100,14 +73,6 @@ class Summary:
     prompts: list[Rows] = field(default_factory=list)
     deployed: list[Rows] = field(default_factory=list)
     outcome: Outcome = field(default_factory=Outcome)
-
-
-def _first_client() -> np.ndarray:
-    """Return the array of client IDs, [0], that is passed to hooks with the averaged model.
-
-    Hooks need a client ID for every model. The averaged model has none, so it uses ID 0.
-    """
-    return np.arange(1)
 
 
 class Evaluator:
@@ -155,38 +120,12 @@ class Evaluator:
         if algorithm and algorithm.algorithm._evaluates_separately:
             self.module_of = algorithm.evaluation(round, self._state_of)
 
-        self.tests = self._test_samples(inputs, labels, use_all=self.is_last or uses_all_samples)
-        # In next-token prediction, each text is weighted by its token count relative to the mean.
-        # In other tasks, all samples count equally, and `weights` remains None.
-        self.weights = None
-        token_counts = self.run.task.targets_per_sample(self.tests.labels)
-        if token_counts is not None:
-            self.weights = (token_counts.double() / token_counts.double().mean()).numpy()
+        use_all = self.is_last or uses_all_samples
+        self.tests = choose_test_samples(self.context, round, inputs, labels, use_all)
+        self._global_test = GlobalTestEvaluator(self.context, self.tests, labels)
+        self.weights = self._global_test.weights  # of the test samples; None if all count equally
 
-    def _test_samples(
-        self, inputs: Tensor | OnDemand, labels: Tensor, use_all: bool
-    ) -> EvaluationSet:
-        """Return the whole test set, or this round's random sample of it."""
-        classes = self.dataset.test.labels
-        # A dataset may define its own (natural) clients, and then gives each test sample's client,
-        # or −1 if it is unknown. This is of use only if the run's clients are those same clients.
-        clients = self.dataset.test.clients
-        if clients is None or not self.run.data._keeps_natural_clients or clients.max() < 0:
-            clients = None
-        size = self.run.data.eval_size
-        if use_all or not 0 < size < len(labels):
-            return EvaluationSet(inputs, labels, classes, clients)
-
-        rng = self.run.stream("evaluation", self.round)  # It is the same on all workers.
-        rows = np.sort(rng.choice(len(labels), size, replace=False))
-        index = torch.from_numpy(rows)
-        return EvaluationSet(
-            inputs=select_inputs(inputs, index),
-            labels=labels[index],
-            classes=classes[rows],
-            clients=None if clients is None else clients[rows],
-            rows=rows,
-        )
+    # The metrics of each client, which every worker computes for its own clients
 
     def clients(self, ids: np.ndarray) -> tuple[list[dict[str, Any]], Summary]:
         """Evaluate the models of clients `ids` on the test samples, one group at a time.
@@ -249,322 +188,6 @@ class Evaluator:
         report["notes"] |= self._hook_columns(ids, block, all_equal)
         return [report]
 
-    def population(self, ids: np.ndarray, summaries: Sequence[Summary]) -> dict[str, Any]:
-        """Combine the workers' partial evaluation results into metrics over all clients.
-
-        The metrics include the test score of the averaged model and the disagreement between the
-        clients' models. `ids` lists the evaluated clients.
-        """
-        store = self.reader.store
-        all_equal = all(summary.shared_score is not None for summary in summaries)
-        compared = _gather(ids, (summary.prompts for summary in summaries))
-        # `consensus_metrics` returns statistics of the soft prompts, such as "prompt_norm", and the
-        # "disagreement" of the arrays that it is given. Only a closed-form head sets "head_error".
-        result: dict[str, Any] = metrics.consensus_metrics(compared) | {"head_error": None}
-        shared = {name: store.shared[name] for name in self.reader.names}
-
-        if blocks.is_ragged(store.shared):  # `compared` has the whole models in this case.
-            return result | self._ragged_metrics(shared, all_equal)
-
-        # In all other cases, `compared` has at most the prompts. The disagreement must describe the
-        # whole models, so it is taken from their moments instead.
-        if all_equal:
-            mean = shared
-            result["disagreement"] = 0.0
-        else:
-            moments = self._combined_moments(summaries, shared)
-            mean = moments.mean()
-            result["disagreement"] = moments.disagreement
-        return result | self._mean_model_metrics(mean, ids, summaries, all_equal)
-
-    def shared_metrics(
-        self, model: Models | None, unseen_model: Callable[[int], Models] | None = None
-    ) -> dict[str, Any]:
-        """Score one model for the whole run, such as the average of the clients' models.
-
-        In the result, "averaged" is the model's score on the global test set. If the run has unseen
-        clients, which never train and are only evaluated, "unseen" is their mean score. A score
-        that is not computed is None.
-
-        Args:
-            model: the model to score, or None if the run has no such model.
-            unseen_model: returns the model of an unseen client, given its ID; by default `model`.
-        """
-        task = self.run.task
-        data = self.run.data
-        result: dict[str, Any] = {
-            "measure": task.main_measure.name,
-            "images": len(self.all_labels),  # This key counts test samples of any kind.
-            "averaged": None,
-        }
-        # If clients hold out samples, two kinds of run are scored only on those: runs of a
-        # personalized method, and tuning runs, which set `data.validation`.
-        skips_global_test = self.held_out and (self.personal or data.validation)
-        if model is not None and not skips_global_test:
-            raw_scores, _ = model.score(self.tests.inputs, self.tests.labels)
-            # `final_scores` completes metrics that depend on all test labels, such as R².
-            scores = task.final_scores(raw_scores.numpy(), self.all_labels.numpy())
-            result["averaged"] = float(self._mean_score(scores)[0])
-        if self.held_out and data.client_splits.unseen_clients:
-            result["unseen"] = None
-            if unseen_model is not None:
-                result["unseen"] = self.held_out.unseen_score(unseen_model)
-            elif model is not None:
-                result["unseen"] = self.held_out.unseen_score(lambda _: model)
-        return result
-
-    def _empty_scores(self) -> dict[str, Any]:
-        """Return the items of `shared_metrics` with None for every score."""
-        return self.shared_metrics(model=None)
-
-    def _ragged_metrics(self, shared: Block, all_equal: bool) -> dict[str, Any]:
-        """Return `shared_metrics` for models of different sizes, which have no average."""
-        # If all clients use the shared model and were scored only on their held-out samples, the
-        # shared model is scored in place of an average.
-        if all_equal and self.held_out:
-            model = self._stacked(shared | self.reader.eval_parameters(_first_client(), shared))
-            return self.shared_metrics(model)
-        return self._empty_scores()
-
-    def _mean_model_metrics(
-        self, mean: Block, ids: np.ndarray, summaries: Sequence[Summary], all_equal: bool
-    ) -> dict[str, Any]:
-        """Return the scores of the averaged model `mean`, and the other results that need it."""
-        # 1. A closed-form head measures how far the clients' classifiers are from that of the
-        # averaged model, and returns {"head_error": distance}. Other heads return {}.
-        # `blocks.views` converts the arrays to tensors.
-        eval_overrides = self.reader.eval_parameters(_first_client(), mean)
-        classifiers = _gather(ids, (summary.deployed for summary in summaries))
-        result: dict[str, Any] = {}
-        result |= self.run.head.measure(blocks.views(classifiers), blocks.views(eval_overrides))
-
-        # 2. After the last round, warn if an algorithm's training is missing from its models.
-        # `Outcome.combine` keeps each tensor's largest distance on any worker.
-        outcome = Outcome.combine(summary.outcome for summary in summaries)
-        if self.algorithm and self.is_last:
-            result["warnings"] = self._untrained_warnings(outcome, mean | eval_overrides)
-
-        # 3. Score the averaged model, in one of three ways.
-        if self.module_of:
-            # The algorithm chooses each client's module, and may never have trained `mean`. An
-            # untrained model is not scored.
-            model = self._stacked(mean | eval_overrides) if self._is_trained(mean) else None
-            return result | self._module_metrics(model, outcome.evaluated)
-
-        is_already_scored = all_equal and not self.held_out
-        if is_already_scored:
-            # Every client has this same model, and has been scored on the global test set.
-            return result | self._empty_scores() | {"averaged": summaries[0].shared_score}
-
-        # In any other run, the model is scored now. With a personalized method and held-out
-        # samples, only the unseen clients use it. They have never trained, so a personal model such
-        # as Ditto's must not replace the averaged one.
-        if self.held_out and self.personal:
-            eval_overrides = self._reader_without_personal().eval_parameters(_first_client(), mean)
-        return result | self.shared_metrics(self._stacked(mean | eval_overrides))
-
-    def _untrained_warnings(self, outcome: Outcome, mean_model: Block) -> list[str]:
-        """Return the warnings about training that an algorithm discarded or did not evaluate."""
-        assert self.algorithm is not None
-        checker = self.algorithm.outcomes
-        # The warnings compare `outcome.trained` with `outcome.evaluated`. The latter has been
-        # filled only if the clients' modules were evaluated one by one, in `_module_report`.
-        # Otherwise, the averaged model stands for the evaluated models.
-        if not self.module_of:
-            # `changes` returns each tensor's distance from its initial value, by state dict key.
-            outcome.evaluated = checker.changes(self.algorithm.models.state_dict(mean_model))
-        return checker.warnings(outcome)
-
-    def _reader_without_personal(self) -> ModelReader:
-        """Return a reader in which the local update rule does not substitute a personal model."""
-        reader = ModelReader(self.context, self.reader.store)
-        # `hooks` lists the components whose `eval_parameters` the reader calls.
-        reader.hooks = [part for part in reader.hooks if part is not self.run.local]
-        return reader
-
-    def _combined_moments(self, summaries: Sequence[Summary], shared: Block) -> Moments:
-        """Return the mean and variance of the models of all honest clients.
-
-        The clients of a worker that reports no moments all have the `shared` model.
-        """
-        # `run.blocks()` has each worker's range of client IDs.
-        counts = (count_honest(self.run, clients) for clients in self.run.blocks())
-        parts = (
-            summary.moments or Moments.of(shared, count)
-            for summary, count in zip(summaries, counts, strict=True)
-            if count
-        )
-        return reduce(Moments.combine, parts)
-
-    def _is_trained(self, server_model: Block) -> bool:
-        """Return whether an algorithm's server model has been trained enough to get a score.
-
-        In a personalized method, a parameter that the server has never changed is one that clients
-        keep private. The server's model is then incomplete, so all parameters must have changed.
-        """
-        has_changed = [
-            not np.allclose(server_model[name], initial, rtol=1e-6, atol=0)
-            for name, initial in blocks.trained(self.context.initial_model).items()
-        ]
-        return all(has_changed) if self.personal else any(has_changed)
-
-    def _module_metrics(self, model: Models | None, trained_changes: Changes) -> dict[str, Any]:
-        """Return `shared_metrics` for an algorithm that chooses each client's module.
-
-        The unseen clients get no score if their modules are incomplete. For example, in a method
-        with private heads, the training clients have trained heads, but an unseen client's module
-        may still have the initial head. Its score would then say nothing about the method.
-
-        `trained_changes` says how far each tensor of the training clients' modules is from its
-        initial value.
-        """
-        # `shared_metrics` calls `unseen_model` to build the module of each unseen client. That
-        # function also checks the module, and adds the names of its untrained tensors to this list.
-        untrained: list[str] = []
-
-        def unseen_model(client: int) -> Models:
-            chosen, activity = self._module_of_client(client)
-            changes = self._changed_tensors(chosen, activity)
-            # These tensors have their initial value here, but not in the training clients' modules.
-            untrained.extend(left_untrained(changes, trained_changes))
-            return chosen
-
-        result = self.shared_metrics(model, unseen_model)
-        if untrained:
-            result["unseen"] = None
-        return result
-
-    def _changed_tensors(self, model: ModuleModel, activity: Activity) -> Changes:
-        """Return how the tensors of a client's module differ from their initial values."""
-        assert self.algorithm is not None
-        # The initial values include those of any models that the hook has created (`new_models`).
-        return self.algorithm.outcomes.changes(model.module.state_dict(), activity.new_models)
-
-    def _state_of(self, client: int) -> Block:
-        return self.reader.store.read(np.array([client]))
-
-    def _module_of_client(self, client: int) -> tuple[ModuleModel, Activity]:
-        """Return the module that an algorithm chooses for a client, and the hook's `Activity`.
-
-        The activity records what the hook did besides, such as logging values or fine-tuning.
-        """
-        assert self.module_of and self.algorithm
-        module, activity = self.module_of(client)
-        # Running the module may draw random numbers, so the global generators must be restored
-        # afterwards. A `hooks.session()` block does that when it ends. Outside such a block, the
-        # `ModuleModel`, which scores the module, has to do it.
-        model = ModuleModel(
-            self.algorithm.models.factory,
-            module,
-            self._batch_size,
-            restores_generators=not self.algorithm.hooks.is_in_session,
-        )
-        return model, activity
-
-    @cached_property
-    def _batch_size(self) -> int:
-        """The number of test samples per forward pass of a module."""
-        # The learner, which runs stacked models, derives it from an example model and input.
-        example = blocks.views(self.context.initial_model)
-        return max(1, int(self.context.learner.scored_at_once(example, self.tests.inputs[:1])))
-
-    @cached_property
-    def _metrics_hook(self) -> AlgorithmMetrics | None:
-        """The object that calls the algorithm's `metrics` hook, or None without such a hook."""
-        if not (self.algorithm and has_hook(type(self.algorithm.algorithm), "metrics")):
-            return None
-        tests = self.tests
-        held_out = self.held_out
-
-        def samples_of(client: int) -> tuple[Tensor | OnDemand, Tensor] | None:
-            """Return the inputs and labels on which a client is scored, or None if it has none."""
-            if held_out is None:
-                return tests.inputs, tests.labels
-            # This partition lists the indices of each client's held-out samples.
-            held_out_partition = held_out.parts.held_out
-            has_samples = held_out_partition.sizes[client] > 0
-            return held_out._samples(client) if has_samples else None
-
-        return AlgorithmMetrics(
-            runner=self.algorithm,
-            round=self.round,
-            read=self._state_of,
-            samples_of=samples_of,
-            batch_size=self._batch_size,
-        )
-
-    def _hook_columns(
-        self, ids: np.ndarray, block: Block, all_equal: bool
-    ) -> dict[str, np.ndarray]:
-        """Return the columns of an algorithm's `metrics` for the models in `block`."""
-        if self._metrics_hook is None:
-            return {}
-        models = self._metrics_hook.runner.models  # It converts arrays to the algorithm's modules.
-        stacked = broadcast(model_entries(block), len(ids))
-
-        def model_of(position: int) -> torch.nn.Module:
-            """Return a module with the weights of the client `ids[position]`."""
-            rows = {name: values[position : position + 1] for name, values in stacked.items()}
-            # `state_dict` converts the one-row arrays, and `copy` loads them into a new module.
-            return models.copy(models.state_dict(rows))
-
-        # If all clients have the same model and samples, one call of the hook may serve them all.
-        is_shared = all_equal and not self.held_out
-        return self._metrics_hook.columns(ids, model_of, is_shared=is_shared)
-
-    def _module_report(self, client: int, summary: Summary) -> dict[str, Any]:
-        """Return the test metrics of the module that an algorithm chooses for one client."""
-        assert self.algorithm is not None
-        ids = np.array([client])
-        models = self.algorithm.models
-        model, activity = self._module_of_client(client)
-        # `outcome.evaluated` collects each tensor's largest distance from its initial value in any
-        # client's module. It is needed only for the final warnings and to check the modules of
-        # unseen clients.
-        if self.is_last or self.run.data.client_splits.unseen_clients:
-            keep_largest(summary.outcome.evaluated, self._changed_tensors(model, activity))
-
-        def payload() -> Payload:
-            # `complete` converts the module to a block with one row. The text names it in errors.
-            block = models.complete(model.module, "the module from eval_model")
-            return blocks.views(block, self.context.device)
-
-        # There is a single model, so the client's index among the models is 0.
-        report = self.report(ids, model, which=np.zeros(1, int), payload=payload)
-        # "prompts" is the client's number of soft prompts, and "effort" counts the samples and
-        # weights of any fine-tuning that the hook has done.
-        report["prompts"] = blocks.prompt_counts(model_entries(self._state_of(client)))
-        report["effort"] = activity.effort
-        # The hook may have logged several values under one name. Their mean joins the other metrics
-        # in "notes", for the table of rounds. The last goes to "latest", for the table of clients.
-        report["notes"] = report["notes"] | as_notes(activity.logged())
-        report["latest"] = as_notes(activity.latest())
-        if self._metrics_hook:
-            report["notes"] |= self._metrics_hook.columns(ids, lambda _: model.module)
-        return report
-
-    def _latest_logs(self, ids: np.ndarray) -> dict[str, np.ndarray]:
-        """Return what each of an algorithm's clients logged when it last trained, or NaN."""
-        columns: dict[str, np.ndarray] = {}
-        # The entry `LOGS` has an encoded row for each client that has logged values. `rows` returns
-        # the IDs of those clients together with their rows.
-        if self.algorithm and (stored := self.reader.store.rows(ids, [LOGS])):
-            clients, encoded_logs = stored[LOGS]
-            for client, row in zip(clients, encoded_logs, strict=True):
-                for name, value in self.algorithm.hooks.decode(row).items():
-                    column = columns.setdefault(name, np.full(len(ids), np.nan))
-                    column[ids == client] = value
-        return columns
-
-    def _stacked(self, block: Block) -> StackedModels:
-        payload = blocks.tensors(model_entries(block), self.context.device)
-        return StackedModels(self.context.learner, payload)
-
-    def _mean_score(self, scores: np.ndarray) -> np.ndarray:
-        """Average per-sample test scores for each model, weighting texts by their token counts."""
-        weighted = scores if self.weights is None else scores * self.weights
-        return weighted.sum(1, dtype=np.float64) / len(self.tests.labels)
-
     def _stacked_report(self, ids: np.ndarray, models: Block) -> dict[str, Any]:
         """Return the test metrics of a group of clients, evaluating identical models only once."""
         # An array with a single row is shared by all clients, so only the others can differ. If
@@ -616,132 +239,318 @@ class Evaluator:
             # `held_out.report` asks for the single model of the client at each position in `ids`.
             model_slices = [slice(index, index + 1) for index in which.tolist()]
             return self.held_out.report(ids, lambda position: models.at(model_slices[position]))
+        return self._global_test.report(ids, models, which)
 
-        # `sample_scores` has the shape (models, samples). `score`, `losses` and the notes have one
-        # value per model, and indexing them with `which` gives one value per client.
-        task = self.run.task
-        raw_scores, loss, notes = self._score_with_metric(models)
-        sample_scores = task.final_scores(raw_scores.numpy(), self.all_labels.numpy())
-        score = self._mean_score(sample_scores)
-        losses = loss.double().numpy()
-        notes |= task.extra_measures(score, losses, self.dataset)  # For example, RMSE
-        notes |= task.pooled_measures(raw_scores.numpy())  # For example, mean IoU
+    def _latest_logs(self, ids: np.ndarray) -> dict[str, np.ndarray]:
+        """Return what each of an algorithm's clients logged when it last trained, or NaN."""
+        columns: dict[str, np.ndarray] = {}
+        # The entry `LOGS` has an encoded row for each client that has logged values. `rows` returns
+        # the IDs of those clients together with their rows.
+        if self.algorithm and (stored := self.reader.store.rows(ids, [LOGS])):
+            clients, encoded_logs = stored[LOGS]
+            for client, row in zip(clients, encoded_logs, strict=True):
+                for name, value in self.algorithm.hooks.decode(row).items():
+                    column = columns.setdefault(name, np.full(len(ids), np.nan))
+                    column[ids == client] = value
+        return columns
 
-        if self.weights is None:
-            local_score = self._local_scores(ids, sample_scores, which)
-        else:
-            local_score = self._weighted_local_scores(ids, sample_scores, which, self.weights)
-            sample_scores = _linearize_weighted_mean(sample_scores, score, self.weights)
-        clients_per_model = np.bincount(which)
-        report = {
-            "score": score[which],
-            "score_own": local_score,
-            # The confidence interval is computed from each sample's score, summed over the clients.
-            "score_sum_per_sample": clients_per_model @ sample_scores,
-            "loss": losses[which],
-            "notes": {name: values[which] for name, values in notes.items()},
-        }
-        # If clients have their own test samples, their numbers weight the mean of "score_own".
-        if self.tests.clients is not None and (natural := self._natural_ids(ids)) is not None:
-            report["weight_own"] = count_local_samples(self.tests.clients, natural, self.weights)
+    # The modules that an `Algorithm` chooses for its clients, and its `metrics` hook
+
+    def _module_report(self, client: int, summary: Summary) -> dict[str, Any]:
+        """Return the test metrics of the module that an algorithm chooses for one client."""
+        assert self.algorithm is not None
+        ids = np.array([client])
+        models = self.algorithm.models
+        model, activity = self._module_of_client(client)
+        # `outcome.evaluated` collects each tensor's largest distance from its initial value in any
+        # client's module. It is needed only for the final warnings and to check the modules of
+        # unseen clients.
+        if self.is_last or self.run.data.client_splits.unseen_clients:
+            keep_largest(summary.outcome.evaluated, self._changed_tensors(model, activity))
+
+        def payload() -> Payload:
+            # `complete` converts the module to a block with one row. The text names it in errors.
+            block = models.complete(model.module, "the module from eval_model")
+            return blocks.views(block, self.context.device)
+
+        # There is a single model, so the client's index among the models is 0.
+        report = self.report(ids, model, which=np.zeros(1, int), payload=payload)
+        # "prompts" is the client's number of soft prompts, and "effort" counts the samples and
+        # weights of any fine-tuning that the hook has done.
+        report["prompts"] = blocks.prompt_counts(model_entries(self._state_of(client)))
+        report["effort"] = activity.effort
+        # The hook may have logged several values under one name. Their mean joins the other metrics
+        # in "notes", for the table of rounds. The last goes to "latest", for the table of clients.
+        report["notes"] = report["notes"] | as_notes(activity.logged())
+        report["latest"] = as_notes(activity.latest())
+        if self._metrics_hook:
+            report["notes"] |= self._metrics_hook.columns(ids, lambda _: model.module)
         return report
 
-    def _weighted_local_scores(
-        self, ids: np.ndarray, scores: np.ndarray, which: np.ndarray, weights: np.ndarray
-    ) -> np.ndarray:
-        """Return `_local_scores` for test samples that have the given `weights`.
+    def _module_of_client(self, client: int) -> tuple[ModuleModel, Activity]:
+        """Return the module that an algorithm chooses for a client, and the hook's `Activity`.
 
-        For weights w and sample scores s, a client's weighted mean is mean(w · s) / mean(w).
-        `_local_scores` computes both means over the test data that resembles the client's own.
+        The activity records what the hook did besides, such as logging values or fine-tuning.
         """
-        local_score = self._local_scores(ids, scores * weights, which)
-        # For the denominator, w is passed as the scores of a single model that every client uses.
-        local_score /= self._local_scores(ids, weights[None], np.zeros_like(which))
-        return local_score
+        assert self.module_of and self.algorithm
+        module, activity = self.module_of(client)
+        # Running the module may draw random numbers, so the global generators must be restored
+        # afterwards. A `hooks.session()` block does that when it ends. Outside such a block, the
+        # `ModuleModel`, which scores the module, has to do it.
+        model = ModuleModel(
+            self.algorithm.models.factory,
+            module,
+            self._batch_size,
+            restores_generators=not self.algorithm.hooks.is_in_session,
+        )
+        return model, activity
 
-    def _natural_ids(self, ids: np.ndarray) -> np.ndarray | None:
-        """Return the dataset's own ID of each client, or −1 for a client without samples.
+    def _changed_tensors(self, model: ModuleModel, activity: Activity) -> Changes:
+        """Return how the tensors of a client's module differ from their initial values."""
+        assert self.algorithm is not None
+        # The initial values include those of any models that the hook has created (`new_models`).
+        return self.algorithm.outcomes.changes(model.module.state_dict(), activity.new_models)
 
-        Return None if the dataset defines no clients.
-        """
-        if (origins := self.dataset.train.clients) is None:
+    def _state_of(self, client: int) -> Block:
+        return self.reader.store.read(np.array([client]))
+
+    @cached_property
+    def _batch_size(self) -> int:
+        """The number of test samples per forward pass of a module."""
+        # The learner, which runs stacked models, derives it from an example model and input.
+        example = blocks.views(self.context.initial_model)
+        return max(1, int(self.context.learner.scored_at_once(example, self.tests.inputs[:1])))
+
+    def _hook_columns(
+        self, ids: np.ndarray, block: Block, all_equal: bool
+    ) -> dict[str, np.ndarray]:
+        """Return the columns of an algorithm's `metrics` for the models in `block`."""
+        if self._metrics_hook is None:
+            return {}
+        models = self._metrics_hook.runner.models  # It converts arrays to the algorithm's modules.
+        stacked = broadcast(model_entries(block), len(ids))
+
+        def model_of(position: int) -> torch.nn.Module:
+            """Return a module with the weights of the client `ids[position]`."""
+            rows = {name: values[position : position + 1] for name, values in stacked.items()}
+            # `state_dict` converts the one-row arrays, and `copy` loads them into a new module.
+            return models.copy(models.state_dict(rows))
+
+        # If all clients have the same model and samples, one call of the hook may serve them all.
+        is_shared = all_equal and not self.held_out
+        return self._metrics_hook.columns(ids, model_of, is_shared=is_shared)
+
+    @cached_property
+    def _metrics_hook(self) -> AlgorithmMetrics | None:
+        """The object that calls the algorithm's `metrics` hook, or None without such a hook."""
+        if not (self.algorithm and has_hook(type(self.algorithm.algorithm), "metrics")):
             return None
-        # The partition lists each client's training samples. These all come from the same natural
-        # client, so the first one identifies it.
-        client_samples = self.context.partition[ids]
-        return np.array(
-            [origins[rows[0]] if len(rows) else -1 for rows in client_samples], np.int64
+        tests = self.tests
+        held_out = self.held_out
+
+        def samples_of(client: int) -> tuple[Tensor | OnDemand, Tensor] | None:
+            """Return the inputs and labels on which a client is scored, or None if it has none."""
+            if held_out is None:
+                return tests.inputs, tests.labels
+            # This partition lists the indices of each client's held-out samples.
+            held_out_partition = held_out.parts.held_out
+            has_samples = held_out_partition.sizes[client] > 0
+            return held_out._samples(client) if has_samples else None
+
+        return AlgorithmMetrics(
+            runner=self.algorithm,
+            round=self.round,
+            read=self._state_of,
+            samples_of=samples_of,
+            batch_size=self._batch_size,
         )
 
-    def _local_scores(self, ids: np.ndarray, scores: np.ndarray, which: np.ndarray) -> np.ndarray:
-        """Return each client's score on test data that resembles its own training data.
+    # The metrics over all clients, which one worker computes from the summaries
 
-        The client's own test samples are used if the dataset defines them. Otherwise, per-class
-        scores are weighted by the client's training label distribution. `scores` has the shape
-        (models, samples), and `which` has each client's row in it.
+    def population(self, ids: np.ndarray, summaries: Sequence[Summary]) -> dict[str, Any]:
+        """Combine the workers' partial evaluation results into metrics over all clients.
+
+        The metrics include the test score of the averaged model and the disagreement between the
+        clients' models. `ids` lists the evaluated clients.
+        """
+        store = self.reader.store
+        all_equal = all(summary.shared_score is not None for summary in summaries)
+        compared = _gather(ids, (summary.prompts for summary in summaries))
+        # `consensus_metrics` returns statistics of the soft prompts, such as "prompt_norm", and the
+        # "disagreement" of the arrays that it is given. Only a closed-form head sets "head_error".
+        result: dict[str, Any] = metrics.consensus_metrics(compared) | {"head_error": None}
+        shared = {name: store.shared[name] for name in self.reader.names}
+
+        if blocks.is_ragged(store.shared):  # `compared` has the whole models in this case.
+            return result | self._ragged_metrics(shared, all_equal)
+
+        # In all other cases, `compared` has at most the prompts. The disagreement must describe the
+        # whole models, so it is taken from their moments instead.
+        if all_equal:
+            mean = shared
+            result["disagreement"] = 0.0
+        else:
+            moments = self._combined_moments(summaries, shared)
+            mean = moments.mean()
+            result["disagreement"] = moments.disagreement
+        return result | self._mean_model_metrics(mean, ids, summaries, all_equal)
+
+    def _ragged_metrics(self, shared: Block, all_equal: bool) -> dict[str, Any]:
+        """Return `shared_metrics` for models of different sizes, which have no average."""
+        # If all clients use the shared model and were scored only on their held-out samples, the
+        # shared model is scored in place of an average.
+        if all_equal and self.held_out:
+            model = self._stacked(shared | self.reader.eval_parameters(_first_client(), shared))
+            return self.shared_metrics(model)
+        return self._empty_scores()
+
+    def _combined_moments(self, summaries: Sequence[Summary], shared: Block) -> Moments:
+        """Return the mean and variance of the models of all honest clients.
+
+        The clients of a worker that reports no moments all have the `shared` model.
+        """
+        # `run.blocks()` has each worker's range of client IDs.
+        counts = (count_honest(self.run, clients) for clients in self.run.blocks())
+        parts = (
+            summary.moments or Moments.of(shared, count)
+            for summary, count in zip(summaries, counts, strict=True)
+            if count
+        )
+        return reduce(Moments.combine, parts)
+
+    def _mean_model_metrics(
+        self, mean: Block, ids: np.ndarray, summaries: Sequence[Summary], all_equal: bool
+    ) -> dict[str, Any]:
+        """Return the scores of the averaged model `mean`, and the other results that need it."""
+        # 1. A closed-form head measures how far the clients' classifiers are from that of the
+        # averaged model, and returns {"head_error": distance}. Other heads return {}.
+        # `blocks.views` converts the arrays to tensors.
+        eval_overrides = self.reader.eval_parameters(_first_client(), mean)
+        classifiers = _gather(ids, (summary.deployed for summary in summaries))
+        result: dict[str, Any] = {}
+        result |= self.run.head.measure(blocks.views(classifiers), blocks.views(eval_overrides))
+
+        # 2. After the last round, warn if an algorithm's training is missing from its models.
+        # `Outcome.combine` keeps each tensor's largest distance on any worker.
+        outcome = Outcome.combine(summary.outcome for summary in summaries)
+        if self.algorithm and self.is_last:
+            result["warnings"] = self._untrained_warnings(outcome, mean | eval_overrides)
+
+        # 3. Score the averaged model, in one of three ways.
+        if self.module_of:
+            # The algorithm chooses each client's module, and may never have trained `mean`. An
+            # untrained model is not scored.
+            model = self._stacked(mean | eval_overrides) if self._is_trained(mean) else None
+            return result | self._module_metrics(model, outcome.evaluated)
+
+        is_already_scored = all_equal and not self.held_out
+        if is_already_scored:
+            # Every client has this same model, and has been scored on the global test set.
+            return result | self._empty_scores() | {"averaged": summaries[0].shared_score}
+
+        # In any other run, the model is scored now. With a personalized method and held-out
+        # samples, only the unseen clients use it. They have never trained, so a personal model such
+        # as Ditto's must not replace the averaged one.
+        if self.held_out and self.personal:
+            eval_overrides = self._reader_without_personal().eval_parameters(_first_client(), mean)
+        return result | self.shared_metrics(self._stacked(mean | eval_overrides))
+
+    def _untrained_warnings(self, outcome: Outcome, mean_model: Block) -> list[str]:
+        """Return the warnings about training that an algorithm discarded or did not evaluate."""
+        assert self.algorithm is not None
+        checker = self.algorithm.outcomes
+        # The warnings compare `outcome.trained` with `outcome.evaluated`. The latter has been
+        # filled only if the clients' modules were evaluated one by one, in `_module_report`.
+        # Otherwise, the averaged model stands for the evaluated models.
+        if not self.module_of:
+            # `changes` returns each tensor's distance from its initial value, by state dict key.
+            outcome.evaluated = checker.changes(self.algorithm.models.state_dict(mean_model))
+        return checker.warnings(outcome)
+
+    def _is_trained(self, server_model: Block) -> bool:
+        """Return whether an algorithm's server model has been trained enough to get a score.
+
+        In a personalized method, a parameter that the server has never changed is one that clients
+        keep private. The server's model is then incomplete, so all parameters must have changed.
+        """
+        has_changed = [
+            not np.allclose(server_model[name], initial, rtol=1e-6, atol=0)
+            for name, initial in blocks.trained(self.context.initial_model).items()
+        ]
+        return all(has_changed) if self.personal else any(has_changed)
+
+    def _module_metrics(self, model: Models | None, trained_changes: Changes) -> dict[str, Any]:
+        """Return `shared_metrics` for an algorithm that chooses each client's module.
+
+        The unseen clients get no score if their modules are incomplete. For example, in a method
+        with private heads, the training clients have trained heads, but an unseen client's module
+        may still have the initial head. Its score would then say nothing about the method.
+
+        `trained_changes` says how far each tensor of the training clients' modules is from its
+        initial value.
+        """
+        # `shared_metrics` calls `unseen_model` to build the module of each unseen client. That
+        # function also checks the module, and adds the names of its untrained tensors to this list.
+        untrained: list[str] = []
+
+        def unseen_model(client: int) -> Models:
+            chosen, activity = self._module_of_client(client)
+            changes = self._changed_tensors(chosen, activity)
+            # These tensors have their initial value here, but not in the training clients' modules.
+            untrained.extend(left_untrained(changes, trained_changes))
+            return chosen
+
+        result = self.shared_metrics(model, unseen_model)
+        if untrained:
+            result["unseen"] = None
+        return result
+
+    def _reader_without_personal(self) -> ModelReader:
+        """Return a reader in which the local update rule does not substitute a personal model."""
+        reader = ModelReader(self.context, self.reader.store)
+        # `hooks` lists the components whose `eval_parameters` the reader calls.
+        reader.hooks = [part for part in reader.hooks if part is not self.run.local]
+        return reader
+
+    def shared_metrics(
+        self, model: Models | None, unseen_model: Callable[[int], Models] | None = None
+    ) -> dict[str, Any]:
+        """Score one model for the whole run, such as the average of the clients' models.
+
+        In the result, "averaged" is the model's score on the global test set. If the run has unseen
+        clients, which never train and are only evaluated, "unseen" is their mean score. A score
+        that is not computed is None.
+
+        Args:
+            model: the model to score, or None if the run has no such model.
+            unseen_model: returns the model of an unseen client, given its ID; by default `model`.
         """
         data = self.run.data
-        # With `data.test_client`, all test samples come from clients that never train. Every client
-        # then gets its mean score on all of them, unless validation data replaces the test set.
-        if data.client_splits.test_client and not data.validation:
-            return np.asarray(scores.mean(axis=1, dtype=np.float64)[which])
-        if self.tests.clients is None or (natural := self._natural_ids(ids)) is None:
-            label_counts = self.context.client_stats["labels"][ids]  # (clients, classes)
-            num_classes = label_counts.shape[1]
-            one_hot = np.eye(num_classes, dtype=np.float32)[self.tests.classes]
-            # (models, samples) @ (samples, classes) sums each model's scores within each class.
-            sums_by_class = scores @ one_hot
-            return score_on_local_labels(sums_by_class[which], one_hot.sum(0), label_counts)
-        return score_on_local_samples(scores, which, self.tests.clients, natural)
+        result: dict[str, Any] = {
+            "measure": self.run.task.main_measure.name,
+            "images": len(self.all_labels),  # This key counts test samples of any kind.
+            "averaged": None,
+        }
+        # If clients hold out samples, two kinds of run are scored only on those: runs of a
+        # personalized method, and tuning runs, which set `data.validation`.
+        skips_global_test = self.held_out and (self.personal or data.validation)
+        if model is not None and not skips_global_test:
+            result["averaged"] = self._global_test.score(model)
+        if self.held_out and data.client_splits.unseen_clients:
+            result["unseen"] = None
+            if unseen_model is not None:
+                result["unseen"] = self.held_out.unseen_score(unseen_model)
+            elif model is not None:
+                result["unseen"] = self.held_out.unseen_score(lambda _: model)
+        return result
 
-    def _score_with_metric(self, models: Models) -> tuple[Tensor, Tensor, dict[str, np.ndarray]]:
-        """Return each model's per-sample test scores, mean test loss and custom metrics."""
-        metric = self.run.metric
-        task = self.run.task
-        tests = self.tests
-        if metric is None:
-            scores, loss = models.score(tests.inputs, tests.labels)
-            return scores, loss, {}
+    def _empty_scores(self) -> dict[str, Any]:
+        """Return the items of `shared_metrics` with None for every score."""
+        return self.shared_metrics(model=None)
 
-        # A custom metric needs the logits of all samples. To limit their memory, the models are
-        # evaluated in groups. A group has at least enough models to fill one forward pass.
-        output_size = task.outputs(self.dataset)
-        logits_per_model = len(tests.labels) * output_size
-        group_size = max(CLIENTS_PER_PASS, MAX_METRIC_LOGITS // logits_per_model)
-        group_scores = []
-        group_losses = []
-        measured = []
-        for start in range(0, len(models), group_size):
-            stop = min(start + group_size, len(models))
-            # `score` writes the logits into this tensor.
-            logits = torch.empty(stop - start, len(tests.labels), output_size)
-            scores, loss = models.at(slice(start, stop)).score(tests.inputs, tests.labels, logits)
-            group_scores.append(scores)
-            group_losses.append(loss)
-            with attribute_errors(metric, "measure"):  # Errors will name the user's metric.
-                # A custom metric receives regression targets and outputs in their original unit.
-                unit = task.unit(self.dataset)
-                labels = task.in_unit(tests.labels.numpy(), unit)
-                outputs = task.in_unit(logits.numpy(), unit)
-                # `numbers` returns one model's metric values, by column name.
-                measured += [metric.numbers(labels, output) for output in outputs]
-        columns = {name: np.array([values[name] for values in measured]) for name in metric.columns}
-        return torch.cat(group_scores), torch.cat(group_losses), columns
-
-
-def _linearize_weighted_mean(
-    sample_scores: np.ndarray, mean_score: np.ndarray, weights: np.ndarray
-) -> np.ndarray:
-    """Return per-sample values whose plain mean is each model's weighted mean score.
-
-    The confidence interval needs such values, because it treats all samples alike. For a sample
-    with the score s and the weight w, the value is m + w · (s − m), where m is `mean_score`. Since
-    mean(w) = 1 and mean(w · s) = m, the values have the mean m + m − m = m. This is the delta
-    method for a ratio.
-
-    The shapes of the arguments are (models, samples), (models,) and (samples,).
-    """
-    return mean_score[:, None] + (sample_scores - mean_score[:, None]) * weights
+    def _stacked(self, block: Block) -> StackedModels:
+        payload = blocks.tensors(model_entries(block), self.context.device)
+        return StackedModels(self.context.learner, payload)
 
 
 def _rows_to_compare(block: Block, ids: np.ndarray, is_ragged: bool) -> Rows:
@@ -753,6 +562,14 @@ def _rows_to_compare(block: Block, ids: np.ndarray, is_ragged: bool) -> Rows:
     """
     names = model_entries(block) if is_ragged else block.keys() & {"prompts"}
     return as_rows({name: block[name] for name in names}, ids)
+
+
+def _first_client() -> np.ndarray:
+    """Return the array of client IDs, [0], that is passed to hooks with the averaged model.
+
+    Hooks need a client ID for every model. The averaged model has none, so it uses ID 0.
+    """
+    return np.arange(1)
 
 
 def _gather(ids: np.ndarray, per_worker: Iterable[list[Rows]]) -> Block:

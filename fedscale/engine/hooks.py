@@ -6,7 +6,7 @@ returns a dict of tensors with one row per client. The items of such a dict are 
 `call_hook` is the entry point. It runs the hook once for the whole group (`_call_once`) or once per
 client (`_call_per_client`), and passes the result to `_validate`. Custom code gets further checks
 under differential privacy, and if it may need more clients than the group has. The functions at the
-top of the module seed the random generators for a call.
+end of the module seed the random generators for a call.
 """
 
 from __future__ import annotations
@@ -35,54 +35,6 @@ from fedscale.payload import KEPT, ROWS, SENT, Payload
 from fedscale.updates import _isolation
 from fedscale.updates._transform import is_faulty
 
-
-@contextmanager
-def seed_hook(part: Part, method: str, clients: Clients) -> Iterator[None]:
-    """Seed all random generators while a component's method runs in the `with` block.
-
-    This covers `clients.rng` and the global generators of PyTorch, NumPy and Python, which are
-    restored afterwards. Custom code that calls `torch.randn` is therefore reproducible for a given
-    number of workers.
-    """
-    clients.part = part  # `clients.rng` derives its seeds from the calling component.
-    # Checkpoints do not save a custom component's own variables, so the run warns if they keep
-    # changing. For that warning, `look` compares them with their values at the previous call.
-    state_watcher = clients.noticed
-    state_watcher.look(part)
-
-    # For a renamed hook, `lookup_name` returns the earlier name, so that its seed stays the same.
-    name = f"{type(part).__name__}.{lookup_name(method)}"
-    stream = seeds.component_stream(clients.run.seed, name, clients.step.seed_round, clients.ids[0])
-    with seed_generators(stream, clients.model.device):
-        yield
-
-
-@contextmanager
-def seed_generators(stream: np.random.Generator, device: torch.device) -> Iterator[None]:
-    """Seed the global generators from `stream` in the `with` block, and restore them afterwards."""
-    with _preserve_generators(device):
-        _seed_generators(int(stream.integers(2**32)), device)
-        yield
-
-
-def _seed_generators(key: int, device: torch.device) -> None:
-    seed_rng(key, device)
-    random.seed(key)
-    np.random.seed(key)
-
-
-@contextmanager
-def _preserve_generators(device: torch.device) -> Iterator[None]:
-    python_state = random.getstate()
-    numpy_state = np.random.get_state()
-    with preserve_rng_state(device):
-        try:
-            yield
-        finally:
-            random.setstate(python_state)
-            np.random.set_state(numpy_state)
-
-
 NewEntries = Literal["nothing", "beside", "any"]
 """Which entries a hook may return besides those that the clients already have.
 
@@ -101,21 +53,6 @@ Invoke = Callable[..., Any]
 """A function of (clients, *arguments) that runs the hook and returns its unchecked result."""
 Arguments = tuple[Payload, ...]
 """The hook's further arguments. Each is a dict of tensors with one row per client."""
-
-
-def undeclared_parts(part: Part, method: str, clients: Clients) -> list[Part]:
-    """Return the custom components that get only some of a worker's clients, but may need all.
-
-    To save memory, a worker processes its clients in several groups. A component declares that it
-    works on any such group by setting `cohort_aware`, and is otherwise called undeclared.
-    """
-    if not clients.chunked:  # The group already has all of the worker's clients.
-        return []
-    involved = [part, clients.run.optimizer] if method == "train" else [part]
-    # `origin` says where a custom component was loaded from, and is None for a built-in one.
-    return [
-        component for component in involved if component.origin and not type(component).cohort_aware
-    ]
 
 
 def call_hook(
@@ -154,6 +91,21 @@ def call_hook(
     if undeclared_parts(part, method, clients):
         return _call_undeclared(part, method, clients, invoke, arguments, adds)
     return _call(part, method, clients, invoke, arguments, adds)
+
+
+def undeclared_parts(part: Part, method: str, clients: Clients) -> list[Part]:
+    """Return the custom components that get only some of a worker's clients, but may need all.
+
+    To save memory, a worker processes its clients in several groups. A component declares that it
+    works on any such group by setting `cohort_aware`, and is otherwise called undeclared.
+    """
+    if not clients.chunked:  # The group already has all of the worker's clients.
+        return []
+    involved = [part, clients.run.optimizer] if method == "train" else [part]
+    # `origin` says where a custom component was loaded from, and is None for a built-in one.
+    return [
+        component for component in involved if component.origin and not type(component).cohort_aware
+    ]
 
 
 def _call(
@@ -199,33 +151,6 @@ def _call_isolated(
         note = "under privacy, this method gets one client at a time"
         raise ComponentError(f"{error} ({note})") from error.__cause__
     return _validate(part, method, clients, entries, adds)
-
-
-@contextmanager
-def attribute_errors(part: Part, method: str, clients: Clients | None = None) -> Iterator[None]:
-    """Add a custom component's name and method to any exception raised in the `with` block.
-
-    Raises:
-        ComponentError: names the component, the hook and, if known, the client.
-    """
-    try:
-        yield
-    except Exception as error:
-        if part.origin is None:  # The component is built in.
-            raise
-        # A DenseLayoutError asks the run to retry with all clients, and BdbQuit ends a debugger.
-        if isinstance(error, DenseLayoutError | BdbQuit):
-            raise
-        # While a hook runs for a single client, `_call_per_client` stores that client's ID in
-        # `clients.busy`. At other times the attribute is -1.
-        client = f"client {clients.busy}, " if clients and clients.busy >= 0 else ""
-        text = f"{client}{_hook_name(part, method)}: {describe_exception(error)}"
-        raise ComponentError(text) from error
-
-
-def _hook_name(part: Part, method: str) -> str:
-    """Return a hook's name for error messages, such as "merge.name=ot, merge"."""
-    return f"{part.as_setting}, {method}"
 
 
 def _call_once(
@@ -374,3 +299,77 @@ def _check_finite(hook_name: str, clients: Clients, key: str, value: torch.Tenso
             f"client {client}, {hook_name}: {key} is not finite; check this method for "
             "division by zero or overflow"
         )
+
+
+@contextmanager
+def attribute_errors(part: Part, method: str, clients: Clients | None = None) -> Iterator[None]:
+    """Add a custom component's name and method to any exception raised in the `with` block.
+
+    Raises:
+        ComponentError: names the component, the hook and, if known, the client.
+    """
+    try:
+        yield
+    except Exception as error:
+        if part.origin is None:  # The component is built in.
+            raise
+        # A DenseLayoutError asks the run to retry with all clients, and BdbQuit ends a debugger.
+        if isinstance(error, DenseLayoutError | BdbQuit):
+            raise
+        # While a hook runs for a single client, `_call_per_client` stores that client's ID in
+        # `clients.busy`. At other times the attribute is -1.
+        client = f"client {clients.busy}, " if clients and clients.busy >= 0 else ""
+        text = f"{client}{_hook_name(part, method)}: {describe_exception(error)}"
+        raise ComponentError(text) from error
+
+
+def _hook_name(part: Part, method: str) -> str:
+    """Return a hook's name for error messages, such as "merge.name=ot, merge"."""
+    return f"{part.as_setting}, {method}"
+
+
+@contextmanager
+def seed_hook(part: Part, method: str, clients: Clients) -> Iterator[None]:
+    """Seed all random generators while a component's method runs in the `with` block.
+
+    This covers `clients.rng` and the global generators of PyTorch, NumPy and Python, which are
+    restored afterwards. Custom code that calls `torch.randn` is therefore reproducible for a given
+    number of workers.
+    """
+    clients.part = part  # `clients.rng` derives its seeds from the calling component.
+    # Checkpoints do not save a custom component's own variables, so the run warns if they keep
+    # changing. For that warning, `look` compares them with their values at the previous call.
+    state_watcher = clients.noticed
+    state_watcher.look(part)
+
+    # For a renamed hook, `lookup_name` returns the earlier name, so that its seed stays the same.
+    name = f"{type(part).__name__}.{lookup_name(method)}"
+    stream = seeds.component_stream(clients.run.seed, name, clients.step.seed_round, clients.ids[0])
+    with seed_generators(stream, clients.model.device):
+        yield
+
+
+@contextmanager
+def seed_generators(stream: np.random.Generator, device: torch.device) -> Iterator[None]:
+    """Seed the global generators from `stream` in the `with` block, and restore them afterwards."""
+    with _preserve_generators(device):
+        _seed_generators(int(stream.integers(2**32)), device)
+        yield
+
+
+def _seed_generators(key: int, device: torch.device) -> None:
+    seed_rng(key, device)
+    random.seed(key)
+    np.random.seed(key)
+
+
+@contextmanager
+def _preserve_generators(device: torch.device) -> Iterator[None]:
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()
+    with preserve_rng_state(device):
+        try:
+            yield
+        finally:
+            random.setstate(python_state)
+            np.random.set_state(numpy_state)

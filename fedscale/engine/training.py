@@ -8,113 +8,40 @@ run's transforms (privacy, compression and attacks), and their traffic is counte
 `LocalTrainer.train` divides the clients into groups. It reads each group's parameters and state as
 a `Block`, a dict of arrays that have either one row per client or a single row that all share.
 `LocalTrainer.run` then obtains the group's `LocalResult`, from `_train` or from the algorithm, and
-`_send` transforms it and counts its cost.
+`send_updates` transforms it and counts its cost.
 """
 
 from __future__ import annotations
 
-import cmath
 import gc
 import time
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from functools import partial
 
 import numpy as np
 import torch
 
 from fedscale.algorithms._runtime.effort import ALL_CONDITIONS, Effort
-from fedscale.algorithms._runtime.entries import UPLOADS
-from fedscale.config import RunConfig
-from fedscale.engine import blocks, devices, hooks, scheduling
+from fedscale.engine import blocks, devices, scheduling
+from fedscale.engine._in_place_edits import modified_in_place
+from fedscale.engine._local_result import LocalResult, check_finite, detached
+from fedscale.engine._sending import send_updates
 from fedscale.engine.blocks import Entries
 from fedscale.engine.context import RunContext
-from fedscale.engine.errors import (
-    WORKER_ERRORS,
-    ClientFailedError,
-    DenseLayoutError,
-    DivergedError,
-    failure_text,
-)
+from fedscale.engine.errors import WORKER_ERRORS, ClientFailedError, DivergedError, failure_text
 from fedscale.engine.footprint import statistics_bytes
 from fedscale.engine.hooks import call_hook
 from fedscale.engine.rows import StageReport
-from fedscale.engine.traffic import Links, Traffic, download_bytes
-from fedscale.local.clients import MOMENTS, Clients
+from fedscale.local.clients import Clients
 from fedscale.machine import is_out_of_memory
 from fedscale.part import overrides_hook
-from fedscale.payload import KEPT, Payload
-from fedscale.records.state import Block, broadcast
+from fedscale.records.state import Block
 from fedscale.steps.mixing import SparseVector
 from fedscale.steps.step import Step
-from fedscale.updates._transform import Outgoing, is_faulty, transforms
+from fedscale.updates._transform import transforms
 
 MAX_ALGORITHM_CLIENTS = 128
 """The most clients of an `Algorithm` whose state is read and stored together."""
-
-
-@dataclass
-class LocalResult:
-    """The result of local training for a group of C clients.
-
-    Training fills in the new tensors and the loss. Most other fields serve to count the cost.
-
-    For example, a client trains "body.weight" and "head.weight", but keeps its head private. `sent`
-    has both names, because the aggregation is handed the whole model. A real client would not
-    upload the head, so "head.weight" is also in `withheld`, and its bytes are not counted.
-    """
-
-    changed: Entries
-    """What training has changed or added, as a dict of NumPy arrays or tensors of shape (C, …)."""
-    loss: np.ndarray
-    """Each client's mean training loss, or NaN if it took no step."""
-    notes: dict[str, np.ndarray] = field(default_factory=dict)
-    """The custom metrics that components have logged, by the name of their result column."""
-    sent: list[str] = field(default_factory=list)
-    """The names of the tensors that go to the aggregation."""
-    fits: float | np.ndarray = 0
-    """The number of local training loops, such as 2 for Ditto's two models."""
-    has_loss: bool = False
-    """Whether an algorithm has measured a loss. If it has not, a NaN does not mean divergence."""
-    withheld: set[str] = field(default_factory=set)
-    """The names in `sent` that do not count as traffic.
-
-    These tensors are unchanged, so a real client would not send them.
-    """
-    start: Entries = field(default_factory=dict)
-    """The tensors from which training started. A missing one is taken from the stored state."""
-    extra_bytes: float | np.ndarray = 0
-    """The size of the items besides the model in an algorithm's update, such as a gradient."""
-    download: np.ndarray | None = None
-    """The bytes that each client has received, or None if it has received the global model."""
-    not_downloaded: set[str] = field(default_factory=set)
-    """The tensors of the global model that a client does not need, such as FedPer's head."""
-    steps: int = 0
-    """The number of optimizer steps of all clients together."""
-    effort: Effort = field(default_factory=Effort)
-    """The numbers of samples and weights that `local` has trained. An algorithm leaves it empty."""
-
-    # Only an algorithm sets the remaining fields, and only in the result of a single client.
-    links: Links | None = None
-    """The client's receivers and what each of them gets, if they get different messages."""
-    counted: tuple[float, float] | None = None
-    """The bytes (sent, received) that an algorithm has declared by calling `count_bytes`.
-
-    They stand for communication outside the client's message, which the engine cannot measure.
-    """
-    on_transformed: Callable[[Outgoing], None] | None = None
-    """A function to call with the client's update after the run's transforms."""
-
-    def take_message(self, block: Block) -> Entries:
-        """Return the tensors named in `sent`, and remove them from `changed`.
-
-        A tensor that training has not changed is taken from `block`, the state before training.
-        """
-        return {
-            name: self.changed.pop(name) if name in self.changed else block[name]
-            for name in self.sent
-        }
 
 
 Update = Callable[[Step, StageReport, np.ndarray, Block], list[tuple[slice, LocalResult]]]
@@ -283,13 +210,13 @@ class LocalTrainer:
                 statistics = call_hook(
                     context.run.head, "feature_statistics", clients, adds="beside"
                 )
-                result.changed |= _detached(statistics)
+                result.changed |= detached(statistics)
 
             # Select the names of the tensors that clients send in this round, and send them.
             result.sent = context.sent_entries(step, block | result.changed)
             if step.update_scales is not None:  # Only push-sum gossip scales the local updates.
                 _scale_update(block, result, step.update_scales.at(ids))
-            self._send(ids, block, result)
+            send_updates(context, step, ids, block, result, self.report)
         except WORKER_ERRORS:  # These errors already have a complete message for the user.
             raise
         except Exception as error:
@@ -298,147 +225,6 @@ class LocalTrainer:
         if step.train or computes_statistics:
             self.report.train_seconds += time.perf_counter() - started
         return result
-
-    def _send(self, ids: np.ndarray, block: Block, result: LocalResult) -> None:
-        """Pass the updates in `result` through the run's transforms, and record their cost."""
-        config = self.context.run
-        report = self.report
-        # 1. Select the model tensors that the clients upload, and transform them. An algorithm's
-        # other uploads have names that start with `UPLOADS`, and `result.extra_bytes` counts them.
-        model_names = [name for name in result.sent if not name.startswith(UPLOADS)]
-        uploaded = [name for name in model_names if name not in result.withheld]
-        outgoing = self._transform(ids, block, result, uploaded) if transforms(config) else None
-
-        # 2. Count the bytes in both directions. `broadcast` gives every tensor one row per client.
-        after = broadcast(block | result.changed, len(ids))
-        bytes_from_server = result.download
-        if bytes_from_server is None:  # Each client has received the global model.
-            downloaded = [name for name in model_names if name not in result.not_downloaded]
-            bytes_from_server = download_bytes(config, self.step, after, downloaded)
-        # `Traffic.of` computes the size of each client's message, and the totals of the group.
-        traffic = Traffic.of(
-            config,
-            self.step,
-            ids=ids,
-            block=after,
-            sent=uploaded,
-            outgoing=outgoing,  # It has the encoded size if the updates were compressed.
-            extra=result.extra_bytes,
-            model=bytes_from_server,
-            links=result.links,
-        )
-        report.add_traffic(traffic)
-        if result.counted:
-            declared_sent, declared_received = result.counted
-            report.bytes_sent += declared_sent
-            report.bytes_downloaded += declared_received
-
-        # 3. Record the optimizer steps, the losses and the logged metrics.
-        report.gradient_steps += result.steps
-        is_honest = ~is_faulty(config, ids)  # The losses of Byzantine clients are not reported.
-        report.losses.append(result.loss[is_honest])
-        report.notes.append(result.notes)
-
-        # 4. If a client has chosen its own receivers, list its messages as (sender, receiver,
-        # bytes). For a listed sender, they replace the messages that the mixing matrix implies.
-        simulates_time = config.devices is not None
-        if result.links is not None:
-            sender = ids[0]  # A result with `links` belongs to a single client.
-            # An empty message to itself lists the client even if it has chosen to send to nobody.
-            report.links.append((sender, sender, 0))
-            # The individual messages are needed only to simulate how long they take.
-            if simulates_time and traffic.by_link is not None:
-                for receiver, size in zip(result.links.receivers, traffic.by_link, strict=True):
-                    report.links.append((sender, receiver, size))
-        if simulates_time:
-            self._record_workload(ids, result, traffic)
-
-    def _record_workload(self, ids: np.ndarray, result: LocalResult, traffic: Traffic) -> None:
-        """Record the clients' computation and traffic, from which their times are simulated."""
-        report = self.report
-        upload = traffic.message  # The bytes that each client sends to one receiver
-        download = traffic.model  # The bytes that a server sends to each client
-        if result.counted:  # Such a result belongs to a single client, which is `ids[0]`.
-            declared_sent, declared_received = result.counted
-            if self.context.run.regime.server:
-                upload = upload + declared_sent
-                download = download + declared_received
-            else:
-                # Without a server, `upload` is counted once per neighbour, but the declared bytes
-                # are sent only once. They are therefore recorded in `delays`, the list of further
-                # work that takes time after the exchange of messages.
-                flops = 0
-                report.delays.append((ids[0], declared_sent, declared_received, flops))
-        training_loops = np.full(len(ids), result.fits)
-        work = np.stack([ids, training_loops, upload, download])  # The shape is (4, clients).
-        is_sampled = self.step.cohort.at(ids)  # `cohort` is the sparse mask of the sampled clients.
-        report.work.append(work[:, is_sampled])
-
-    def _transform(
-        self, ids: np.ndarray, block: Block, result: LocalResult, sent: list[str]
-    ) -> Outgoing:
-        """Pass the tensors named in `sent` through the run's transforms, and update `result`.
-
-        The returned `Outgoing` is the object on which the transforms have worked. It records the
-        tensors that they changed, and the size of any encoding.
-        """
-        context = self.context
-        # A client's update is the difference between its tensors `after` and `before` training.
-        # `blocks.views` returns arrays as tensors on the given device, with one row per client. It
-        # avoids copies, so the tensors must not be modified.
-        before = blocks.views(block | result.start, context.update_device, len(ids))
-        after = blocks.views({**before, **result.changed}, context.update_device, len(ids))
-        outgoing = Outgoing(
-            clients=context.view(ids, after, self.step),
-            before=before,
-            after=after,
-            sent=sent,
-            # A transform may call `sent_in(other_step)` to learn which tensors another round sends.
-            sent_in=partial(context.sent_entries, entries=after),
-            # Transforms call a user's code through the module `engine.hooks`. They belong to a
-            # lower layer that may not import the engine, so the module is passed to them.
-            hooks=hooks,
-            cache=context.cache,  # values that the transforms keep for the whole run
-            warnings=context.warnings,
-            altered=np.zeros(len(ids), bool),  # Transforms mark the clients that they alter.
-        )
-        # The senders apply the transforms in order, and the receivers apply their side of each
-        # transform in reverse order.
-        for transform in transforms(context.run):
-            transform._on_send(outgoing)
-        for transform in reversed(transforms(context.run)):
-            transform._on_arrival(outgoing)
-        if result.on_transformed is not None:
-            result.on_transformed(outgoing)
-
-        changed = _detached(outgoing.changed)
-        result.changed |= changed
-        skip_loss = np.ones(len(ids), bool)  # The losses have already been checked.
-        check_finite(context.run, self.step, ids, result.loss, skip_loss, changed)
-        return outgoing
-
-    def _find_culprit(self, ids: np.ndarray, block: Block) -> np.ndarray:
-        """Identify which client caused a training error by retraining the clients one by one.
-
-        Return an array with the first failing client's ID, or all of `ids` if none is identified.
-        """
-        # Only training by `local` can be repeated, and only if the error has left the GPU usable.
-        has_local_training = not self.update and self.step.train
-        if not has_local_training or not devices.is_usable(self.context.device):
-            return ids
-        # `step.cohort` is the sparse mask of the sampled clients among all clients of the run.
-        sampled = ids[self.step.cohort.at(ids)]
-        for client in sampled[:, None]:  # Each `client` is an array with one ID.
-            # This mask is true only for `client`. A step takes its cohort from its field `active`,
-            # so in the copy of the step below, no other client trains.
-            alone = SparseVector(self.step.cohort.size, client, np.ones(1, bool))
-            try:
-                self._train(self.step.replace(active=alone), ids, block)
-            except DivergedError:
-                continue
-            except Exception:
-                return client
-        return ids
 
     def _train(self, step: Step, ids: np.ndarray, block: Block) -> LocalResult:
         """Train a group of clients at once with the `train` hook of the run's `local` component."""
@@ -468,9 +254,9 @@ class LocalTrainer:
                 # The shape (clients, 1, …, 1) broadcasts over the rest of the tensor.
                 mask = active.view(-1, *[1] * (changed[name].ndim - 1))
                 changed[name] = torch.where(mask, changed[name], payload[name])
-        entries = _detached(changed)
+        entries = detached(changed)
         if is_custom:
-            entries |= _modified_in_place(clients, block, changed)
+            entries |= modified_in_place(clients, block, changed)
 
         # `clients.fits` has the result of each call of `fit`. The last one gives the reported loss.
         if clients.fits:
@@ -484,7 +270,7 @@ class LocalTrainer:
         # for the next round (`step.remember`), and the user for all rounds (`optimizer.carry`).
         keeps_optimizer_state = step.remember or config.optimizer.carry
         if keeps_optimizer_state:
-            entries |= _detached(clients.moments)
+            entries |= detached(clients.moments)
         return LocalResult(
             changed=entries,
             loss=loss,
@@ -494,6 +280,29 @@ class LocalTrainer:
             steps=sum(int(fit.steps.sum()) for fit in clients.fits),
             effort=_effort_of(clients),
         )
+
+    def _find_culprit(self, ids: np.ndarray, block: Block) -> np.ndarray:
+        """Identify which client caused a training error by retraining the clients one by one.
+
+        Return an array with the first failing client's ID, or all of `ids` if none is identified.
+        """
+        # Only training by `local` can be repeated, and only if the error has left the GPU usable.
+        has_local_training = not self.update and self.step.train
+        if not has_local_training or not devices.is_usable(self.context.device):
+            return ids
+        # `step.cohort` is the sparse mask of the sampled clients among all clients of the run.
+        sampled = ids[self.step.cohort.at(ids)]
+        for client in sampled[:, None]:  # Each `client` is an array with one ID.
+            # This mask is true only for `client`. A step takes its cohort from its field `active`,
+            # so in the copy of the step below, no other client trains.
+            alone = SparseVector(self.step.cohort.size, client, np.ones(1, bool))
+            try:
+                self._train(self.step.replace(active=alone), ids, block)
+            except DivergedError:
+                continue
+            except Exception:
+                return client
+        return ids
 
 
 def _effort_of(clients: Clients) -> Effort:
@@ -513,52 +322,6 @@ def _effort_of(clients: Clients) -> Effort:
     return Effort(samples, num_weights, applied=set(ALL_CONDITIONS))
 
 
-def _detached(payload: Payload) -> Entries:
-    return {name: value.detach() for name, value in payload.items()}
-
-
-def _modified_in_place(clients: Clients, block: Block, returned: Payload) -> Block:
-    """Return the client tensors that the `train` hook modified in place without returning them.
-
-    An edit in place reaches only the clients of the current group, which can be too few. Suppose
-    that a hook decays its private state with `state *= 0.9`, and means this for all clients. If a
-    server samples only some clients, the others may be in no group, and their state would not
-    decay. This function detects that case too, because it has to find the edits anyway.
-
-    Raises:
-        DenseLayoutError: an edit may have missed the clients that were not sampled. The run catches
-            this error, and repeats the work with all of the worker's clients in one group.
-    """
-    # 1. Find the edits by comparing the tensors with `block`, the state before training.
-    candidates = {}
-    for name, value in clients.payload.items():
-        # Private state is compared even if the hook has returned it, so that step 2 sees it.
-        is_compared = name.startswith(KEPT) or name not in returned
-        # The optimizer's state, whose names start with `MOMENTS`, is stored separately.
-        if is_compared and not name.startswith(MOMENTS):
-            candidates[name] = value
-    edits = blocks.modified(candidates, block)  # These tensors are new or have other values.
-
-    # 2. Raise the error if private state, whose names start with `KEPT`, has been edited while some
-    # clients were left out.
-    private_edits = [name for name in edits if name.startswith(KEPT)]
-    step = clients.step
-    # `mixing.row` exists if all clients aggregate with the same weights, as they do with a server.
-    has_server = step.mixing.row is not None
-    is_partial_participation = has_server and len(step.cohort.ids) < step.cohort.size
-    group_lacks_clients = clients.chunked  # The group has only some of the worker's clients.
-    may_miss_clients = private_edits and is_partial_participation and group_lacks_clients
-    local = clients.run.local
-    # By setting `cohort_aware`, a component declares that it is correct for any group of clients.
-    if may_miss_clients and not type(local).cohort_aware:
-        raise DenseLayoutError(
-            f"{local.as_setting} needs all clients in one call because its train() method modifies "
-            f"{private_edits[0]} in place, which may also be meant for clients that were not "
-            "sampled"
-        )
-    return {name: value for name, value in edits.items() if name not in returned}
-
-
 def _scale_update(block: Block, result: LocalResult, scales: np.ndarray) -> None:
     """Scale each client's local update: new = old + scale · (trained − old).
 
@@ -571,38 +334,3 @@ def _scale_update(block: Block, result: LocalResult, scales: np.ndarray) -> None
         update = result.changed[name] - block[name]
         update *= scales.reshape(-1, *[1] * (update.ndim - 1))
         result.changed[name] = block[name] + update
-
-
-def check_finite(
-    run: RunConfig,
-    step: Step,
-    ids: np.ndarray,
-    loss: np.ndarray,
-    idle: np.ndarray,
-    changed: Entries,
-) -> None:
-    """Raise a DivergedError for the first client whose loss or tensors are not finite.
-
-    The mask `idle` marks the clients whose loss is skipped, for example because they took no step.
-    `changed` may hold both PyTorch tensors and NumPy arrays, with one row per client.
-    """
-    finite = idle | np.isfinite(loss)
-    # One NaN or infinity would spread to the sum of all PyTorch tensors, and reading that sum waits
-    # for the GPU only once. If it is finite, only the NumPy arrays remain to be checked.
-    total = sum(value.sum() for value in changed.values() if torch.is_tensor(value))
-    if cmath.isfinite(total):  # Unlike `math`, `cmath` also accepts complex numbers.
-        changed = {name: value for name, value in changed.items() if not torch.is_tensor(value)}
-    for array in blocks.arrays(changed).values():
-        # Only floating-point ("f") and complex ("c") arrays can hold such values.
-        if array.dtype.kind in "fc" and not np.isfinite(array).all():
-            finite &= np.isfinite(array).reshape(len(array), -1).all(axis=1)
-    # `run.merge` is the aggregation rule, and `offers` is the set of capabilities that it declares.
-    # A robust rule discards the non-finite messages of Byzantine clients, so these are no error.
-    if "robust aggregation" in run.merge.offers:
-        finite |= is_faulty(run, ids)
-    if not finite.all():
-        first = int(np.argmin(finite))
-        raise DivergedError(
-            f"round {step.round}, client {ids[first]}: loss {loss[first]:.4g}; local training "
-            "diverged (the loss or the parameters are not finite), so try a lower learning rate"
-        )

@@ -36,6 +36,7 @@ from fedscale.engine._algorithms.live_nodes import LiveNodes, Parcel
 from fedscale.engine._algorithms.live_training import LiveTraining
 from fedscale.engine._algorithms.runner import AlgorithmRunner, Inbox
 from fedscale.engine._exchange import Exchange
+from fedscale.engine._local_result import LocalResult
 from fedscale.engine._validation import Validator
 from fedscale.engine.aggregation import aggregate
 from fedscale.engine.checkpointing import Inventory
@@ -48,7 +49,7 @@ from fedscale.engine.hooks import call_hook, seed_hook
 from fedscale.engine.initialization import InitialState
 from fedscale.engine.problems import Problem, describe_dataset, learner_key, precision_of
 from fedscale.engine.rows import StageReport
-from fedscale.engine.training import LocalResult, LocalTrainer
+from fedscale.engine.training import LocalTrainer
 from fedscale.local._compiler import configure_compiler
 from fedscale.local.clients import MOMENTS
 from fedscale.models import _memory, passes

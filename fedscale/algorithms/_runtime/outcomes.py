@@ -35,21 +35,6 @@ _NOTHING_LEARNED = (
 )
 
 
-def distance(value: Tensor, start: Tensor) -> Tensor:
-    """Return max |value − start| divided by max |start|, the relative change of a tensor."""
-    if not start.numel():
-        return torch.zeros(())
-    start = start.detach().to(value.device).float()
-    difference = (value.detach().float() - start).abs().max()
-    scale = start.abs().max().clamp(min=0.01)  # Biases often start at zero.
-    return difference / scale
-
-
-def keep_largest(changes: Changes, others: Changes) -> None:
-    """Merge `others` into `changes` in place, keeping the larger change of each tensor."""
-    changes.update({key: max(value, changes.get(key, 0.0)) for key, value in others.items()})
-
-
 @dataclass
 class Outcome:
     """What one or more workers have seen of training and evaluation.
@@ -76,62 +61,6 @@ class Outcome:
             total.discarded |= part.discarded
             total.kept |= part.kept
         return total
-
-
-def left_untrained(changes: Changes, reference: Changes) -> list[str]:
-    """Return the tensors that are unchanged in `changes`, although they changed in `reference`."""
-    return [
-        key
-        for key, change in changes.items()
-        if change <= ROUNDING and reference.get(key, 0.0) > TRAINED
-    ]
-
-
-def has_values(item: Any) -> bool:
-    """Return whether a nested value holds an array, as opposed to only a few single numbers.
-
-    An array that a client sends or stores may carry its training, as a gradient or a weight
-    difference does. A value such as {"loss": 0.3, "samples": 50} cannot.
-    """
-    if isinstance(item, Mapping | list | tuple):
-        items = item.values() if isinstance(item, Mapping) else item
-        # A container with more than 16 items counts as an array.
-        return len(items) > 16 or any(map(has_values, items))
-    return isinstance(item, Tensor | np.ndarray) and math.prod(item.shape) > 1
-
-
-def _contains(encoded: np.ndarray, value: Tensor) -> bool:
-    """Return whether a message or a client's state seems to hold the tensor `value`.
-
-    The engine encodes both as an array of bytes, in which each tensor appears with its raw bytes.
-    Searching for the bytes of the first 16 elements of `value` thus finds it without any decoding.
-    """
-    first_bytes = value.detach().flatten()[:16].cpu().contiguous().view(torch.uint8)
-    return first_bytes.numpy().tobytes() in encoded.tobytes()
-
-
-def _nearest_distances(
-    state: Mapping[str, Any],
-    key_by_name: Mapping[str, str],
-    untrained_states: Sequence[Mapping[str, Any]],
-) -> dict[str, float]:
-    """Return, by name, the distance of each tensor in `state` from its nearest untrained value.
-
-    `key_by_name` says which tensors are compared. With {"module.fc.weight": "fc.weight"}, the
-    tensor `state["module.fc.weight"]` is compared with "fc.weight" in each untrained state dict.
-    Its distance is infinite if none of them has such a tensor with the same shape.
-    """
-    distances = {
-        (name, index): distance(state[name], untrained[key])
-        for name, key in key_by_name.items()
-        for index, untrained in enumerate(untrained_states)
-        if key in untrained and untrained[key].shape == state[name].shape
-    }
-    nearest = dict.fromkeys(key_by_name, np.inf)
-    # `to_host` moves all distances to the CPU together, which waits for the GPU only once.
-    for (name, _), value in to_host(distances).items():
-        nearest[name] = min(nearest[name], float(value))
-    return nearest
 
 
 class OutcomeChecker:
@@ -368,3 +297,74 @@ def untrained_module_warnings(client: Client, message: np.ndarray | None) -> lis
                 "requires_grad_(False)"
             ]
     return []
+
+
+def _nearest_distances(
+    state: Mapping[str, Any],
+    key_by_name: Mapping[str, str],
+    untrained_states: Sequence[Mapping[str, Any]],
+) -> dict[str, float]:
+    """Return, by name, the distance of each tensor in `state` from its nearest untrained value.
+
+    `key_by_name` says which tensors are compared. With {"module.fc.weight": "fc.weight"}, the
+    tensor `state["module.fc.weight"]` is compared with "fc.weight" in each untrained state dict.
+    Its distance is infinite if none of them has such a tensor with the same shape.
+    """
+    distances = {
+        (name, index): distance(state[name], untrained[key])
+        for name, key in key_by_name.items()
+        for index, untrained in enumerate(untrained_states)
+        if key in untrained and untrained[key].shape == state[name].shape
+    }
+    nearest = dict.fromkeys(key_by_name, np.inf)
+    # `to_host` moves all distances to the CPU together, which waits for the GPU only once.
+    for (name, _), value in to_host(distances).items():
+        nearest[name] = min(nearest[name], float(value))
+    return nearest
+
+
+def distance(value: Tensor, start: Tensor) -> Tensor:
+    """Return max |value − start| divided by max |start|, the relative change of a tensor."""
+    if not start.numel():
+        return torch.zeros(())
+    start = start.detach().to(value.device).float()
+    difference = (value.detach().float() - start).abs().max()
+    scale = start.abs().max().clamp(min=0.01)  # Biases often start at zero.
+    return difference / scale
+
+
+def keep_largest(changes: Changes, others: Changes) -> None:
+    """Merge `others` into `changes` in place, keeping the larger change of each tensor."""
+    changes.update({key: max(value, changes.get(key, 0.0)) for key, value in others.items()})
+
+
+def left_untrained(changes: Changes, reference: Changes) -> list[str]:
+    """Return the tensors that are unchanged in `changes`, although they changed in `reference`."""
+    return [
+        key
+        for key, change in changes.items()
+        if change <= ROUNDING and reference.get(key, 0.0) > TRAINED
+    ]
+
+
+def has_values(item: Any) -> bool:
+    """Return whether a nested value holds an array, as opposed to only a few single numbers.
+
+    An array that a client sends or stores may carry its training, as a gradient or a weight
+    difference does. A value such as {"loss": 0.3, "samples": 50} cannot.
+    """
+    if isinstance(item, Mapping | list | tuple):
+        items = item.values() if isinstance(item, Mapping) else item
+        # A container with more than 16 items counts as an array.
+        return len(items) > 16 or any(map(has_values, items))
+    return isinstance(item, Tensor | np.ndarray) and math.prod(item.shape) > 1
+
+
+def _contains(encoded: np.ndarray, value: Tensor) -> bool:
+    """Return whether a message or a client's state seems to hold the tensor `value`.
+
+    The engine encodes both as an array of bytes, in which each tensor appears with its raw bytes.
+    Searching for the bytes of the first 16 elements of `value` thus finds it without any decoding.
+    """
+    first_bytes = value.detach().flatten()[:16].cpu().contiguous().view(torch.uint8)
+    return first_bytes.numpy().tobytes() in encoded.tobytes()

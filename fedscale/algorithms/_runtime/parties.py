@@ -10,6 +10,8 @@ builds on first use. It also records what the hook does, for the run's results a
 A party lives for one call only. The engine, which is the code in `fedscale.engine` that calls the
 hooks, puts the results of earlier calls into the party's private attributes. After the hook, it
 reads the party's model, state and record, and stores whatever must last.
+
+Each class lists the members that hooks use first, and its private ones after them.
 """
 
 from __future__ import annotations
@@ -299,8 +301,6 @@ class Party:
         size = self.config.local.batch_size if batch_size is None else batch_size
         # The loader calls `drawn` with the size of each batch that it yields.
         return Loader(samples.subset(indices), size, rng, drawn=self._activity.count_batch)
-
-    # The methods above are for hooks. The remaining ones serve them and the engine.
 
     def _optimizer(
         self, parameters: Iterable[Any] | None, model: nn.Module | None, internal: bool = False

@@ -57,11 +57,6 @@ class UnsupportedValueError(TypeError):
     """A message, update or state holds something that cannot be saved or sent."""
 
 
-def is_empty(row: np.ndarray) -> bool:
-    """Return whether an encoded row holds no value."""
-    return not row.reshape(-1)[:8].any()
-
-
 @dataclass(slots=True)
 class Packed:
     """A nested value as a tree that JSON can hold, and the arrays to which the tree refers.
@@ -128,6 +123,109 @@ def pack(value: Any, name: str, frozen: Mapping[str, Tensor], is_state: bool = F
     return Packed(tree, packer.arrays, packer.size)
 
 
+@dataclass
+class _Packer:
+    """Does the work of `pack`: `node` returns a value's tree, and adds to `arrays` and `size`."""
+
+    frozen: Mapping[str, Tensor]
+    is_state: bool
+    arrays: list[Any] = field(default_factory=list)
+    size: int = 0
+
+    def node(self, value: Any, path: str) -> Any:
+        """Return the tree of a value, which error messages call `path`."""
+        if isinstance(value, Tensor) and value.layout == torch.strided:
+            name = self._store(value.detach(), path)
+            is_bfloat16 = value.dtype is torch.bfloat16
+            requires_grad = self.is_state and value.requires_grad and value.is_leaf
+            return ["tensor", name, is_bfloat16, not value.is_cpu, requires_grad]
+        if type(value) is dict:  # This and the case above are by far the most common.
+            return ["dict", [self._item(key, item, path) for key, item in value.items()]]
+        if isinstance(value, Tensor) and value.layout in (torch.sparse_coo, torch.sparse_csr):
+            size_before = self.size
+            parts = _sparse_parts(value)
+            nodes = [self.node(part, path) for part in parts]
+            # Packing the parts has added their full sizes. These are replaced by the size of a
+            # sparse message, whose indices use as few bits as possible.
+            num_stored = parts[-1].numel()
+            self.size = size_before + sparse_bytes(num_stored, value.numel(), value.element_size())
+            return ["sparse", nodes, value.shape]
+        if isinstance(value, To):  # `fs.To` is a dict with a separate value for each receiver.
+            raise UnsupportedValueError(
+                f"{path} is an fs.To, which can only be a whole item of an update; return it from "
+                'client_update(), as in {"name": fs.To(...)}'
+            )
+        if isinstance(value, str):
+            self.size += len(value.encode(errors="replace"))
+            return str(value)
+        if isinstance(value, np.ndarray | np.generic):
+            kind = "array" if isinstance(value, np.ndarray) else "scalar"
+            return [kind, self._store(np.asarray(value), path)]
+        if value is None:
+            return None
+        if isinstance(value, int | float):
+            self.size += NUMBER_BYTES
+            return value
+        if isinstance(value, Mapping):
+            return ["dict", [self._item(key, item, path) for key, item in value.items()]]
+        if isinstance(value, list | tuple):
+            items = [self.node(item, f"{path}[{index}]") for index, item in enumerate(value)]
+            return ["list" if isinstance(value, list) else "tuple", items]
+        remedy = "use tensors, arrays, numbers and strings, in lists and dicts"
+        if isinstance(value, nn.Module) or hasattr(value, "state_dict"):
+            remedy = "store its state_dict() instead"
+        kind = f"{value.layout} tensor" if isinstance(value, Tensor) else type(value).__name__
+        raise UnsupportedValueError(f"{path} is a {kind}, which cannot be saved or sent; {remedy}")
+
+    def _item(self, key: Any, value: Any, path: str) -> list[Any]:
+        """Return [key, tree of the value] for one item of a dict."""
+        key = key.item() if isinstance(key, (np.integer, np.str_)) else key
+        if not isinstance(key, (str, int)):
+            raise UnsupportedValueError(
+                f"{path} has a key of type {type(key).__name__}; use strings or integers, such as "
+                "int(label)"
+            )
+        if self.frozen and is_shared(key, value, self.frozen):
+            return [key, ["frozen", key]]
+        return [key, self.node(value, f"{path}[{key!r}]")]
+
+    def _store(self, array: Any, path: str) -> str:
+        """Add an array, and return the name by which the tree refers to it."""
+        dtype = array.dtype
+        if isinstance(array, Tensor):
+            is_supported = dtype in _DTYPES
+            is_boolean = dtype is torch.bool
+        else:
+            is_supported = dtype.kind in "biuf" or dtype == np.complex64
+            is_boolean = dtype.kind == "b"
+        if not is_supported:
+            raise UnsupportedValueError(
+                f"{path} has the dtype {dtype}, which cannot be saved or sent; use numbers"
+            )
+        self.arrays.append(array)
+        # A boolean is sent as one bit.
+        self.size += (array.nbytes + 7) // 8 if is_boolean else array.nbytes
+        return str(len(self.arrays) - 1)
+
+
+def _sparse_parts(value: Tensor) -> list[Tensor]:
+    """Return the index tensors of a sparse tensor, followed by its stored values."""
+    if value.layout == torch.sparse_csr:
+        return [value.crow_indices(), value.col_indices(), value.values()]
+    value = value.detach().coalesce()
+    return [value.indices(), value.values()]
+
+
+def is_shared(key: Any, value: Any, frozen: Mapping[str, Tensor]) -> bool:
+    """Return whether a dict item is one of the model's frozen weights, or an exact copy of it."""
+    shared = frozen.get(key)
+    if shared is None or not isinstance(value, Tensor) or value.shape != shared.shape:
+        return False
+    if value.layout != torch.strided:
+        return False
+    return value.data_ptr() == shared.data_ptr() or torch.equal(value.to(shared), shared)
+
+
 def encode_packed(values: Sequence[Packed]) -> list[np.ndarray]:
     """Return each value as a (1, n) array of bytes. Their tensors leave a GPU together."""
     # The key (i, j) stands for array j of value i. `to_host` copies the GPU tensors to the CPU in
@@ -164,6 +262,11 @@ def _as_row(content: bytes) -> np.ndarray:
     row[0, :8] = np.frombuffer(len(content).to_bytes(8, "little"), np.uint8)
     row[0, 8 : 8 + len(content)] = np.frombuffer(content, np.uint8)
     return row
+
+
+def is_empty(row: np.ndarray) -> bool:
+    """Return whether an encoded row holds no value."""
+    return not row.reshape(-1)[:8].any()
 
 
 def decode(row: np.ndarray, frozen: Mapping[str, Tensor], device: torch.device | str) -> Any:
@@ -260,106 +363,3 @@ class KeptValue:
             self.packed = None
         else:
             self.packed = packed.copy(earlier=self.packed)
-
-
-def is_shared(key: Any, value: Any, frozen: Mapping[str, Tensor]) -> bool:
-    """Return whether a dict item is one of the model's frozen weights, or an exact copy of it."""
-    shared = frozen.get(key)
-    if shared is None or not isinstance(value, Tensor) or value.shape != shared.shape:
-        return False
-    if value.layout != torch.strided:
-        return False
-    return value.data_ptr() == shared.data_ptr() or torch.equal(value.to(shared), shared)
-
-
-@dataclass
-class _Packer:
-    """Does the work of `pack`: `node` returns a value's tree, and adds to `arrays` and `size`."""
-
-    frozen: Mapping[str, Tensor]
-    is_state: bool
-    arrays: list[Any] = field(default_factory=list)
-    size: int = 0
-
-    def node(self, value: Any, path: str) -> Any:
-        """Return the tree of a value, which error messages call `path`."""
-        if isinstance(value, Tensor) and value.layout == torch.strided:
-            name = self._store(value.detach(), path)
-            is_bfloat16 = value.dtype is torch.bfloat16
-            requires_grad = self.is_state and value.requires_grad and value.is_leaf
-            return ["tensor", name, is_bfloat16, not value.is_cpu, requires_grad]
-        if type(value) is dict:  # This and the case above are by far the most common.
-            return ["dict", [self._item(key, item, path) for key, item in value.items()]]
-        if isinstance(value, Tensor) and value.layout in (torch.sparse_coo, torch.sparse_csr):
-            size_before = self.size
-            parts = _sparse_parts(value)
-            nodes = [self.node(part, path) for part in parts]
-            # Packing the parts has added their full sizes. These are replaced by the size of a
-            # sparse message, whose indices use as few bits as possible.
-            num_stored = parts[-1].numel()
-            self.size = size_before + sparse_bytes(num_stored, value.numel(), value.element_size())
-            return ["sparse", nodes, value.shape]
-        if isinstance(value, To):  # `fs.To` is a dict with a separate value for each receiver.
-            raise UnsupportedValueError(
-                f"{path} is an fs.To, which can only be a whole item of an update; return it from "
-                'client_update(), as in {"name": fs.To(...)}'
-            )
-        if isinstance(value, str):
-            self.size += len(value.encode(errors="replace"))
-            return str(value)
-        if isinstance(value, np.ndarray | np.generic):
-            kind = "array" if isinstance(value, np.ndarray) else "scalar"
-            return [kind, self._store(np.asarray(value), path)]
-        if value is None:
-            return None
-        if isinstance(value, int | float):
-            self.size += NUMBER_BYTES
-            return value
-        if isinstance(value, Mapping):
-            return ["dict", [self._item(key, item, path) for key, item in value.items()]]
-        if isinstance(value, list | tuple):
-            items = [self.node(item, f"{path}[{index}]") for index, item in enumerate(value)]
-            return ["list" if isinstance(value, list) else "tuple", items]
-        remedy = "use tensors, arrays, numbers and strings, in lists and dicts"
-        if isinstance(value, nn.Module) or hasattr(value, "state_dict"):
-            remedy = "store its state_dict() instead"
-        kind = f"{value.layout} tensor" if isinstance(value, Tensor) else type(value).__name__
-        raise UnsupportedValueError(f"{path} is a {kind}, which cannot be saved or sent; {remedy}")
-
-    def _item(self, key: Any, value: Any, path: str) -> list[Any]:
-        """Return [key, tree of the value] for one item of a dict."""
-        key = key.item() if isinstance(key, (np.integer, np.str_)) else key
-        if not isinstance(key, (str, int)):
-            raise UnsupportedValueError(
-                f"{path} has a key of type {type(key).__name__}; use strings or integers, such as "
-                "int(label)"
-            )
-        if self.frozen and is_shared(key, value, self.frozen):
-            return [key, ["frozen", key]]
-        return [key, self.node(value, f"{path}[{key!r}]")]
-
-    def _store(self, array: Any, path: str) -> str:
-        """Add an array, and return the name by which the tree refers to it."""
-        dtype = array.dtype
-        if isinstance(array, Tensor):
-            is_supported = dtype in _DTYPES
-            is_boolean = dtype is torch.bool
-        else:
-            is_supported = dtype.kind in "biuf" or dtype == np.complex64
-            is_boolean = dtype.kind == "b"
-        if not is_supported:
-            raise UnsupportedValueError(
-                f"{path} has the dtype {dtype}, which cannot be saved or sent; use numbers"
-            )
-        self.arrays.append(array)
-        # A boolean is sent as one bit.
-        self.size += (array.nbytes + 7) // 8 if is_boolean else array.nbytes
-        return str(len(self.arrays) - 1)
-
-
-def _sparse_parts(value: Tensor) -> list[Tensor]:
-    """Return the index tensors of a sparse tensor, followed by its stored values."""
-    if value.layout == torch.sparse_csr:
-        return [value.crow_indices(), value.col_indices(), value.values()]
-    value = value.detach().coalesce()
-    return [value.indices(), value.values()]

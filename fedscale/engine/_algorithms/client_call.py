@@ -12,8 +12,8 @@ import numpy as np
 from torch import Tensor
 
 from fedscale.engine import blocks
+from fedscale.engine._local_result import LocalResult
 from fedscale.engine.blocks import Entries
-from fedscale.engine.training import LocalResult
 
 
 @dataclass

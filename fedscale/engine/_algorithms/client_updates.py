@@ -46,11 +46,11 @@ from fedscale.engine._algorithms.training_checks import (
     warn_if_model_was_missed,
 )
 from fedscale.engine._algorithms.updates import check_update
+from fedscale.engine._local_result import LocalResult
 from fedscale.engine.blocks import Entries
 from fedscale.engine.deployment import model_entries
 from fedscale.engine.errors import WORKER_ERRORS, ClientFailedError, failure_text
 from fedscale.engine.rows import StageReport
-from fedscale.engine.training import LocalResult
 from fedscale.part import overrides_hook
 from fedscale.records.state import Block
 from fedscale.steps.step import Step

@@ -29,12 +29,12 @@ from fedscale.algorithms._runtime.entries import CLIENT, NODE_OPTIMIZERS, SERVER
 from fedscale.algorithms._runtime.parties import Server, Update
 from fedscale.algorithms._runtime.values import EMPTY
 from fedscale.engine import blocks
+from fedscale.engine._algorithms.arrivals import replaces_weights, weights_of
 from fedscale.engine._algorithms.default_aggregation import DefaultAggregation
 from fedscale.engine._algorithms.partial_updates import aggregate_partial_updates
 from fedscale.engine._algorithms.runner import AlgorithmRunner
 from fedscale.engine._algorithms.server_hooks import finish_server_hook
 from fedscale.engine._algorithms.update_decoder import UpdateDecoder
-from fedscale.engine._algorithms.updates import replaces_weights, weights_of
 from fedscale.engine.aggregation import Combine
 from fedscale.engine.blocks import Entries
 from fedscale.engine.rows import StageReport

@@ -14,10 +14,8 @@ from torch import Tensor
 
 from fedscale.algorithms._runtime.parties import Server, Update
 from fedscale.engine import blocks
+from fedscale.engine._algorithms.arrivals import model_updates
 from fedscale.engine._algorithms.runner import AlgorithmRunner
-from fedscale.engine._algorithms.updates import (
-    model_updates,
-)
 from fedscale.engine._exchange import only_averages
 from fedscale.engine.aggregation import Combine, weighted_mean
 from fedscale.engine.blocks import Entries

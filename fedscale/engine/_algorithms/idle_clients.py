@@ -16,8 +16,8 @@ import numpy as np
 
 from fedscale.algorithms._runtime.entries import MASK, UPDATE
 from fedscale.engine._algorithms.runner import AlgorithmRunner
+from fedscale.engine._local_result import LocalResult
 from fedscale.engine.blocks import Entries
-from fedscale.engine.training import LocalResult
 from fedscale.steps.step import Step
 
 

@@ -3,8 +3,8 @@
 A round of gossip may have several exchanges. Between them, the nodes (clients) are "live": their
 models stay on the worker's device, each as one flat vector, which is called a `FlatModel`.
 
-By default, `_average` gives each node the weighted mean of its senders' models. If the user's
-`Algorithm` overrides the hook `aggregate`, `_call_all_hooks` calls that hook once per node instead.
+By default, `average_messages` gives each node the weighted mean of its senders' models. If the
+user's `Algorithm` overrides `aggregate`, `_call_all_hooks` calls that hook once per node instead.
 Each node then acts as its own server, and one call has these steps:
 
 1. `_updates` copies the updates that reach the node.
@@ -19,7 +19,6 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-import numpy as np
 import torch
 
 from fedscale.algorithms._runtime import advice
@@ -29,23 +28,21 @@ from fedscale.algorithms._runtime.entries import NODE_OPTIMIZERS
 from fedscale.algorithms._runtime.parties import Server, Update
 from fedscale.algorithms._runtime.reuse import copy_all
 from fedscale.algorithms._runtime.values import pack
-from fedscale.engine._algorithms.live_nodes import LiveNodes
-from fedscale.engine._algorithms.node import FlatModel, Message, Node
-from fedscale.engine._algorithms.server_hooks import record_server_hook
-from fedscale.engine._algorithms.updates import (
+from fedscale.engine._algorithms.arrivals import (
     Arrival,
     as_updates,
     model_updates,
     replaces_weights,
     weights_of,
 )
-from fedscale.engine._exchange import MAX_ROW_SENDERS
+from fedscale.engine._algorithms.live_averaging import Senders, average_messages
+from fedscale.engine._algorithms.live_nodes import LiveNodes
+from fedscale.engine._algorithms.node import FlatModel, Message, Node
+from fedscale.engine._algorithms.server_hooks import record_server_hook
 from fedscale.engine.rows import StageReport
 from fedscale.steps.mixing import Mixing
 from fedscale.steps.step import Step
 
-Senders = list[tuple[int, float]]
-"""The sorted IDs and the mixing weights of the nodes from which one node receives."""
 _HookCall = tuple[Server, int, bool]
 """A finished call of `aggregate`: (the node's server, its ID, whether it now holds a state)."""
 
@@ -95,52 +92,7 @@ class LiveMixing:
         if self.runner.has_custom_aggregate:
             self._call_all_hooks()
         else:
-            self._average()
-
-    def _average(self) -> None:
-        """Set each node's weights to the weighted mean of its senders' models."""
-        live = self.live
-        messages = self.messages
-        sent_parts = {message.names for message in messages.values()}
-        if len(sent_parts) > 1:
-            for node in live.nodes.values():
-                self._average_different_parts(node)
-            return
-        # With many senders per node, one matrix product is faster than adding their vectors.
-        if max(map(len, self.senders.values())) > MAX_ROW_SENDERS:
-            # `matrix` is (this worker's nodes, senders), and `models` is (senders, parameters).
-            ids = np.array(sorted(messages))
-            matrix = torch.from_numpy(self.step.mixing.submatrix(live.store.clients, ids))
-            models = torch.stack([messages[sender].model.vector for sender in ids.tolist()])
-            torch.mm(matrix.to(models, non_blocking=True), models, out=live.weights)
-        else:
-            for receiver, senders in self.senders.items():
-                terms = [(messages[sender].model, weight) for sender, weight in senders]
-                live.nodes[receiver].weights.set_to_sum(terms)
-        (sent_names,) = sent_parts
-        if len(sent_names) < len(live.layout.names):
-            self._restore_unsent_tensors(sent_names)
-
-    def _restore_unsent_tensors(self, sent_names: tuple[str, ...]) -> None:
-        """Give each node its own value of the tensors that no node has sent."""
-        unsent_names = set(self.live.layout.names).difference(sent_names)
-        for node in self.live.nodes.values():
-            # Averaging has overwritten the node's weights, but its own message still has them.
-            # `entries` gives the tensors of a flat model by name.
-            own = node.message.model.entries
-            node.weights.write({name: own[name] for name in unsent_names})
-
-    def _average_different_parts(self, node: Node) -> None:
-        """Average a node's senders, with its own tensors in place of those that they leave out."""
-        terms = [(self.messages[sender], weight) for sender, weight in self.senders[node.id]]
-        for name, own in node.weights.entries.items():
-            if not any(name in message.names for message, _ in terms):
-                continue
-            mean = torch.zeros_like(own)
-            for message, weight in terms:
-                value = message.model.entries[name] if name in message.names else own
-                mean.add_(value, alpha=weight)
-            own.copy_(mean)
+            average_messages(self.live, self.step, self.messages, self.senders)
 
     def _call_all_hooks(self) -> None:
         """Call `aggregate` for each node that receives an update, and record what it reports."""

@@ -27,10 +27,10 @@ from fedscale.engine._algorithms.live_nodes import LiveNodes
 from fedscale.engine._algorithms.node import Node
 from fedscale.engine._algorithms.runner import as_notes
 from fedscale.engine._algorithms.updates import CheckedUpdate, check_update
+from fedscale.engine._local_result import check_finite
 from fedscale.engine.errors import WORKER_ERRORS, ClientFailedError, error_context, failure_text
 from fedscale.engine.rows import StageReport
 from fedscale.engine.traffic import Traffic
-from fedscale.engine.training import check_finite
 from fedscale.steps.step import Step
 
 

@@ -20,19 +20,12 @@ import numpy as np
 from torch import Tensor
 
 from fedscale.algorithms._runtime.addressing import delivered, is_addressed
-from fedscale.algorithms._runtime.entries import (
-    MASK,
-    STALENESS,
-    UPDATE,
-)
+from fedscale.algorithms._runtime.entries import MASK, STALENESS, UPDATE
 from fedscale.algorithms._runtime.parties import Update
 from fedscale.algorithms._runtime.values import is_empty
 from fedscale.engine import blocks
+from fedscale.engine._algorithms.arrivals import Arrival, as_updates
 from fedscale.engine._algorithms.runner import AlgorithmRunner
-from fedscale.engine._algorithms.updates import (
-    Arrival,
-    as_updates,
-)
 from fedscale.local.clients import Near
 
 

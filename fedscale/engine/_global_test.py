@@ -1,0 +1,240 @@
+"""Score the clients' models on the global test set, which is the same for all clients.
+
+`choose_test_samples` selects the samples of one evaluation, and `GlobalTestEvaluator.report` scores
+models on them. The alternative, in which each client has its own held-out samples, is `_held_out`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedscale.engine._scoring import Models
+from fedscale.engine.context import RunContext
+from fedscale.engine.hooks import attribute_errors
+from fedscale.local.ondemand import OnDemand, select_inputs
+from fedscale.metrics._local_scores import (
+    count_local_samples,
+    score_on_local_labels,
+    score_on_local_samples,
+)
+from fedscale.models.passes import CLIENTS_PER_PASS
+
+MAX_METRIC_LOGITS = 2**26
+"""The most logits that are held at once for a custom metric."""
+
+
+@dataclass(frozen=True)
+class EvaluationSet:
+    """The test samples of one evaluation, which are the same for all clients.
+
+    Attributes:
+        inputs: the model inputs, with one row per sample.
+        labels: the prediction targets.
+        classes: each sample's class, as used for non-IID partitioning.
+        clients: the client that each sample belongs to, if the dataset defines clients.
+        rows: the samples' positions in the test set; None if all of it is used.
+    """
+
+    inputs: Tensor | OnDemand
+    labels: Tensor
+    classes: np.ndarray
+    clients: np.ndarray | None
+    rows: np.ndarray | None = None
+
+
+def choose_test_samples(
+    context: RunContext, round: int, inputs: Tensor | OnDemand, labels: Tensor, use_all: bool
+) -> EvaluationSet:
+    """Return the whole test set, `inputs` and `labels`, or this round's random sample of it."""
+    run = context.run
+    dataset = context.problem.dataset
+    classes = dataset.test.labels
+    # A dataset may define its own (natural) clients, and then gives each test sample's client,
+    # or −1 if it is unknown. This is of use only if the run's clients are those same clients.
+    clients = dataset.test.clients
+    if clients is None or not run.data._keeps_natural_clients or clients.max() < 0:
+        clients = None
+    size = run.data.eval_size
+    if use_all or not 0 < size < len(labels):
+        return EvaluationSet(inputs, labels, classes, clients)
+
+    rng = run.stream("evaluation", round)  # It is the same on all workers.
+    rows = np.sort(rng.choice(len(labels), size, replace=False))
+    index = torch.from_numpy(rows)
+    return EvaluationSet(
+        inputs=select_inputs(inputs, index),
+        labels=labels[index],
+        classes=classes[rows],
+        clients=None if clients is None else clients[rows],
+        rows=rows,
+    )
+
+
+class GlobalTestEvaluator:
+    """Scores models on the samples `tests`.
+
+    Attributes:
+        all_labels: the targets of the whole test set, on which metrics such as R² depend.
+        weights: in next-token prediction, each text's token count relative to the mean. In other
+            tasks, all samples count equally, and it is None.
+    """
+
+    def __init__(self, context: RunContext, tests: EvaluationSet, all_labels: Tensor) -> None:
+        self.context = context
+        self.run = context.run
+        self.dataset = context.problem.dataset
+        self.tests = tests
+        self.all_labels = all_labels
+        self.weights = None
+        token_counts = self.run.task.targets_per_sample(tests.labels)
+        if token_counts is not None:
+            self.weights = (token_counts.double() / token_counts.double().mean()).numpy()
+
+    def score(self, model: Models) -> float:
+        """Return the task's main metric for a single model."""
+        raw_scores, _ = model.score(self.tests.inputs, self.tests.labels)
+        scores = self.run.task.final_scores(raw_scores.numpy(), self.all_labels.numpy())
+        return float(self._mean_score(scores)[0])
+
+    def report(self, ids: np.ndarray, models: Models, which: np.ndarray) -> dict[str, Any]:
+        """Return the scores and losses of clients `ids`, as arrays with one value per client.
+
+        `models` has their distinct models, and `which` has each client's index among these. In the
+        result, "score" is the task's main metric, "score_own" is that metric on data like the
+        client's own, and "notes" is a dict of the further metrics.
+        """
+        # `sample_scores` has the shape (models, samples). `score`, `losses` and the notes have one
+        # value per model, and indexing them with `which` gives one value per client.
+        task = self.run.task
+        raw_scores, loss, notes = self._score_with_metric(models)
+        sample_scores = task.final_scores(raw_scores.numpy(), self.all_labels.numpy())
+        score = self._mean_score(sample_scores)
+        losses = loss.double().numpy()
+        notes |= task.extra_measures(score, losses, self.dataset)  # For example, RMSE
+        notes |= task.pooled_measures(raw_scores.numpy())  # For example, mean IoU
+
+        if self.weights is None:
+            local_score = self._local_scores(ids, sample_scores, which)
+        else:
+            local_score = self._weighted_local_scores(ids, sample_scores, which, self.weights)
+            sample_scores = _linearize_weighted_mean(sample_scores, score, self.weights)
+        clients_per_model = np.bincount(which)
+        report = {
+            "score": score[which],
+            "score_own": local_score,
+            # The confidence interval is computed from each sample's score, summed over the clients.
+            "score_sum_per_sample": clients_per_model @ sample_scores,
+            "loss": losses[which],
+            "notes": {name: values[which] for name, values in notes.items()},
+        }
+        # If clients have their own test samples, their numbers weight the mean of "score_own".
+        if self.tests.clients is not None and (natural := self._natural_ids(ids)) is not None:
+            report["weight_own"] = count_local_samples(self.tests.clients, natural, self.weights)
+        return report
+
+    def _score_with_metric(self, models: Models) -> tuple[Tensor, Tensor, dict[str, np.ndarray]]:
+        """Return each model's per-sample test scores, mean test loss and custom metrics."""
+        metric = self.run.metric
+        task = self.run.task
+        tests = self.tests
+        if metric is None:
+            scores, loss = models.score(tests.inputs, tests.labels)
+            return scores, loss, {}
+
+        # A custom metric needs the logits of all samples. To limit their memory, the models are
+        # evaluated in groups. A group has at least enough models to fill one forward pass.
+        output_size = task.outputs(self.dataset)
+        logits_per_model = len(tests.labels) * output_size
+        group_size = max(CLIENTS_PER_PASS, MAX_METRIC_LOGITS // logits_per_model)
+        group_scores = []
+        group_losses = []
+        measured = []
+        for start in range(0, len(models), group_size):
+            stop = min(start + group_size, len(models))
+            # `score` writes the logits into this tensor.
+            logits = torch.empty(stop - start, len(tests.labels), output_size)
+            scores, loss = models.at(slice(start, stop)).score(tests.inputs, tests.labels, logits)
+            group_scores.append(scores)
+            group_losses.append(loss)
+            with attribute_errors(metric, "measure"):  # Errors will name the user's metric.
+                # A custom metric receives regression targets and outputs in their original unit.
+                unit = task.unit(self.dataset)
+                labels = task.in_unit(tests.labels.numpy(), unit)
+                outputs = task.in_unit(logits.numpy(), unit)
+                # `numbers` returns one model's metric values, by column name.
+                measured += [metric.numbers(labels, output) for output in outputs]
+        columns = {name: np.array([values[name] for values in measured]) for name in metric.columns}
+        return torch.cat(group_scores), torch.cat(group_losses), columns
+
+    def _mean_score(self, scores: np.ndarray) -> np.ndarray:
+        """Average per-sample test scores for each model, weighting texts by their token counts."""
+        weighted = scores if self.weights is None else scores * self.weights
+        return weighted.sum(1, dtype=np.float64) / len(self.tests.labels)
+
+    def _local_scores(self, ids: np.ndarray, scores: np.ndarray, which: np.ndarray) -> np.ndarray:
+        """Return each client's score on test data that resembles its own training data.
+
+        The client's own test samples are used if the dataset defines them. Otherwise, per-class
+        scores are weighted by the client's training label distribution. `scores` has the shape
+        (models, samples), and `which` has each client's row in it.
+        """
+        data = self.run.data
+        # With `data.test_client`, all test samples come from clients that never train. Every client
+        # then gets its mean score on all of them, unless validation data replaces the test set.
+        if data.client_splits.test_client and not data.validation:
+            return np.asarray(scores.mean(axis=1, dtype=np.float64)[which])
+        if self.tests.clients is None or (natural := self._natural_ids(ids)) is None:
+            label_counts = self.context.client_stats["labels"][ids]  # (clients, classes)
+            num_classes = label_counts.shape[1]
+            one_hot = np.eye(num_classes, dtype=np.float32)[self.tests.classes]
+            # (models, samples) @ (samples, classes) sums each model's scores within each class.
+            sums_by_class = scores @ one_hot
+            return score_on_local_labels(sums_by_class[which], one_hot.sum(0), label_counts)
+        return score_on_local_samples(scores, which, self.tests.clients, natural)
+
+    def _weighted_local_scores(
+        self, ids: np.ndarray, scores: np.ndarray, which: np.ndarray, weights: np.ndarray
+    ) -> np.ndarray:
+        """Return `_local_scores` for test samples that have the given `weights`.
+
+        For weights w and sample scores s, a client's weighted mean is mean(w · s) / mean(w).
+        `_local_scores` computes both means over the test data that resembles the client's own.
+        """
+        local_score = self._local_scores(ids, scores * weights, which)
+        # For the denominator, w is passed as the scores of a single model that every client uses.
+        local_score /= self._local_scores(ids, weights[None], np.zeros_like(which))
+        return local_score
+
+    def _natural_ids(self, ids: np.ndarray) -> np.ndarray | None:
+        """Return the dataset's own ID of each client, or −1 for a client without samples.
+
+        Return None if the dataset defines no clients.
+        """
+        if (origins := self.dataset.train.clients) is None:
+            return None
+        # The partition lists each client's training samples. These all come from the same natural
+        # client, so the first one identifies it.
+        client_samples = self.context.partition[ids]
+        return np.array(
+            [origins[rows[0]] if len(rows) else -1 for rows in client_samples], np.int64
+        )
+
+
+def _linearize_weighted_mean(
+    sample_scores: np.ndarray, mean_score: np.ndarray, weights: np.ndarray
+) -> np.ndarray:
+    """Return per-sample values whose plain mean is each model's weighted mean score.
+
+    The confidence interval needs such values, because it treats all samples alike. For a sample
+    with the score s and the weight w, the value is m + w · (s − m), where m is `mean_score`. Since
+    mean(w) = 1 and mean(w · s) = m, the values have the mean m + m − m = m. This is the delta
+    method for a ratio.
+
+    The shapes of the arguments are (models, samples), (models,) and (samples,).
+    """
+    return mean_score[:, None] + (sample_scores - mean_score[:, None]) * weights
