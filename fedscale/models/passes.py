@@ -3,6 +3,14 @@
 Clients are simulated together: their parameters are stacked in a `Payload`, a dict of tensors with
 one row per client, and their mini-batches are concatenated along the sample axis. `counts` then
 gives each client's batch size, and `chunk` is the largest number of samples in one pass.
+
+The file has three parts, in this order:
+
+1. `parallel_map` and `run_backward_passes` run passes on the thread pool.
+2. `score` evaluates clients, in the passes of `plan_evaluation_passes`.
+3. `plan_training_passes` and `group_adjacent_batches` divide a training step into passes. The first
+   groups any clients with similar batch sizes, which `gather_padded` then pads. The second groups
+   only consecutive clients with equal batch sizes, so that nothing is copied or padded.
 """
 
 from __future__ import annotations
@@ -168,6 +176,20 @@ def score(  # noqa: PLR0917 (a released signature)
     return collect_scores(scored, clients, len(labels), learner.device)
 
 
+def plan_evaluation_passes(
+    samples: int, chunk: int, clients: int, sharing: int = CLIENTS_PER_PASS
+) -> Iterator[tuple[slice, slice]]:
+    """Split an evaluation into forward passes; yield the (sample slice, client slice) of each.
+
+    A pass covers at most `chunk` samples and `sharing` clients.
+    """
+    chunk = max(1, chunk)
+    for start in range(0, samples, chunk):
+        rows = slice(start, min(start + chunk, samples))
+        for first in range(0, clients, sharing):
+            yield rows, slice(first, min(first + sharing, clients))
+
+
 def collect_scores(
     scored: Iterable[tuple[slice, slice, Tensor, Tensor]],
     clients: int,
@@ -200,20 +222,6 @@ def collect_scores(
         scores[client_slice, sample_slice] = pass_scores
         loss[client_slice] += loss_sums
     return scores.cpu(), (loss / samples).cpu()
-
-
-def plan_evaluation_passes(
-    samples: int, chunk: int, clients: int, sharing: int = CLIENTS_PER_PASS
-) -> Iterator[tuple[slice, slice]]:
-    """Split an evaluation into forward passes; yield the (sample slice, client slice) of each.
-
-    A pass covers at most `chunk` samples and `sharing` clients.
-    """
-    chunk = max(1, chunk)
-    for start in range(0, samples, chunk):
-        rows = slice(start, min(start + chunk, samples))
-        for first in range(0, clients, sharing):
-            yield rows, slice(first, min(first + sharing, clients))
 
 
 class BatchSlice(NamedTuple):
@@ -305,11 +313,24 @@ def to_device(values: Sequence[float] | np.ndarray, device: torch.device) -> Ten
     return torch.from_numpy(np.asarray(values)).to(device, non_blocking=True)
 
 
-def group_adjacent_batches(counts: Sequence[int], chunk: int) -> Iterator[tuple[slice, slice, int]]:
+class _AdjacentBatches(NamedTuple):
+    """One forward pass over the batches of consecutive clients, without padding.
+
+    The pass has either whole batches, which all have the same size, or a part of one client's
+    batch. In both cases, all of its clients have the same entry in `counts`.
+    """
+
+    clients: slice
+    samples: slice
+    """The rows of the concatenated batches that the pass covers."""
+    samples_per_client: int
+
+
+def group_adjacent_batches(counts: Sequence[int], chunk: int) -> Iterator[_AdjacentBatches]:
     """Group consecutive clients that have equal batch sizes into shared forward passes.
 
-    `counts` gives each client's batch size. Yield (client slice, sample slice, batch size) for each
-    pass. For example, counts=[2, 2, 7] and chunk=4 give (0:2, 0:4, 2), (2:3, 4:8, 4) and
+    `counts` gives each client's batch size. Yield (client slice, sample slice, samples per client)
+    for each pass. For example, counts=[2, 2, 7] and chunk=4 give (0:2, 0:4, 2), (2:3, 4:8, 4) and
     (2:3, 8:11, 3).
     """
     first_client = 0
@@ -334,6 +355,8 @@ def group_adjacent_batches(counts: Sequence[int], chunk: int) -> Iterator[tuple[
             pass_size = min(samples_per_pass, samples - done)
             sample_slice = slice(first_sample + done, first_sample + done + pass_size)
             samples_per_client = pass_size // clients
-            yield slice(first_client, stop_client), sample_slice, samples_per_client
+            yield _AdjacentBatches(
+                slice(first_client, stop_client), sample_slice, samples_per_client
+            )
         first_client = stop_client
         first_sample += samples
