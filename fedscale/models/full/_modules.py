@@ -1,44 +1,39 @@
 """Build an ordinary `nn.Module` for one client, for methods that are written in plain PyTorch.
 
-A learner is the object that trains many clients at once. It has a `ModuleFactory`, which builds
-modules that compute the same function for a single client. This file has two such factories:
-
-- `StackedModules` serves `Stacked`, the learner for any `nn.Module`.
-- `CNNModules` serves the learner of the built-in CNN, and builds a `ConvNet`.
-
-The imported `_modules` is not this file, but `fedscale.models._modules`. It has the base class and
-the helpers that all factories share.
+`Stacked` is the learner that trains many clients' copies of any `nn.Module` at once. Its factory,
+`StackedModules`, builds modules that compute the same function for a single client.
 """
 
 from __future__ import annotations
 
-import weakref
-from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
-from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
-from torch.utils._pytree import tree_leaves
 
-from fedscale.models import _modules
 from fedscale.models._calling import output_layer_name, select_prediction
-from fedscale.models._modules import OUTPUT_LAYER, ForwardContext, ModuleFactory
+from fedscale.models._modules import (
+    OUTPUT_LAYER,
+    ForwardContext,
+    FrozenParameter,
+    ModuleFactory,
+    is_layer,
+    keep_in_eval_mode,
+    share_tensors,
+    use_autocast,
+)
+from fedscale.models.full._channels_last import use_channels_last
 from fedscale.models.full._copies import copy_faithfully
-from fedscale.models.full._kernels import to_channels_last
 from fedscale.models.full._lora_layers import add_adapters, tensor_paths
 from fedscale.models.full._onednn import RejectFaultyKernel
+from fedscale.models.full._recent_calls import model_that_returned, record_calls_of
 from fedscale.models.full.dropout import NoDropout, preserve_rng_state
 from fedscale.models.full.network import Network
 from fedscale.models.full.unwrapping import copy_module
-
-MIN_POOLED_SIDE = 4
-"""The built-in CNN pools only feature maps of at least this height, so that 2 × 2 pixels remain."""
 
 
 class StackedModules(ModuleFactory):
@@ -99,6 +94,23 @@ class StackedModules(ModuleFactory):
         """Whether a deep copy of the result of `template` equals a newly built one."""
         return bool(self.learner.copyable)
 
+    @torch.enable_grad()
+    def _supports_channels_last(self) -> bool:
+        """Return whether the model works with channels-last activations, which `view` rejects."""
+        with preserve_rng_state(self.learner.device):
+            model = self.build()
+            use_channels_last(model)
+            try:
+                for training in (False, True):
+                    # `examples` are a few training samples, and the inherited `call` runs a model.
+                    inputs = self.inputs(self.learner.examples)
+                    with RejectFaultyKernel():  # It raises if a convolution needs channels-first.
+                        outputs = self.call(model.train(training), inputs)
+                    self.logits(outputs).sum().backward()
+            except Exception:  # The user's code may raise anything.
+                return False
+        return True
+
     def template(self) -> nn.Module:
         """Return the run's initial model, into which a client's weights can be loaded.
 
@@ -117,23 +129,6 @@ class StackedModules(ModuleFactory):
         # `_client_paths` has the paths of all tensors of which each client has its own copy.
         _freeze_shared_parameters(module, network._client_paths)
         return self._prepared(module, network.head, persist_buffers=True)
-
-    @torch.enable_grad()
-    def _supports_channels_last(self) -> bool:
-        """Return whether the model works with channels-last activations, which `view` rejects."""
-        with preserve_rng_state(self.learner.device):
-            model = self.build()
-            _use_channels_last(model)
-            try:
-                for training in (False, True):
-                    # `examples` are a few training samples, and the inherited `call` runs a model.
-                    inputs = self.inputs(self.learner.examples)
-                    with RejectFaultyKernel():  # It raises if a convolution needs channels-first.
-                        outputs = self.call(model.train(training), inputs)
-                    self.logits(outputs).sum().backward()
-            except Exception:  # The user's code may raise anything.
-                return False
-        return True
 
     def build(self, **factory_arguments: Any) -> nn.Module:
         """Return a model with new random values for the weights that clients train.
@@ -166,7 +161,7 @@ class StackedModules(ModuleFactory):
         # `share_tensors` replaces all tensors outside `own_paths` by those of the learner's module.
         # A black box might change a tensor that is neither a parameter nor a buffer, so with `copy`
         # it gets clones of such tensors.
-        _modules.share_tensors(module, network.module, own_paths, copy=self._is_black_box)
+        share_tensors(module, network.module, own_paths, copy=self._is_black_box)
         return self._prepared(module, head, persist_buffers=not factory_arguments)
 
     def _new_random_module(self, backbone: Any) -> nn.Module:
@@ -185,42 +180,6 @@ class StackedModules(ModuleFactory):
         module.to(learner.device)
         return module
 
-    def _prepared(self, module: nn.Module, head: str | None, persist_buffers: bool) -> nn.Module:
-        """Apply the run's settings, such as LoRA and the precision, to a new module.
-
-        `head` is the path of the module's output layer, or None if it has none. With
-        `persist_buffers`, the buffers that training changes are included in the state dict, even if
-        the model registered them as non-persistent.
-        """
-        learner = self.learner
-        network: Network = learner.network
-        if persist_buffers:
-            _make_buffers_persistent(module, network.buffers.values())
-        _mark_output_layer(module, head)
-        add_adapters(module, network)  # This does nothing unless the run uses LoRA.
-        self._control_modes(module)
-        if network.half:  # The run uses bfloat16.
-            _modules.use_autocast(module, learner.device)
-        if self.channels_last:
-            _use_channels_last(module)
-        if learner.part.predicts_tokens:
-            # A language model takes the token IDs `args[0]` of shape (batch, length), and predicts
-            # each token except the first. It returns all logits of a sample in one row, which this
-            # hook reshapes to (batch, length − 1, vocabulary).
-            module.register_forward_hook(
-                lambda _, args, logits: logits.unflatten(1, (args[0].shape[1] - 1, -1))
-            )
-        if network.loss is not None:  # The model has a method `loss` of its own.
-            _record_calls_of(module)
-        # An ordinary deep copy may differ from the module, for example if a closure refers to its
-        # layers. `copy_faithfully` copies nothing yet, but installs a `__deepcopy__` method that
-        # handles such references in any later copy.
-        may_copy_incorrectly = self._is_black_box or not self.copyable
-        if may_copy_incorrectly:
-            copy_faithfully(module)
-        module.train()
-        return module
-
     def _build_head(self) -> nn.Module:
         """Build only the output layer, under its usual name, for inputs that are features."""
         network: Network = self.learner.network
@@ -236,7 +195,7 @@ class StackedModules(ModuleFactory):
             parent.add_module(name, module)
             module = parent
         if network.half:
-            _modules.use_autocast(module, self.learner.device)
+            use_autocast(module, self.learner.device)
         return module.train()
 
     @torch.no_grad()
@@ -250,7 +209,7 @@ class StackedModules(ModuleFactory):
         hooks = [
             layer.register_forward_hook(partial(record, name))
             for name, layer in module.named_modules()
-            if name and _modules.is_layer(layer)  # It has parameters, and its children have none.
+            if name and is_layer(layer)  # It has parameters, and its children have none.
         ]
         with preserve_rng_state(self.learner.device):
             outputs = self.call(module.eval(), self.inputs(self.learner.examples))
@@ -263,6 +222,42 @@ class StackedModules(ModuleFactory):
             return None
         return output_layer_name(calls, outputs, logits)
 
+    def _prepared(self, module: nn.Module, head: str | None, persist_buffers: bool) -> nn.Module:
+        """Apply the run's settings, such as LoRA and the precision, to a new module.
+
+        `head` is the path of the module's output layer, or None if it has none. With
+        `persist_buffers`, the buffers that training changes are included in the state dict, even if
+        the model registered them as non-persistent.
+        """
+        learner = self.learner
+        network: Network = learner.network
+        if persist_buffers:
+            _make_buffers_persistent(module, network.buffers.values())
+        _mark_output_layer(module, head)
+        add_adapters(module, network)  # This does nothing unless the run uses LoRA.
+        self._control_modes(module)
+        if network.half:  # The run uses bfloat16.
+            use_autocast(module, learner.device)
+        if self.channels_last:
+            use_channels_last(module)
+        if learner.part.predicts_tokens:
+            # A language model takes the token IDs `args[0]` of shape (batch, length), and predicts
+            # each token except the first. It returns all logits of a sample in one row, which this
+            # hook reshapes to (batch, length − 1, vocabulary).
+            module.register_forward_hook(
+                lambda _, args, logits: logits.unflatten(1, (args[0].shape[1] - 1, -1))
+            )
+        if network.loss is not None:  # The model has a method `loss` of its own.
+            record_calls_of(module)
+        # An ordinary deep copy may differ from the module, for example if a closure refers to its
+        # layers. `copy_faithfully` copies nothing yet, but installs a `__deepcopy__` method that
+        # handles such references in any later copy.
+        may_copy_incorrectly = self._is_black_box or not self.copyable
+        if may_copy_incorrectly:
+            copy_faithfully(module)
+        module.train()
+        return module
+
     def _control_modes(self, module: nn.Module) -> None:
         """Add hooks that keep parts of a module in eval mode, even after `module.train()`.
 
@@ -271,13 +266,13 @@ class StackedModules(ModuleFactory):
         """
         network: Network = self.learner.network
         if network.train == "head":
-            _modules.keep_in_eval_mode(module)
+            keep_in_eval_mode(module)
         for layer in module.modules():
             if not isinstance(layer, _BatchNorm):
                 continue
             is_frozen = network.train != "all" or (layer.affine and not layer.weight.requires_grad)
             if is_frozen:
-                _modules.keep_in_eval_mode(layer)
+                keep_in_eval_mode(layer)
             else:
                 # Creating a `ForwardContext` registers hooks on the layer, so the object need not
                 # be kept. The hooks run each forward pass inside the given context manager.
@@ -312,63 +307,31 @@ class StackedModules(ModuleFactory):
         # outputs. The learner's own module stands in if that model is unknown, or if it is only an
         # output layer on cached features (`deep`), which has no `loss` method.
         is_only_output_layer = network.deep
-        module = None if is_only_output_layer else _caller_of(outputs, logits)
+        module = None if is_only_output_layer else model_that_returned(outputs, logits)
         if module is None:
             module = network.module
         return network.custom_loss(module, logits, y)
 
 
-class _Call(NamedTuple):
-    """A forward pass of a model that has a custom loss.
+def _freeze_shared_parameters(module: nn.Module, client_paths: set[str]) -> None:
+    """Replace each parameter whose path is not in `client_paths` by a `FrozenParameter`.
 
-    A custom loss is a method of the model, but `StackedModules.loss` gets only the outputs, and a
-    client may use several models, such as a student and a teacher. `_record_call` therefore records
-    every forward pass, and `_caller_of` searches the records for the model that returned given
-    outputs. The references are weak, so they keep neither the model nor its outputs alive.
+    A `FrozenParameter` cannot be unfrozen, and deep copies of the model share its memory.
     """
-
-    module: weakref.ref[nn.Module]
-    outputs: list[weakref.ref[Tensor]]
-    differentiable: bool
-
-
-_recent_calls = deque[_Call](maxlen=16)
-"""The latest forward passes of all such models, oldest first."""
-
-
-def _record_calls_of(module: nn.Module) -> None:
-    """Make a model add each of its forward passes to `_recent_calls`."""
-    module.register_forward_hook(_record_call)
-    # A record without outputs lets `_caller_of` find this model even before it has been called.
-    _record_call(module, (), outputs=())
+    # A tied weight belongs to several layers, so the parameters are recognized by their `id`.
+    frozen = {
+        id(value): value for path, value in module.named_parameters() if path not in client_paths
+    }
+    for layer in module.modules():
+        for name, value in list(layer.named_parameters(recurse=False, remove_duplicate=False)):
+            if id(value) in frozen:
+                setattr(layer, name, FrozenParameter(value.data, requires_grad=False))
 
 
-def _record_call(module: nn.Module, _: object, outputs: object) -> None:
-    """Add a forward pass to `_recent_calls`; this is a forward hook."""
-    tensors = [leaf for leaf in tree_leaves(outputs) if isinstance(leaf, Tensor)]
-    call = _Call(
-        module=weakref.ref(module),
-        outputs=[weakref.ref(tensor) for tensor in tensors],
-        differentiable=any(tensor.requires_grad for tensor in tensors),
-    )
-    _recent_calls.append(call)
-
-
-def _caller_of(outputs: object, logits: Tensor) -> nn.Module | None:
-    """Return the model that returned `outputs`, or None if no recorded model still exists."""
-    # None is left out, because that is also what a dead weak reference gives.
-    output_ids = {id(leaf) for leaf in tree_leaves(outputs) if leaf is not None}
-    calls = [call for call in reversed(_recent_calls) if call.module() is not None]  # newest first
-    for call in calls:
-        if any(id(reference()) in output_ids for reference in call.outputs):
-            return call.module()
-    # No model returned these very tensors, so they were computed from a model's outputs, as in
-    # `model(x) / 2`. Prefer the newest call that agrees with them in `requires_grad`, which tells a
-    # trained model from a teacher under `no_grad`. Otherwise, take the newest call of all.
-    for call in calls:
-        if call.differentiable == logits.requires_grad:
-            return call.module()
-    return calls[0].module() if calls else None
+def _reset_parameters(layer: nn.Module) -> None:
+    for name in ("_reset_parameters", "reset_parameters"):  # MultiheadAttention has the first.
+        if hasattr(layer, name):
+            getattr(layer, name)()
 
 
 def _make_buffers_persistent(module: nn.Module, paths: Iterable[str]) -> None:
@@ -386,47 +349,6 @@ def _mark_output_layer(module: nn.Module, head: str | None) -> None:
         setattr(module.get_submodule(head), OUTPUT_LAYER, True)
 
 
-def _freeze_shared_parameters(module: nn.Module, client_paths: set[str]) -> None:
-    """Replace each parameter whose path is not in `client_paths` by a `FrozenParameter`.
-
-    A `FrozenParameter` cannot be unfrozen, and deep copies of the model share its memory.
-    """
-    # A tied weight belongs to several layers, so the parameters are recognized by their `id`.
-    frozen = {
-        id(value): value for path, value in module.named_parameters() if path not in client_paths
-    }
-    for layer in module.modules():
-        for name, value in list(layer.named_parameters(recurse=False, remove_duplicate=False)):
-            if id(value) in frozen:
-                setattr(layer, name, _modules.FrozenParameter(value.data, requires_grad=False))
-
-
-def _reset_parameters(layer: nn.Module) -> None:
-    for name in ("_reset_parameters", "reset_parameters"):  # MultiheadAttention has the first.
-        if hasattr(layer, name):
-            getattr(layer, name)()
-
-
-def _use_channels_last(module: nn.Module) -> None:
-    """Convert a module's input images to channels-last, in which CPUs convolve and pool faster.
-
-    Parameters and gradients stay contiguous, so that code may flatten them with `view`.
-    """
-
-    def convert(_: nn.Module, args: Any, kwargs: Any) -> Any:
-        if len(args) == 1 and not kwargs and getattr(args[0], "ndim", 0) == 4:
-            return (to_channels_last(args[0]),), kwargs
-        return None
-
-    # `algorithms/_runtime/fixed_layers.py` skips its optimization if a module has hooks, because a
-    # hook could change the results. It ignores a hook with this attribute, which changes no values.
-    vars(convert)["_keeps_values"] = True
-    module.register_forward_pre_hook(convert, with_kwargs=True)
-    for parameter in module.parameters():
-        if parameter.requires_grad and parameter.ndim == 4:
-            parameter.register_hook(lambda grad: grad if grad is None else grad.contiguous())
-
-
 @contextmanager
 def _running_statistics_for_one_sample(layer: nn.Module, args: tuple[Any, ...]) -> Iterator[None]:
     """Keep a BatchNorm layer in eval mode while it processes a batch of one sample."""
@@ -437,63 +359,3 @@ def _running_statistics_for_one_sample(layer: nn.Module, args: tuple[Any, ...]) 
         yield
     finally:
         layer.training = training
-
-
-class ConvNet(nn.Module):
-    """The built-in CNN: the layers `conv1`, `conv2`, … with ReLU and pooling, and `head`."""
-
-    def __init__(self, shapes: dict[str, tuple[int, ...]], half: bool, fast: bool = True) -> None:
-        """Create the layers from `shapes`, which has each parameter's shape in layer order.
-
-        `half` enables bfloat16 autocast, and `fast` the channels-last memory format.
-        """
-        super().__init__()
-        # A convolution's weight is (outputs, inputs, 3, 3), and the head's is (classes, width).
-        *convolutions, head = (shape for name, shape in shapes.items() if name.endswith("weight"))
-        for index, (outputs, inputs, *_) in enumerate(convolutions, 1):
-            self.add_module(f"conv{index}", nn.Conv2d(inputs, outputs, kernel_size=3, padding=1))
-        self.depth = len(convolutions)
-        self.autocast = half
-        classes, width = head
-        self.head = nn.Linear(width, classes)
-        if fast:
-            _use_channels_last(self)
-
-    def forward(self, x: Tensor) -> Tensor:
-        """Return the logits (batch, classes) of images (batch, channels, height, width)."""
-        with torch.autocast(x.device.type, torch.bfloat16, enabled=self.autocast):
-            for index in range(1, self.depth + 1):
-                x = getattr(self, f"conv{index}")(x)
-                if x.shape[2] >= MIN_POOLED_SIDE:
-                    x = F.max_pool2d(x, 2)
-                x = F.relu(x)
-        logits: Tensor = self.head(x.flatten(1).to(self.conv1.weight.dtype))  # type: ignore[union-attr, arg-type]
-        return logits
-
-
-class CNNModules(ModuleFactory):
-    """Builds the built-in CNN."""
-
-    def __init__(self, learner: Any) -> None:
-        # The learner's names of the parameters are also their state dict keys.
-        super().__init__(learner, {name: name for name in learner.shapes})
-
-    def build(self, **factory_arguments: Any) -> nn.Module:
-        """Build the CNN, optionally with other numbers of channels.
-
-        `channels="16-32"` gives the layers' output channels, and replaces `backbone.channels`.
-        `width=24` is an upper limit for each layer, which would turn 16-32 into 16-24.
-        """
-        _modules.check_arguments(factory_arguments, ("width", "channels"), "the model cnn")
-        learner = self.learner
-        channels = factory_arguments.get("channels", "-".join(map(str, learner.widths)))
-        widths = [int(word) for word in str(channels).split("-")]
-        limit = factory_arguments.get("width", max(widths))
-        if not isinstance(limit, int) or limit < 1:
-            raise ValueError(f"new_model(width={limit!r}): the width must be a positive integer")
-        limited = tuple(min(width, limit) for width in widths)
-        # The learner is a dataclass that derives its parameters' `shapes` from its `widths`.
-        shapes = replace(learner, widths=limited).shapes
-        # A learner with a `plain_reason` uses no optimizations, so it gets no channels-last format.
-        module = ConvNet(shapes, half=learner.half, fast=not learner.plain_reason)
-        return module.to(learner.device, learner.dtype)

@@ -18,8 +18,8 @@ from torch import Tensor, nn
 
 from fedscale.models._plain import ClientModule, PlainPath
 from fedscale.models._state import reachable
+from fedscale.models.full._convnet import ConvNet
 from fedscale.models.full._lora_layers import add_adapters, tensor_paths
-from fedscale.models.full._modules import ConvNet
 from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.models.full.network import Network, _batch_norms
 

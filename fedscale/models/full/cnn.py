@@ -9,7 +9,8 @@ Each client is one convolution group. The layout is channels-last, the only one 
 vectorizes pooling on CPUs. benchmarks/cnn_cohort.py compares this with vmap and a loop.
 
 `Cnn` is a `Learner`, the interface through which a run computes gradients and predictions. With a
-`plain_reason`, it takes the plain path instead: one client at a time on an ordinary module.
+`plain_reason`, training and evaluation take the plain path instead: one client at a time on an
+ordinary module.
 """
 
 from __future__ import annotations
@@ -27,10 +28,15 @@ from torch import Tensor
 from fedscale import seeds
 from fedscale.models._memory import pass_size
 from fedscale.models._plain import PlainPath
-from fedscale.models.full._modules import MIN_POOLED_SIDE, CNNModules
+from fedscale.models.full._convnet import MIN_POOLED_SIDE, CNNModules
 from fedscale.models.full._plain import ConvNetPath
 from fedscale.models.learner import Learner
-from fedscale.models.passes import CLIENTS_PER_PASS, group_adjacent_batches, parallel_map
+from fedscale.models.passes import (
+    CLIENTS_PER_PASS,
+    _AdjacentBatches,
+    group_adjacent_batches,
+    parallel_map,
+)
 from fedscale.payload import Outputs, Payload
 from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
@@ -59,7 +65,9 @@ class Cnn(Learner):
         dtype: the dtype of payloads and images, float32 or float64.
         half: whether convolutions run in bfloat16; parameters and sums stay in `dtype`.
         task: defines the loss and the score.
-        plain_reason: why clients train and are evaluated on real modules; "" if they are not.
+        plain_reason: why the model takes the plain path, or "" if it does not. That path serves
+            `gradients`, the training loop and the inherited `evaluate`. `outputs` and `logits`
+            always use grouped convolutions.
     """
 
     num_classes: int
@@ -74,9 +82,11 @@ class Cnn(Learner):
 
     @cached_property
     def _plain(self) -> PlainPath | None:
+        """The plain path or None, which the training loop and `Learner.evaluate` also read."""
         return ConvNetPath(self) if self.plain_reason else None
 
     def _describe_path(self) -> str:
+        """Return how clients are trained and why, which `--dry-run` prints."""
         if self.plain_reason:
             return f"plain module ({self.plain_reason})"
         return "fast path with grouped convolutions (the model is built in)"
@@ -131,6 +141,11 @@ class Cnn(Learner):
         return scaled
 
     def _keeps_pixels(self, images: np.ndarray) -> bool:
+        """Return whether `inputs` leaves these images at their size.
+
+        Data augmentation asks this, because it may then crop and flip the cached result of `inputs`
+        instead of preprocessing the original images again in every step.
+        """
         return images.shape[1:3] == (self.image_size, self.image_size)
 
     def initial(
@@ -226,26 +241,34 @@ class Cnn(Learner):
         grads = Payload({name: torch.zeros_like(value) for name, value in payload.items()})
         losses = torch.zeros(len(counts), dtype=self.dtype, device=inputs.device)
 
-        def backward(batch: tuple[slice, slice, int]) -> tuple[slice, Payload, Tensor]:
-            # A pass has `size` samples of each client in `group`, at `rows` of `inputs`.
-            group, rows, size = batch
+        def backward(batches: _AdjacentBatches) -> tuple[slice, Payload, Tensor]:
+            """Return a pass's clients, and its contribution to their gradients and mean losses."""
+            clients = batches.clients
             params = Payload(
-                {name: value[group].detach().requires_grad_() for name, value in payload.items()}
+                {name: value[clients].detach().requires_grad_() for name, value in payload.items()}
             )
-            logits = self.logits(params, inputs[rows].unflatten(0, (-1, size)))
-            sample_losses = self.task.losses(logits.flatten(0, 1), labels[rows])
-            loss = sample_losses.view(-1, size).sum(1) / counts[group.start]
-            part_grads = torch.autograd.grad(loss.sum(), list(params.values()))
-            return group, Payload(zip(params, part_grads, strict=True)), loss.detach()
+            images = inputs[batches.samples].unflatten(0, (-1, batches.samples_per_client))
+            logits = self.logits(params, images)
+            sample_losses = self.task.losses(logits.flatten(0, 1), labels[batches.samples])
+            # Clients share a pass only if their batch sizes are equal. Dividing by the size of the
+            # whole batch makes the parts of a split batch add up to its mean loss.
+            batch_size = counts[clients.start]
+            loss = sample_losses.view(-1, batches.samples_per_client).sum(1) / batch_size
+            pass_grads = torch.autograd.grad(loss.sum(), list(params.values()))
+            return clients, Payload(zip(params, pass_grads, strict=True)), loss.detach()
 
-        batches = group_adjacent_batches(counts, chunk or self._samples_per_pass())
-        for group, part_grads, loss in parallel_map(backward, batches, self.device):
-            for name, grad in part_grads.items():
-                grads[name][group] += grad
-            losses[group] += loss
+        passes = group_adjacent_batches(counts, chunk or self._samples_per_pass())
+        for clients, pass_grads, loss in parallel_map(backward, passes, self.device):
+            for name, grad in pass_grads.items():
+                grads[name][clients] += grad
+            losses[clients] += loss
         return grads, losses
 
     def _module_factory(self, entries: Mapping[str, Tensor]) -> CNNModules:
+        """Return the factory with which `Learner.modules` builds a client's `nn.Module`.
+
+        The CNN's architecture is fixed, so it does not need the client's tensors, `entries`.
+        """
         return CNNModules(self)
 
     def total(self, logits: Tensor, labels: Tensor) -> Tensor:
@@ -253,10 +276,15 @@ class Cnn(Learner):
         return self.task.losses(logits, labels).double().sum(1)
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
-        """Return the evaluation batch size for this device."""
+        """Return the evaluation batch size for this device.
+
+        `Learner.evaluate` runs `CLIENTS_PER_PASS` clients on the batch in one pass. Each client has
+        its own activations, so they divide the limit of a pass among them.
+        """
         return self._samples_per_pass() // CLIENTS_PER_PASS
 
     def _samples_per_pass(self) -> int:
+        """Return how many samples fit into one forward pass, counted over all of its clients."""
         values = pass_size(CHUNK_VALUES.get(self.device.type, CHUNK_VALUES["cuda"]), self.device)
         if self.half:
             values *= 2  # Twice as many bfloat16 values fit in the same memory.
