@@ -37,11 +37,12 @@ from fedscale.models.base import _plain_reason
 from fedscale.models.full._compiled import CompiledPasses
 from fedscale.models.full._direct import DirectPasses
 from fedscale.models.full._grouped import GroupedKernels
-from fedscale.models.full._inspection import UnknownModelError, inspect_model
+from fedscale.models.full._inspection import inspect_model
 from fedscale.models.full._kernels import Kernels
 from fedscale.models.full._modules import StackedModules
 from fedscale.models.full._perceptron import PerceptronPasses
 from fedscale.models.full._plain import NetworkPath
+from fedscale.models.full._tracer import UnknownModelError
 from fedscale.models.full.dropout import ClientDropout, preserve_rng_state
 from fedscale.models.full.errors import UnsupportedModelError
 from fedscale.models.full.network import Network, _tensor_at
