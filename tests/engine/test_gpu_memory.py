@@ -13,7 +13,7 @@ from fedscale.engine import devices
 from fedscale.engine.errors import ClientFailedError
 from fedscale.engine.training import LocalTrainer
 from fedscale.models import _memory
-from fedscale.models.full import stacked
+from fedscale.models.full import _vmap, stacked
 from fedscale.models.full.cnn import Cnn
 from fedscale.models.full.stacked import Stacked
 from tests.support.fake_gpu import simulated_gpu
@@ -84,16 +84,16 @@ def assert_same_models(actual, expected):
 
 
 def test_smaller_passes_keep_the_result_and_call_hooks_once(monkeypatch):
-    expected, forward = run(local=Undeclared()), Stacked._forward
+    expected, forward = run(local=Undeclared()), _vmap._forward
     CALLS.clear()
 
-    def limited(self, *args):
-        result = forward(self, *args)  # This has updated the BatchNorm statistics.
+    def limited(*args):
+        result = forward(*args)  # This has updated the BatchNorm statistics.
         if result[0].is_cuda and len(result[0]) > 2:
             raise torch.OutOfMemoryError(FULL)
         return result
 
-    monkeypatch.setattr(Stacked, "_forward", limited)
+    monkeypatch.setattr(_vmap, "_forward", limited)
     monkeypatch.setitem(stacked.CHUNK_VALUES, "cuda", 2**12)
     with simulated_gpu():
         actual = run(local=Undeclared())

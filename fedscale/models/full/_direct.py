@@ -336,7 +336,7 @@ class DirectPasses:
         x, y = _batch(inputs, labels, group)  # (clients · batch, …) and (clients, batch, …)
         x = learner.ready(x)  # Resize and normalize images.
         # These are the seeds of the clients' dropout masks, or [] if the model has no dropout.
-        keys = learner._dropout_keys(payload, group)
+        keys = learner._dropout_seeds(payload, group)
         # With a batch of one sample, `set_mode` makes BatchNorm use its running statistics.
         network.set_mode(training=True, batch=y.shape[1])
         with torch.enable_grad():

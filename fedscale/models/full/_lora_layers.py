@@ -14,8 +14,9 @@ from torch import Tensor, nn
 from torch.nn.utils import parametrize
 
 from fedscale.models._modules import FrozenParameter
+from fedscale.models.full._paths import layer_path
 from fedscale.models.full.adapters import Adapter
-from fedscale.models.full.network import Network, _layer_path
+from fedscale.models.full.network import Network
 from fedscale.models.lora import LoRA
 
 
@@ -55,7 +56,7 @@ def add_adapters(module: nn.Module, network: Network) -> None:
         weight = module.get_parameter(path)
         frozen_a = network.frozen_factors.get(f"{prefix}.a")  # None if A is trained
         if path in network.factored:  # The weight's layer applies A and B in turn.
-            layer = module.get_submodule(_layer_path(path))
+            layer = module.get_submodule(layer_path(path))
             add_factors(layer, weight, network.rank, network.lora, frozen_a)
             apply_factors(layer)
         else:

@@ -5,13 +5,13 @@ module and are common to all clients. A tensor's `path` is its place in the modu
 is its key in the payload. For example, the bias of an output layer `fc` has the path `fc.bias` and
 the name `head.bias`. The output layer is called the head.
 
-A `Network` belongs to a learner, the object that trains the clients, which uses it in three phases:
+A `Network` belongs to a learner, the object that trains the clients. Its methods form four groups:
 
 1. The constructor runs trial passes to find the head and the tensors that each client needs.
-   `configure_lora` then selects the layers that get LoRA adapters. If only the head is trained,
-   `deepen` may enable caching of the features that enter the head.
-2. `held` returns a client's initial payload, and `call` runs the module with a client's tensors.
-3. `state` converts a payload back to an ordinary state dict.
+2. `configure_lora` then selects the layers that get LoRA adapters.
+3. If only the head is trained, `deepen` may enable caching of the features that enter the head.
+4. `held` returns a client's initial payload, `call` runs the module with a client's tensors, and
+   `state` converts a payload back to an ordinary state dict.
 """
 
 from __future__ import annotations
@@ -33,13 +33,19 @@ from fedscale import seeds
 from fedscale.models._calling import (
     arguments_for,
     call_model,
-    output_layer_name,
     select_prediction,
     separate_inputs,
 )
-from fedscale.models._modules import is_layer
 from fedscale.models._plain import same_values
 from fedscale.models._seeding import seed_rng
+from fedscale.models.full._paths import (
+    canonical_paths,
+    layer_path,
+    parameter_slots,
+    tensor_at,
+    untrained_tensors,
+)
+from fedscale.models.full._trial_pass import analyze_pass, check_logits, record_layer_calls
 from fedscale.models.full._writes import written_tensors
 from fedscale.models.full.adapters import (
     Adapter,
@@ -60,110 +66,46 @@ _FACTORED_TOLERANCE = 2e-5
 """The relative difference that counts as rounding between merged and factored LoRA adapters."""
 
 
-def _check_logits(logits: object, shape: tuple[int, ...], in_mode: str = "") -> None:
-    """Raise an UnsupportedModelError unless a model's prediction has the expected `shape`.
-
-    `in_mode` is a phrase for the message, such as " in training mode".
-    """
-    if isinstance(logits, Tensor) and logits.shape == shape:
-        return
-    returned = tuple(logits.shape) if isinstance(logits, Tensor) else type(logits).__name__
-    samples, classes, *mask_shape = shape
-    if mask_shape:
-        raise UnsupportedModelError(
-            f"the model returns {returned}{in_mode}; segmentation needs logits of shape "
-            f"{shape}, with one channel per class (or one for binary masks) at the masks' size"
-        )
-    if classes == 1:
-        if returned == (samples,):  # A single output may be squeezed.
-            return
-        raise UnsupportedModelError(
-            f"the model returns {returned}{in_mode}; it must return a number for each sample, "
-            f"so make forward() return a tensor of shape {shape}"
-        )
-    binary = classes == 2 and returned in ((samples,), (samples, 1))
-    binary_hint = ", one for each of two classes" if binary else ""
-    raise UnsupportedModelError(
-        f"the model returns {returned}{in_mode} for {samples} samples of {classes} classes; "
-        f"it must return logits of shape {shape}{binary_hint}"
-    )
-
-
-def _is_trainable(module: nn.Module) -> bool:
-    """Return False if a module has parameters and all of them are frozen."""
-    parameters = list(module.parameters())
-    return not parameters or any(parameter.requires_grad for parameter in parameters)
-
-
-def _batch_norms(module: nn.Module) -> dict[nn.Module, bool]:
-    """Map each BatchNorm layer of a new module to whether training updates its statistics."""
-    norms = (layer for layer in module.modules() if isinstance(layer, _BatchNorm))
-    return {norm: _is_trainable(norm) for norm in norms}
-
-
-def _untrained_tensors(module: nn.Module) -> Tensors:
-    """Return a module's dense buffers and frozen parameters, by path."""
-    frozen = {name: value for name, value in module.named_parameters() if not value.requires_grad}
-    tensors = dict(module.named_buffers()) | frozen
-    return {name: value for name, value in tensors.items() if value.layout == torch.strided}
-
-
-def _layer_path(path: str) -> str:
-    """Return the path of the layer that holds a tensor: `fc` for `fc.bias`."""
-    return path.rpartition(".")[0]
-
-
-def _tensor_at(module: nn.Module, path: str) -> Tensor:
-    owner, _, name = path.rpartition(".")
-    tensor: Tensor = getattr(module.get_submodule(owner), name)
-    return tensor
-
-
-def _canonical_paths(module: nn.Module) -> dict[str, str]:
-    """Map every path of every parameter to that parameter's first path, the canonical one.
-
-    Only a tied weight has several paths. If `decoder.weight` is tied to `embedding.weight`, both
-    paths map to `embedding.weight`. The path of any other parameter maps to itself.
-    """
-    first_paths: dict[int, str] = {}
-    for path, parameter in module.named_parameters():
-        first_paths.setdefault(id(parameter), path)
-    all_paths = module.named_parameters(remove_duplicate=False)
-    return {path: first_paths[id(parameter)] for path, parameter in all_paths}
-
-
-def _parameter_slots(module: nn.Module, canonical_paths: Mapping[str, str]) -> dict[str, str]:
-    """Return `canonical_paths` with only one path for each attribute of each layer.
-
-    If two layers tie their weights, the result keeps both paths, because each layer has its own
-    attribute `weight`. If one layer is registered as both `first` and `second`, then `first.weight`
-    and `second.weight` are the same attribute, and the result keeps only `first.weight`.
-    """
-    slots = {}
-    for prefix, layer in module.named_modules():  # This lists each layer only once.
-        for attribute, _ in layer.named_parameters(recurse=False, remove_duplicate=False):
-            path = f"{prefix}.{attribute}" if prefix else attribute
-            slots[path] = canonical_paths[path]
-    return slots
-
-
-@contextmanager
-def use_math_attention() -> Iterator[None]:
-    """Return a context that disables fused attention kernels, which vmap cannot batch."""
-    before = torch.backends.mha.get_fastpath_enabled()
-    torch.backends.mha.set_fastpath_enabled(False)
-    try:
-        with sdpa_kernel(SDPBackend.MATH):
-            yield
-    finally:
-        torch.backends.mha.set_fastpath_enabled(before)
-
-
 class Network:
     """Runs a torch.nn.Module with one client's parameters and buffers substituted.
 
     A client stores those tensors in a dictionary, its payload, under names such as `head.weight`.
+
+    These attributes say which tensors belong to a client. Each comes with an example item.
+
+    Attributes:
+        entries: the fully trained parameters, {"head.bias": "fc.bias"}.
+        buffers: the buffers that training changes, {"sent.buffers.bn.mean": "bn.mean"}.
+        low: the weights with low-rank adapters, and the prefixes of their factors' names,
+            {"fc1.weight": "lora.fc1.weight"}.
+        added: the residuals that aggregation may add to a payload, and their adapters' prefixes,
+            {"sent.buffers.lora.fc1.weight": "lora.fc1.weight"}.
+        shared: the canonical path for every path of a parameter. They differ only for a tied
+            weight, {"decoder.weight": "embedding.weight"}.
+        places: `shared` without the repeats of a layer that is registered twice, because `call`
+            must replace each attribute only once.
     """
+
+    head: str | None
+    """The path of the output layer, or None if the model has none."""
+    shape: tuple[int, ...]
+    """The shape of the prediction for one sample."""
+    num_features: int
+    """The size per sample of the head's input or, without a head, of the prediction."""
+    values: int
+    """The number of activations per sample in a forward pass."""
+    widest: int
+    """The number of activations per sample in the largest layer."""
+    spoils: bool
+    """Whether the module may modify its input in place, and must therefore get a copy."""
+    foreground_only: bool
+    """Whether the module predicts a binary mask with one logit per pixel instead of two."""
+    mode: tuple[bool, bool] | None
+    """The last result of `set_mode`: (whether it is training, whether BatchNorm updates)."""
+    half: bool
+    """Whether the module runs under bfloat16 autocast. The learner sets this flag."""
+    deep: bool
+    """Whether feature caching is enabled. A batch then holds features, and only the head runs."""
 
     def __init__(  # noqa: PLR0917  (a released signature)
         self,
@@ -198,20 +140,23 @@ class Network:
         self.rank = rank
         self.task = task
         self.loss = getattr(module, "loss", None)  # The module's custom loss replaces the default.
-        self.shape = (classes, *mask_shape)  # The shape of the prediction for one sample
+        self.shape = (classes, *mask_shape)
         self.unpack = unpack
         self.batch_norms = _batch_norms(module)
-        self._initialize_flags()
+        self.spoils = True  # This is assumed until the first trial pass has checked it.
+        self.foreground_only = False
+        self.mode = None
+        self.half = False
+        self.deep = False
 
         # Save the tensors that the trial passes below may change. `_mutable_buffers` restores them.
-        untrained = dict(module.named_buffers()) if stateless else _untrained_tensors(module)
+        untrained = dict(module.named_buffers()) if stateless else untrained_tensors(module)
         initial = {path: value.detach().clone() for path, value in untrained.items()}
 
-        # The first trial pass runs in eval mode. It finds the path of the output layer, which is
-        # None if there is no such layer, and counts the activations (values) per sample.
+        # The first trial pass runs in eval mode.
         with preserve_rng_state(x.device):
             rng_before = rng_state(x.device)
-            self.head, self.values = self._trace_layers(x)
+            self.head = self._measure_in_eval_mode(x)
             rng_after = rng_state(x.device)
         self._detect_randomness_in_eval(x, rng_before, rng_after)
 
@@ -220,36 +165,42 @@ class Network:
                 f"backbone.train={train}: the model has no identifiable output layer; end it with "
                 "nn.Linear or use backbone.train=all"
             )
-        # Both dicts map a parameter's path to its canonical path, which is the same path unless the
-        # weight is tied. `shared` has every path, as a state dict does. `places` omits the repeats
-        # of a layer that is registered twice, because `call` must replace each attribute only once.
-        self.shared = _canonical_paths(module)
-        self.places = _parameter_slots(module, self.shared)
+        self.shared = canonical_paths(module)
+        self.places = parameter_slots(module, self.shared)
         self._assign_parameters()
         self._initialize_lora_attributes()
 
-        # A last trial pass, in training mode, finds the buffers of which each client needs its own
-        # copy. `buffers` maps their payload names to their paths.
+        # The last trial pass runs in training mode.
         with preserve_rng_state(x.device):
             self.buffers = self._mutable_buffers(x, initial, stateless)
         module.requires_grad_(False)  # noqa: FBT003
 
-    def _initialize_flags(self) -> None:
-        """Set the flags that control a forward pass to the values that the trial passes need."""
-        # A module "spoils" its input if it modifies it in place, and must then get a copy. This is
-        # assumed until `_trace_layers` has checked it.
-        self.spoils: bool = True
-        # A segmentation model may predict a binary mask with only the foreground's logit, instead
-        # of two logits per pixel. `_first_prediction` detects this.
-        self.foreground_only: bool = False
-        # `set_mode` stores the pair (whether the module is training, whether BatchNorm updates its
-        # statistics) here.
-        self.mode: tuple[bool, bool] | None = None
-        # The learner sets this flag to run the module in half precision, with bfloat16 autocast.
-        self.half: bool = False
-        # `deepen` sets this flag when it enables feature caching. A batch then holds the "deep"
-        # features that enter the head instead of samples, and only the head runs.
-        self.deep: bool = False
+    # 1. The trial passes, and the properties of the model that they establish.
+
+    def _measure_in_eval_mode(self, x: Tensor) -> str | None:
+        """Run the samples `x`, store the model's sizes, and return the head's path or None."""
+        with record_layer_calls(self.module, len(x)) as calls:
+            self.set_mode(training=False, batch=len(x))
+            copied = x.clone()
+            with torch.no_grad():
+                returned = call_model(self.module, self.unpack(copied))
+        self.spoils = not torch.equal(copied, x)
+        trial = analyze_pass(returned, calls, len(x), self.shape)
+        if trial.shape != self.shape:  # The model predicts a binary mask with one channel.
+            self.shape = trial.shape
+            self.foreground_only = True
+        self.num_features = trial.num_features
+        self.values = trial.activations
+        self.widest = trial.largest_layer
+        return trial.head
+
+    def count_activations(self, x: Tensor, classes: int) -> None:
+        """Run the batch `x` and store the number of activations per sample in `self.values`.
+
+        The learner calls this with full-length texts if the constructor got shortened ones. It uses
+        the count to choose how many samples fit into one pass. `classes` is not used.
+        """
+        self._measure_in_eval_mode(x)
 
     def _detect_randomness_in_eval(self, x: Tensor, rng_before: bytes, rng_after: bytes) -> None:
         """Find out whether the module applies dropout, or draws other random numbers, in eval mode.
@@ -267,6 +218,13 @@ class Network:
         # If it still advances the generator, something other than dropout draws numbers.
         self.random_in_eval = rng_after_without_dropout != rng_before
 
+    @torch.no_grad()
+    def _rng_state_without_dropout(self, x: Tensor) -> bytes:
+        """Return PyTorch's random state after a forward pass with all dropout disabled."""
+        with preserve_rng_state(x.device), NoDropout():
+            call_model(self.module, self.inputs(x.clone()))
+            return rng_state(x.device)
+
     def _assign_parameters(self) -> None:
         """Decide which parameters clients train or adapt, and name their payload entries.
 
@@ -282,8 +240,6 @@ class Network:
         head_prefix = f"{self.head}." if self.head else ""
         head = {}
         body = {}
-        # `low` maps the path of each weight with a low-rank adapter, such as `fc1.weight`, to the
-        # prefix of its factors' names, such as `lora.fc1.weight`.
         self.low: dict[str, str] = {}
         for path, parameter in self.module.named_parameters():
             if not parameter.requires_grad:
@@ -294,7 +250,6 @@ class Network:
                 body[f"body.{path}"] = path
             elif self.train == "lora" and parameter.ndim > 1 and path.endswith("weight"):
                 self.low[path] = f"lora.{path}"
-        # `entries` maps the payload name of each fully trained parameter to its path.
         self.entries = body | head
 
     def _initialize_lora_attributes(self) -> None:
@@ -304,11 +259,9 @@ class Network:
         `merge.name=products`, aggregation therefore stores the difference in the payload. This
         tensor is called the residual, and the adapter adds it to b·a.
         """
-        # `added` lists the residuals that aggregation may add to a payload. It maps each one's name
-        # to the prefix of its adapter. A residual that is the same for all clients has "alike" in
-        # its name, so the adapter `lora.fc1.weight` has two entries:
-        #     "sent.buffers.lora.fc1.weight":       "lora.fc1.weight"
-        #     "sent.buffers.alike.lora.fc1.weight": "lora.fc1.weight"
+        # Each adapter has two possible residuals. The second is the same for all clients:
+        #     sent.buffers.lora.fc1.weight
+        #     sent.buffers.alike.lora.fc1.weight
         self.added = {
             f"{section}.{prefix}": prefix
             for section in (BUFFERS, f"{BUFFERS}.alike")
@@ -320,6 +273,46 @@ class Network:
         self.factored: set[str] = set()
         # With `lora.freeze_a`, all clients use the same factors a, which are kept here by name.
         self.frozen_factors: Tensors = {}
+
+    def _mutable_buffers(self, x: Tensor, initial: Tensors, stateless: bool) -> dict[str, str]:
+        """Find the buffers and frozen parameters that training may modify, and reset them.
+
+        `initial` has their values from before the trial passes, by path. The result maps the
+        payload name of each such tensor to its path, as in
+        {"sent.buffers.bn.running_mean": "bn.running_mean"}.
+        """
+        module = self.module
+        # `written_tensors` inspects the model's code, and yields the paths of the tensors that it
+        # writes to. This also finds writes that a single trial step does not execute.
+        written = set() if stateless else set(written_tensors(module))
+
+        # Run a trial step in training mode.
+        self.set_mode(training=True, batch=len(x))
+        with torch.set_grad_enabled(not stateless):
+            returned = call_model(module, self.inputs(x.clone()))
+            logits = select_prediction(returned, self.shape)
+            check_logits(logits, (len(x), *self.shape), in_mode=" in training mode")
+            # Backward hooks may write to buffers too.
+            if logits.requires_grad and any(layer._backward_hooks for layer in module.modules()):
+                logits.sum().backward()
+                module.zero_grad()
+
+        # The statistics of a BatchNorm layer in training mode also count as written.
+        for path, layer in module.named_modules():
+            if layer in self.batch_norms and layer.training and layer.track_running_stats:
+                written |= {name for name, _ in layer.named_buffers(path, recurse=False)}
+
+        # A tensor is mutable if it counts as written, or if the trial passes have changed it.
+        changed = {}
+        for path, before in initial.items():
+            value = tensor_at(module, path)
+            # A tensor that has been removed or resized is a cache, which the model rebuilds itself.
+            if value is None or value.shape != before.shape:
+                continue
+            if path in written or not same_values(before, value):
+                changed[f"{BUFFERS}.{path}"] = path
+                value.data = before
+        return changed
 
     @property
     def _client_paths(self) -> set[str]:
@@ -337,8 +330,39 @@ class Network:
 
     @property
     def _is_training(self) -> bool:
-        # `mode` is the pair (training, update_stats), or None before the first `set_mode`.
         return self.mode is not None and self.mode[0]
+
+    @property
+    def convolutions(self) -> list[nn.Conv2d]:
+        """The two-dimensional convolutional layers that run in a forward pass."""
+        if self.deep:  # With feature caching, only the head runs.
+            return []
+        return [layer for layer in self.module.modules() if isinstance(layer, nn.Conv2d)]
+
+    @property
+    def width(self) -> int:
+        """The input size of the linear head.
+
+        Raises:
+            UnsupportedModelError: the head is not linear, so it cannot be fitted in closed form.
+        """
+        last = self._head_module if self.head else None
+        if not isinstance(last, nn.Linear) or last.bias is None:
+            kind = type(last).__name__ if self.head else "unknown"
+            raise UnsupportedModelError(
+                f"the model's last layer is {kind}; it must be a torch.nn.Linear with a bias so "
+                "that the classifier can be fitted in closed form"
+            )
+        return last.in_features
+
+    @property
+    def _head_module(self) -> nn.Module:
+        return self.module.get_submodule(self.head or "")
+
+    def _layer_of(self, weight: str) -> nn.Module:
+        return self.module.get_submodule(layer_path(weight))
+
+    # 2. The choice of LoRA adapters.
 
     def configure_lora(self, options: LoRA, seed: int, x: Tensor) -> None:
         """Select the LoRA target layers and decide how each one applies its adapter.
@@ -380,33 +404,17 @@ class Network:
 
     def _keep_lora_targets(self, options: LoRA) -> None:
         """Narrow `self.low` to the layers that the setting `lora.target_modules` selects."""
-        layers = {_layer_path(weight): self._layer_of(weight) for weight in self.low}
+        layers = {layer_path(weight): self._layer_of(weight) for weight in self.low}
         linear = [path for path, layer in layers.items() if isinstance(layer, nn.Linear)]
         try:
             # `select` returns the paths of the matching layers; "all-linear" matches `linear`.
             targets = options.select(layers, linear)
-            weights = [weight for weight in self.low if _layer_path(weight) in targets]
+            weights = [weight for weight in self.low if layer_path(weight) in targets]
             # `_check_rank` rejects a rank that is far too large for the weights' shapes.
             _check_rank(self.rank, (self.module.get_parameter(weight).shape for weight in weights))
         except ValueError as error:
             raise UnsupportedModelError(str(error)) from None
         self.low = {weight: self.low[weight] for weight in weights}
-
-    def _check_lora_targets(self) -> None:
-        """Raise a ValueError if a targeted layer is neither adapted nor trained.
-
-        The targets are the layers that the PEFT library would adapt for `lora.target_modules`. The
-        backbone calls this method when it validates a run, so that fedscale never silently trains
-        fewer layers than PEFT would.
-        """
-        adapted_or_trained = {*self.low, *self.entries.values()}  # These are canonical paths.
-        # A layer with a tied weight is covered if that weight is, so all paths are considered.
-        covered_layers = {
-            _layer_path(path)
-            for path, canonical in self.shared.items()
-            if canonical in adapted_or_trained
-        }
-        self.lora._check_covered(self.module, covered_layers)
 
     @torch.no_grad()
     def _find_factored_layers(self, params: Tensors, x: Tensor) -> None:
@@ -431,9 +439,7 @@ class Network:
         self.set_mode(training=False, batch=len(x))
 
         def logits() -> Tensor:
-            buffers = {
-                path: _tensor_at(self.module, path).clone() for path in self.buffers.values()
-            }
+            buffers = {path: tensor_at(self.module, path).clone() for path in self.buffers.values()}
             return self.call(params, buffers, x).logits
 
         expected = logits()  # `self.factored` is still empty, so all adapters are merged.
@@ -446,238 +452,108 @@ class Network:
 
     def _factorable_weights(self) -> list[str]:
         """Return the paths of the adapted weights that belong to a single standard layer."""
-        canonical_paths = list(self.shared.values())
+        canonical = list(self.shared.values())
         factorable = []
         for path in self.low:
             layer = self._layer_of(path)
-            is_tied = canonical_paths.count(path) != 1  # Several paths lead to this weight.
+            is_tied = canonical.count(path) != 1  # Several paths lead to this weight.
             # `supports_factors` accepts standard linear, convolutional and embedding layers.
             if path.endswith(".weight") and supports_factors(layer) and not is_tied:
                 factorable.append(path)
         return factorable
 
-    def _layer_of(self, weight: str) -> nn.Module:
-        return self.module.get_submodule(_layer_path(weight))
+    def _check_lora_targets(self) -> None:
+        """Raise a ValueError if a targeted layer is neither adapted nor trained.
 
-    def _adapter(
-        self, prefix: str, params: Mapping[str, Tensor], residual: Tensor | None
-    ) -> Adapter:
-        """Return the adapter whose factors have the payload prefix `prefix`, `lora.PATH`."""
-        # The factors a are either all frozen or all among the client's parameters.
-        a_factors = self.frozen_factors or params
-        return Adapter(
-            a=a_factors[f"{prefix}.a"],
-            b=params[f"{prefix}.b"],
-            residual=residual,
-            scale=self.lora.scale(self.rank),
-            dropout=self.lora.dropout if self._is_training else 0.0,
-        )
-
-    def count_activations(self, x: Tensor, classes: int) -> None:
-        """Run the batch `x` and store the number of activations per sample in `self.values`.
-
-        The learner calls this with full-length texts if the constructor got shortened ones. It uses
-        the count to choose how many samples fit into one pass. `classes` is not used.
+        The targets are the layers that the PEFT library would adapt for `lora.target_modules`. The
+        backbone calls this method when it validates a run, so that fedscale never silently trains
+        fewer layers than PEFT would.
         """
-        _, self.values = self._trace_layers(x)
+        adapted_or_trained = {*self.low, *self.entries.values()}  # These are canonical paths.
+        # A layer with a tied weight is covered if that weight is, so all paths are considered.
+        covered_layers = {
+            layer_path(path)
+            for path, canonical in self.shared.items()
+            if canonical in adapted_or_trained
+        }
+        self.lora._check_covered(self.module, covered_layers)
 
-    def _trace_layers(self, x: Tensor) -> tuple[str | None, int]:
-        """Run the model on the samples `x` to find its output layer and estimate memory use.
+    # 3. Feature caching.
 
-        Return the output layer's path, or None, and the number of activations per sample. The
-        method also records whether the model modifies its input, and the sizes of its widest layer
-        and of its features.
+    def deepen(self, x: Tensor) -> Tensor | None:
+        """Enable feature caching, so that training skips the frozen layers before the head.
+
+        Caching requires that only the output layer is trained. The caller must know that the other
+        layers are stateless and treat each sample separately.
+
+        Args:
+            x: a few samples, used to check that caching preserves the output.
+
+        Returns:
+            The features of x, or None if features cannot be cached.
         """
-        outputs: list[tuple[str, Any]] = []  # The path and output of each layer call, in order
-        input_sizes: dict[str | None, int] = {}  # Each layer's input size per sample
+        if self.train != "head" or self.random_in_eval:
+            return None
+        if self._is_head_tied_to_body():  # Training the head would then change the features too.
+            return None
 
-        def record(path: str, _: nn.Module, inputs: tuple[object, ...], output: object) -> None:
-            outputs.append((path, output))
-            if inputs and isinstance(inputs[0], Tensor):
-                input_sizes[path] = inputs[0].numel() // len(x)
-
-        # `is_layer` selects the modules that have parameters but no children with parameters.
-        hooks = [
-            layer.register_forward_hook(partial(record, path))
-            for path, layer in self.module.named_modules()
-            if path and is_layer(layer)
-        ]
+        # The head alone must give the same logits as the whole model. The test uses large weights,
+        # because an operation after the head, such as tanh, may hardly change small logits.
+        params = {}
+        for name, path in self.entries.items():
+            weight = self.module.get_parameter(path).detach()
+            # The sine gives arbitrary values without drawing random numbers.
+            params[name] = 3 * torch.arange(weight.numel()).to(weight).sin().view(weight.shape)
         try:
-            self.set_mode(training=False, batch=len(x))
-            copied = x.clone()
             with torch.no_grad():
-                returned = call_model(self.module, self.unpack(copied))
-        finally:
-            for hook in hooks:
-                hook.remove()
-        self.spoils = not torch.equal(copied, x)  # Whether the model modifies its input in place
-        prediction = self._first_prediction(returned, len(x))
-        _check_logits(prediction, (len(x), *self.shape))
-        if not prediction.isfinite().all():
-            raise UnsupportedModelError(
-                "the model's output is not finite; check its initialization and the data"
-            )
-        sizes = [output.numel() for _, output in outputs if isinstance(output, Tensor)]
-        # `widest` is the number of activations per sample in the largest layer.
-        self.widest = max(1, max(sizes, default=0) // len(x))
-        # The head is the layer that computed the prediction. It is None unless exactly one fits.
-        head = output_layer_name(outputs, returned, prediction)
-        # `num_features` is the size per sample of the head's input or, without one, of the output.
-        self.num_features = input_sizes.get(head, prediction[0].numel())
-        return head, max(1, sum(sizes) // len(x))
+                features = self.read(x)
+                repeated = self.read(x)
+                first_alone = self.read(x[:1])
+                model_logits = self.call(params, buffers={}, x=x).logits
+                head_logits = self._call_head(params, features).logits
+        except Exception:  # For example, the model may pass the head's input as a keyword argument.
+            return None
+        close = partial(torch.allclose, rtol=1e-3, atol=1e-4)
+        can_cache = (
+            head_logits.shape == model_logits.shape
+            and close(head_logits, model_logits)
+            and torch.equal(features, repeated)  # The features are deterministic.
+            and close(first_alone, features[:1])  # They do not depend on the rest of the batch.
+            and features[0].numel() <= MAX_CACHED_FEATURES
+        )
+        if not can_cache:
+            return None
+        self.deep = True  # From now on, the inputs of `call` and `features` are cached features.
+        # The only activations are now the head's input and output.
+        self.values = features[0].numel() + head_logits[0].numel()
+        return features
 
-    def _first_prediction(self, returned: Any, count: int) -> Any:
-        """Return the prediction among what the model `returned` for `count` samples.
+    def _is_head_tied_to_body(self) -> bool:
+        """Return whether a layer outside the head uses one of the head's trained parameters."""
+        trained = set(self.entries.values())  # Only the head is trained when this is called.
+        trained_paths = [path for path, canonical in self.places.items() if canonical in trained]
+        return not all(path.startswith(f"{self.head}.") for path in trained_paths)
 
-        A model may predict a binary mask with one channel instead of two. In that case, this method
-        also adjusts `self.shape` and sets `self.foreground_only`.
+    def features(self, x: Tensor) -> Tensor:
+        """Return the features (batch, dimension) that enter the model's output layer.
+
+        With feature caching enabled, `x` already contains these features and is returned unchanged.
         """
-        # `select_prediction` picks the tensor with the given shape per sample from a tuple or dict
-        # of outputs, and raises an error if there is none. It returns a single tensor unchanged.
-        classes, *mask_shape = self.shape
-        is_binary_mask = classes == 2 and bool(mask_shape)
-        if not is_binary_mask:
-            return select_prediction(returned, self.shape)
-        one_channel = (1, *mask_shape)
-        try:
-            prediction = select_prediction(returned, self.shape)
-        except UnsupportedModelError:
-            prediction = select_prediction(returned, one_channel)
-        # A single channel holds the foreground's logit. The method `logits` adds the background's.
-        if isinstance(prediction, Tensor) and prediction.shape == (count, *one_channel):
-            self.shape = one_channel
-            self.foreground_only = True
-        return prediction
-
-    def logits(self, returned: Any, count: int = -1) -> Tensor:
-        """Return the float32 logits, one row for each of `count` samples, in a model's outputs.
-
-        The default `count` of −1 means that the caller does not know the batch size.
-
-        If the model predicts only a mask's foreground, each logit z becomes the two logits (0, z).
-        Their cross-entropy is the binary cross-entropy of z.
-        """
-        logits: Tensor = returned
-        if type(returned) is not Tensor:  # The model has returned a tuple or a dict, for example.
-            logits = select_prediction(returned, self.shape)
-
-        # For a foreground-only model, `self.shape` is (1, H, W). If the logits are (count, 2, H, W)
-        # instead, this method has already converted them.
-        has_background = self.foreground_only and logits.shape[1:] == (2, *self.shape[1:])
-        if has_background:
-            return logits.float()
-
-        # A model that calls `squeeze` may have dropped a dimension of size 1, which is restored:
-        #     (classes,) becomes (1, classes) for a batch of one sample;
-        #     (samples,) becomes (samples, 1) for a model with a single output.
-        was_squeezed = logits.shape[1:] != self.shape
-        if was_squeezed and count < 0:  # `reshape` infers the unknown batch size.
-            logits = logits.reshape(-1, *self.shape)
-        elif was_squeezed:  # The batch size is known, so `reshape` infers the number of classes.
-            logits = logits.reshape(count, -1, *self.shape[1:])
-
-        if self.foreground_only:  # The background gets a channel of zeros.
-            logits = torch.cat([torch.zeros_like(logits), logits], dim=1)
-        return logits.float()
-
-    def inputs(self, x: Tensor) -> Any:
-        """Return the model's input or inputs for a batch; they are copies if it modifies them."""
-        if self.spoils:  # The model modifies its input in place.
-            x = x.clone()
-        # If `forward` requires k inputs, `separate_inputs` splits a tensor (batch, k, …) into them.
-        return separate_inputs(self.module, self.unpack(x))
-
-    def predict(self, module: nn.Module, x: Tensor) -> Tensor:
-        """Run a copy of the model on a batch and return its prediction."""
-        returned = call_model(module, self.inputs(x))
-        return self.logits(returned, len(x))
+        return x if self.deep else self.read(x)
 
     @torch.no_grad()
-    def _rng_state_without_dropout(self, x: Tensor) -> bytes:
-        """Return PyTorch's random state after a forward pass with all dropout disabled."""
-        with preserve_rng_state(x.device), NoDropout():
-            call_model(self.module, self.inputs(x.clone()))
-            return rng_state(x.device)
+    def read(self, x: Tensor) -> Tensor:
+        """Run the model in eval mode and return the head's input features."""
+        self.set_mode(training=False, batch=len(x))
+        with (
+            self._record_features() as features,
+            torch.autocast(x.device.type, torch.bfloat16, enabled=self.half),
+            self.controlled_randomness(x.device),
+        ):
+            call_model(self.module, self.inputs(x))
+        return features[-1].float()
 
-    @contextmanager
-    def controlled_randomness(self, device: torch.device, training: bool = False) -> Iterator[None]:
-        """Make evaluation repeatable: disable dropout and seed any other random numbers."""
-        # If only the head is trained, the module stays in eval mode even during training.
-        in_eval_mode = not training or self.train == "head"
-        no_dropout = NoDropout() if self.dropout_in_eval and in_eval_mode else nullcontext()
-        needs_seed = self.random_in_eval and not training
-        with no_dropout, preserve_rng_state(device, needed=needs_seed):
-            if needs_seed:
-                seed_rng(0, device)
-            yield
-
-    def _mutable_buffers(self, x: Tensor, initial: Tensors, stateless: bool) -> dict[str, str]:
-        """Find the buffers and frozen parameters that training may modify, and reset them.
-
-        `initial` has their values from before the trial passes, by path. The result maps the
-        payload name of each such tensor to its path, as in
-        {"sent.buffers.bn.running_mean": "bn.running_mean"}.
-        """
-        module = self.module
-        # `written_tensors` inspects the model's code, and yields the paths of the tensors that it
-        # writes to. This also finds writes that a single trial step does not execute.
-        written = set() if stateless else set(written_tensors(module))
-
-        # Run a trial step in training mode.
-        self.set_mode(training=True, batch=len(x))
-        with torch.set_grad_enabled(not stateless):
-            returned = call_model(module, self.inputs(x.clone()))
-            logits = select_prediction(returned, self.shape)
-            _check_logits(logits, (len(x), *self.shape), in_mode=" in training mode")
-            # Backward hooks may write to buffers too.
-            if logits.requires_grad and any(layer._backward_hooks for layer in module.modules()):
-                logits.sum().backward()
-                module.zero_grad()
-
-        # The statistics of a BatchNorm layer in training mode also count as written.
-        for path, layer in module.named_modules():
-            if layer in self.batch_norms and layer.training and layer.track_running_stats:
-                written |= {name for name, _ in layer.named_buffers(path, recurse=False)}
-
-        # A tensor is mutable if it counts as written, or if the trial passes have changed it.
-        changed = {}
-        for path, before in initial.items():
-            value = _tensor_at(module, path)
-            # A tensor that has been removed or resized is a cache, which the model rebuilds itself.
-            if value is None or value.shape != before.shape:
-                continue
-            if path in written or not same_values(before, value):
-                changed[f"{BUFFERS}.{path}"] = path
-                value.data = before
-        return changed
-
-    def set_mode(self, training: bool, batch: int) -> None:
-        """Switch between training and eval mode for a batch of the given size.
-
-        Frozen layers stay in eval mode. BatchNorm uses its running statistics for a single sample.
-        """
-        mode = self._mode_for(training, batch)
-        if self.mode != mode:
-            self._apply_mode(self.module, self.batch_norms, mode)
-            self.mode = mode
-
-    def _mode_for(self, training: bool, batch: int) -> tuple[bool, bool]:
-        """Return the pair (whether the module is training, whether BatchNorm updates its stats)."""
-        update_stats = training and self.train == "all" and batch > 1
-        return training, update_stats
-
-    def _apply_mode(
-        self, module: nn.Module, norms: Mapping[nn.Module, bool], mode: tuple[bool, bool]
-    ) -> None:
-        """Put the model or a copy of it into a mode that `_mode_for` has returned.
-
-        `norms` maps each BatchNorm layer of `module` to whether training may update its statistics.
-        """
-        training, update_stats = mode
-        module.train(training and self.train != "head")
-        for norm, trainable in norms.items():
-            # `norm.training` is false here if the model's own `train` method keeps it in eval mode.
-            norm.train(update_stats and trainable and norm.training)
+    # 4. Running the module with a client's tensors.
 
     def held(self, module: nn.Module, rng: np.random.Generator) -> dict[str, np.ndarray]:
         """Return a client's initial trainable parameters and mutable buffers as named arrays.
@@ -698,7 +574,7 @@ class Network:
         for name, path in self.entries.items():  # the fully trained parameters
             arrays[name] = parameters[path].detach().cpu().numpy()
         for name, path in self.buffers.items():
-            arrays[name] = _tensor_at(module, path).detach().cpu().numpy().astype(np.float32)
+            arrays[name] = tensor_at(module, path).detach().cpu().numpy().astype(np.float32)
         return {name: value for name, value in arrays.items() if name not in self.frozen_factors}
 
     def call(
@@ -779,6 +655,20 @@ class Network:
             logits = self.logits(returned, len(features))
         return Outputs(logits, features)
 
+    def _adapter(
+        self, prefix: str, params: Mapping[str, Tensor], residual: Tensor | None
+    ) -> Adapter:
+        """Return the adapter whose factors have the payload prefix `prefix`, `lora.PATH`."""
+        # The factors a are either all frozen or all among the client's parameters.
+        a_factors = self.frozen_factors or params
+        return Adapter(
+            a=a_factors[f"{prefix}.a"],
+            b=params[f"{prefix}.b"],
+            residual=residual,
+            scale=self.lora.scale(self.rank),
+            dropout=self.lora.dropout if self._is_training else 0.0,
+        )
+
     @contextmanager
     def _record_features(self, wanted: bool = True) -> Iterator[list[Tensor]]:
         """Return a context that records the features entering the model's output layer, if any."""
@@ -798,105 +688,48 @@ class Network:
         finally:
             hook.remove()
 
-    @property
-    def convolutions(self) -> list[nn.Conv2d]:
-        """The two-dimensional convolutional layers that run in a forward pass."""
-        if self.deep:  # With feature caching, only the head runs.
-            return []
-        return [layer for layer in self.module.modules() if isinstance(layer, nn.Conv2d)]
+    def predict(self, module: nn.Module, x: Tensor) -> Tensor:
+        """Run a copy of the model on a batch and return its prediction."""
+        returned = call_model(module, self.inputs(x))
+        return self.logits(returned, len(x))
 
-    @property
-    def _head_module(self) -> nn.Module:
-        return self.module.get_submodule(self.head or "")
+    def inputs(self, x: Tensor) -> Any:
+        """Return the model's input or inputs for a batch; they are copies if it modifies them."""
+        if self.spoils:  # The model modifies its input in place.
+            x = x.clone()
+        # If `forward` requires k inputs, `separate_inputs` splits a tensor (batch, k, …) into them.
+        return separate_inputs(self.module, self.unpack(x))
 
-    @torch.no_grad()
-    def read(self, x: Tensor) -> Tensor:
-        """Run the model in eval mode and return the head's input features."""
-        self.set_mode(training=False, batch=len(x))
-        with (
-            self._record_features() as features,
-            torch.autocast(x.device.type, torch.bfloat16, enabled=self.half),
-            self.controlled_randomness(x.device),
-        ):
-            call_model(self.module, self.inputs(x))
-        return features[-1].float()
+    def logits(self, returned: Any, count: int = -1) -> Tensor:
+        """Return the float32 logits, one row for each of `count` samples, in a model's outputs.
 
-    def features(self, x: Tensor) -> Tensor:
-        """Return the features (batch, dimension) that enter the model's output layer.
+        The default `count` of −1 means that the caller does not know the batch size.
 
-        With feature caching enabled, `x` already contains these features and is returned unchanged.
+        If the model predicts only a mask's foreground, each logit z becomes the two logits (0, z).
+        Their cross-entropy is the binary cross-entropy of z.
         """
-        return x if self.deep else self.read(x)
+        logits: Tensor = returned
+        if type(returned) is not Tensor:  # The model has returned a tuple or a dict, for example.
+            logits = select_prediction(returned, self.shape)
 
-    def _is_head_tied_to_body(self) -> bool:
-        """Return whether a layer outside the head uses one of the head's trained parameters."""
-        trained = set(self.entries.values())  # Only the head is trained when this is called.
-        trained_paths = [path for path, canonical in self.places.items() if canonical in trained]
-        return not all(path.startswith(f"{self.head}.") for path in trained_paths)
+        # For a foreground-only model, `self.shape` is (1, H, W). If the logits are (count, 2, H, W)
+        # instead, this method has already converted them.
+        has_background = self.foreground_only and logits.shape[1:] == (2, *self.shape[1:])
+        if has_background:
+            return logits.float()
 
-    def deepen(self, x: Tensor) -> Tensor | None:
-        """Enable feature caching, so that training skips the frozen layers before the head.
+        # A model that calls `squeeze` may have dropped a dimension of size 1, which is restored:
+        #     (classes,) becomes (1, classes) for a batch of one sample;
+        #     (samples,) becomes (samples, 1) for a model with a single output.
+        was_squeezed = logits.shape[1:] != self.shape
+        if was_squeezed and count < 0:  # `reshape` infers the unknown batch size.
+            logits = logits.reshape(-1, *self.shape)
+        elif was_squeezed:  # The batch size is known, so `reshape` infers the number of classes.
+            logits = logits.reshape(count, -1, *self.shape[1:])
 
-        Caching requires that only the output layer is trained. The caller must know that the other
-        layers are stateless and treat each sample separately.
-
-        Args:
-            x: a few samples, used to check that caching preserves the output.
-
-        Returns:
-            The features of x, or None if features cannot be cached.
-        """
-        if self.train != "head" or self.random_in_eval:
-            return None
-        if self._is_head_tied_to_body():  # Training the head would then change the features too.
-            return None
-
-        # The head alone must give the same logits as the whole model. The test uses large weights,
-        # because an operation after the head, such as tanh, may hardly change small logits.
-        params = {}
-        for name, path in self.entries.items():
-            weight = self.module.get_parameter(path).detach()
-            # The sine gives arbitrary values without drawing random numbers.
-            params[name] = 3 * torch.arange(weight.numel()).to(weight).sin().view(weight.shape)
-        try:
-            with torch.no_grad():
-                features = self.read(x)
-                repeated = self.read(x)
-                first_alone = self.read(x[:1])
-                model_logits = self.call(params, buffers={}, x=x).logits
-                head_logits = self._call_head(params, features).logits
-        except Exception:  # For example, the model may pass the head's input as a keyword argument.
-            return None
-        close = partial(torch.allclose, rtol=1e-3, atol=1e-4)
-        can_cache = (
-            head_logits.shape == model_logits.shape
-            and close(head_logits, model_logits)
-            and torch.equal(features, repeated)  # The features are deterministic.
-            and close(first_alone, features[:1])  # They do not depend on the rest of the batch.
-            and features[0].numel() <= MAX_CACHED_FEATURES
-        )
-        if not can_cache:
-            return None
-        self.deep = True  # From now on, the inputs of `call` and `features` are cached features.
-        # `values` counts the activations per sample, which are now the head's input and output.
-        self.values = features[0].numel() + head_logits[0].numel()
-        return features
-
-    @property
-    def width(self) -> int:
-        """The input size of the linear head.
-
-        Raises:
-            UnsupportedModelError: the head is not linear, so it cannot be fitted in closed form.
-        """
-        last = self._head_module if self.head else None
-        if not isinstance(last, nn.Linear) or last.bias is None:
-            kind = type(last).__name__ if self.head else "unknown"
-            raise UnsupportedModelError(
-                f"the model's last layer is {kind}; it must be a torch.nn.Linear with a bias so "
-                "that the classifier can be fitted in closed form"
-            )
-        return last.in_features
+        if self.foreground_only:  # The background gets a channel of zeros.
+            logits = torch.cat([torch.zeros_like(logits), logits], dim=1)
+        return logits.float()
 
     def losses(self, logits: Tensor, labels: Tensor, sizes: Sequence[int] = ()) -> Tensor:
         """Return each client's loss summed over its batch, from logits (clients, batch, classes).
@@ -927,14 +760,52 @@ class Network:
             )
         return loss.mean()
 
+    def set_mode(self, training: bool, batch: int) -> None:
+        """Switch between training and eval mode for a batch of the given size.
+
+        Frozen layers stay in eval mode. BatchNorm uses its running statistics for a single sample.
+        """
+        mode = self._mode_for(training, batch)
+        if self.mode != mode:
+            self._apply_mode(self.module, self.batch_norms, mode)
+            self.mode = mode
+
+    def _mode_for(self, training: bool, batch: int) -> tuple[bool, bool]:
+        """Return the pair (whether the module is training, whether BatchNorm updates its stats)."""
+        update_stats = training and self.train == "all" and batch > 1
+        return training, update_stats
+
+    def _apply_mode(
+        self, module: nn.Module, norms: Mapping[nn.Module, bool], mode: tuple[bool, bool]
+    ) -> None:
+        """Put the model or a copy of it into a mode that `_mode_for` has returned.
+
+        `norms` maps each BatchNorm layer of `module` to whether training may update its statistics.
+        """
+        training, update_stats = mode
+        module.train(training and self.train != "head")
+        for norm, trainable in norms.items():
+            # `norm.training` is false here if the model's own `train` method keeps it in eval mode.
+            norm.train(update_stats and trainable and norm.training)
+
+    @contextmanager
+    def controlled_randomness(self, device: torch.device, training: bool = False) -> Iterator[None]:
+        """Make evaluation repeatable: disable dropout and seed any other random numbers."""
+        # If only the head is trained, the module stays in eval mode even during training.
+        in_eval_mode = not training or self.train == "head"
+        no_dropout = NoDropout() if self.dropout_in_eval and in_eval_mode else nullcontext()
+        needs_seed = self.random_in_eval and not training
+        with no_dropout, preserve_rng_state(device, needed=needs_seed):
+            if needs_seed:
+                seed_rng(0, device)
+            yield
+
     def state(self, payload: Payload) -> Tensors:
         """Return one client's full state dict: the frozen tensors plus the client's weights."""
         own = {name: value[0] for name, value in payload.items()}  # Drop the client axis.
         state = dict(self.module.state_dict())
-        # `entries` and `buffers` map the payload names of the client's tensors to their paths.
         state |= {path: own[name] for name, path in self.entries.items()}
-        # LoRA adapters and their residuals are merged into the frozen weights. `added` maps each
-        # possible payload name of a residual to the prefix of its adapter.
+        # LoRA adapters and their residuals are merged into the frozen weights.
         residuals = {prefix: own[name] for name, prefix in self.added.items() if name in own}
         for weight_path, prefix in self.low.items():
             adapter = self._adapter(prefix, own, residuals.get(prefix))
@@ -945,3 +816,27 @@ class Network:
         # Every path of a tied weight gets the value at its canonical path.
         tied = {path: state[canonical] for path, canonical in self.shared.items()}
         return state | tied
+
+
+def _batch_norms(module: nn.Module) -> dict[nn.Module, bool]:
+    """Map each BatchNorm layer of a new module to whether training updates its statistics."""
+    norms = (layer for layer in module.modules() if isinstance(layer, _BatchNorm))
+    return {norm: _is_trainable(norm) for norm in norms}
+
+
+def _is_trainable(module: nn.Module) -> bool:
+    """Return False if a module has parameters and all of them are frozen."""
+    parameters = list(module.parameters())
+    return not parameters or any(parameter.requires_grad for parameter in parameters)
+
+
+@contextmanager
+def use_math_attention() -> Iterator[None]:
+    """Return a context that disables fused attention kernels, which vmap cannot batch."""
+    before = torch.backends.mha.get_fastpath_enabled()
+    torch.backends.mha.set_fastpath_enabled(False)
+    try:
+        with sdpa_kernel(SDPBackend.MATH):
+            yield
+    finally:
+        torch.backends.mha.set_fastpath_enabled(before)

@@ -22,9 +22,10 @@ from torch.overrides import TorchFunctionMode
 from fedscale import seeds
 from fedscale.models._plain import ClientModule, PlainPath
 from fedscale.models._seeding import seed_rng
+from fedscale.models.full._paths import layer_path
 from fedscale.models.full.dropout import ClientDropout, rng_state
 from fedscale.models.full.errors import UnsupportedModelError
-from fedscale.models.full.network import Network, _layer_path
+from fedscale.models.full.network import Network
 from fedscale.models.side_effects import find_hidden_state
 from fedscale.payload import DRAWS, Payload
 
@@ -222,7 +223,7 @@ class ModelProbe:
         # or branches on its data, a later step may use that layer.
         may_use_them_later = hidden_state or step.uses_rng or step.reads_values
         if unused and self.unused_layers and not may_use_them_later:
-            layers = dict.fromkeys(f"self.{_layer_path(weight) or weight}" for weight in unused)
+            layers = dict.fromkeys(f"self.{layer_path(weight) or weight}" for weight in unused)
             self._warn(
                 f"{_abbreviate(list(layers))} is never trained: its output is not used, is "
                 "detached or is computed under torch.no_grad()"
@@ -243,8 +244,7 @@ class ModelProbe:
 
     def _check_common_mistakes(self) -> None:
         """Warn about common bugs in a custom model, such as unregistered layers."""
-        # `_unregistered` names the weights that the model keeps in plain lists or attributes.
-        if unregistered := self.learner._unregistered:
+        if unregistered := self.learner._unregistered_weights:
             self._warn(
                 f"{_abbreviate(unregistered)} is never trained because it is not registered with "
                 "the module; use nn.ModuleList, nn.ModuleDict or nn.Parameter"

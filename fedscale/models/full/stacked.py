@@ -3,29 +3,28 @@
 The plain path runs an ordinary module for one client at a time, and works for every model. A model
 that has only known layers and operations takes one of the fast paths instead:
 
-- Under `torch.func.vmap`, several clients share a forward pass. On a CPU, `GroupedKernels` replaces
-  the convolutions with faster ones.
+- In `vmap_gradients`, several clients share a forward pass under `torch.func.vmap`. On a CPU,
+  `GroupedKernels` replaces the convolutions with faster ones.
 - `DirectPasses` trains without vmap, which is faster on a CPU for all but the smallest models.
 
 If only the output layer (the head) is trained, a fast path may also use feature caching: the frozen
 layers run once per sample, and their outputs are then the inputs of training.
 
-`Stacked._analyze` chooses the path once, and `gradients`, `logits` and `outputs` dispatch to it.
+The constructor of `Stacked` chooses the path once, and `gradients`, `logits` and `outputs` dispatch
+to it. The class has six sections: setup, inputs and initial weights, training, evaluation, the
+sizes of passes, and conversion to ordinary modules.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import nullcontext
 from dataclasses import replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 import numpy as np
 import torch
-import torch.nn.functional as F
 from torch import Tensor
-from torch.func import vmap
 from torch.overrides import TorchFunctionMode
 
 from fedscale import seeds
@@ -37,15 +36,17 @@ from fedscale.models.base import _plain_reason
 from fedscale.models.full._compiled import CompiledPasses
 from fedscale.models.full._direct import DirectPasses
 from fedscale.models.full._grouped import GroupedKernels
-from fedscale.models.full._inspection import inspect_model
+from fedscale.models.full._inspection import Findings, inspect_model
 from fedscale.models.full._kernels import Kernels
 from fedscale.models.full._modules import StackedModules
+from fedscale.models.full._paths import tensor_at
 from fedscale.models.full._perceptron import PerceptronPasses
 from fedscale.models.full._plain import NetworkPath
 from fedscale.models.full._tracer import UnknownModelError
-from fedscale.models.full.dropout import ClientDropout, preserve_rng_state
+from fedscale.models.full._vmap import run_clients, vmap_gradients, zero_gradients
+from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.models.full.errors import UnsupportedModelError
-from fedscale.models.full.network import Network, _tensor_at
+from fedscale.models.full.network import Network
 from fedscale.models.full.preprocessing import InputTransform
 from fedscale.models.full.probing import ModelProbe
 from fedscale.models.full.unwrapping import check_shapes_match, copy_module
@@ -56,8 +57,6 @@ from fedscale.models.passes import (
     CLIENTS_PER_PASS,
     UNLIMITED_AHEAD,
     BatchSlice,
-    gather_padded,
-    to_device,
 )
 from fedscale.models.side_effects import find_unregistered_weights
 from fedscale.part import RunSettings, overrides_hook
@@ -86,44 +85,13 @@ SMALL_COHORT = 64
 """Up to this many clients, evaluation passes have a fixed size, which keeps rounding stable."""
 
 
-class ModelSource(Protocol):
-    """The methods and settings that a backbone component provides to build a trainable model."""
+class _TrialBatch(NamedTuple):
+    """The few samples on which a model is tested, in two forms."""
 
-    @property
-    def train(self) -> str:
-        """What is trained: "all", "head" or "lora"."""
-
-    @property
-    def rank(self) -> int:
-        """The rank of the LoRA adapters."""
-
-    @property
-    def coloured(self) -> bool:
-        """Whether grayscale images are expanded to three channels."""
-
-    @property
-    def pure(self) -> bool:
-        """Whether the model is declared to be stateless and to treat samples separately."""
-
-    @property
-    def alone(self) -> bool:
-        """Whether the model asks for the plain path."""
-
-    @property
-    def display_name(self) -> str:
-        """The model's name in messages."""
-
-    @property
-    def as_setting(self) -> str:
-        """The setting that selects the model, such as "backbone.name=mlp"."""
-
-    def prepare(self) -> dict[str, Any]:
-        """Return the image size and normalization that the model requires."""
-
-    def drawn(
-        self, x: Any, classes: int, weights: Weights, rng: np.random.Generator
-    ) -> torch.nn.Module:
-        """Build a module for inputs like `x`, with random initial weights drawn from `rng`."""
+    cached: Tensor
+    """The samples as a worker caches them, which is the form that a learner's methods take."""
+    preprocessed: Tensor
+    """The samples after resizing and normalization, which is the form that the module takes."""
 
 
 class Stacked(Learner):
@@ -135,6 +103,18 @@ class Stacked(Learner):
 
     The training loop and the evaluation call this class through the interface `Learner`. The module
     itself is wrapped in `self.network`, which runs it with one client's tensors substituted.
+
+    Attributes:
+        part: the backbone component, which builds the module.
+        classes: the number of outputs per sample, or per pixel in segmentation.
+        view: preprocesses the inputs in two stages. `view.inputs` makes the tensor that a worker
+            caches, and `view.ready` resizes and normalizes a batch of it before the forward pass.
+        notes: warnings about the model, which are stored with the run.
+        one_by_one: whether each client has its own forward passes.
+        uncut_batches: whether samples interact, so that batches cannot be split or padded.
+        random: whether the model may draw random numbers during training.
+        copyable: whether a deep copy of the model equals a model that its factory builds.
+        body: the batch size with which `inputs` runs the frozen layers to cache their features.
     """
 
     device: torch.device
@@ -142,17 +122,17 @@ class Stacked(Learner):
     # use the same module, so they must run one after the other.
     ahead = 0
 
-    # A model trains in one of five ways, which `_analyze` records in these attributes:
+    # A model trains in one of five ways, which the constructor records in these attributes:
     #
-    #   way of training                          plain_reason   _direct   _grouped   one_by_one
-    #   the plain path                           a reason       None      unused     True
-    #   vmap                                     ""             None      False      False
-    #   vmap with faster CPU convolutions        ""             None      True       False
-    #   no vmap, with batched linear layers      ""             set       False      False
-    #   no vmap, one client after the other      ""             set       False      True
+    #   way of training                     plain_reason  _direct  _uses_grouped_kernels  one_by_one
+    #   the plain path                      a reason      None     unused                 True
+    #   vmap                                ""            None     False                  False
+    #   vmap with faster CPU convolutions   ""            None     True                   False
+    #   no vmap, batched linear layers      ""            set      False                  False
+    #   no vmap, one client after another   ""            set      False                  True
     plain_reason = ""  # Why the model takes the plain path.
     _direct: DirectPasses | None = None  # The object that computes gradients without vmap.
-    _grouped = False  # Whether vmap uses `GroupedKernels`.
+    _uses_grouped_kernels = False
     # With the setting `compile=true`, a worker later stores compiled passes here. They have the
     # same methods as `_direct`, and take over the training on any of the four fast paths.
     _compiled: DirectPasses | None = None
@@ -183,23 +163,19 @@ class Stacked(Learner):
         """
         self.device = torch.device(device)
         self.seed = run.seed
-        self.task = run.task  # The task defines the loss and the score.
+        self.task = run.task
         self.part = part
         self.weights = weights
         # The output shape of a sample is (classes,), or (classes, height, width) in segmentation.
         self.classes: int
         self.classes, *mask_shape = run.task.output_shape(dataset)
-        # `view` preprocesses the inputs in two stages. `view.inputs` makes the tensor that a worker
-        # caches, and `view.ready` resizes and normalizes a batch of it before the forward pass.
         self.view = InputTransform.of(dataset, grey=grey and not part.coloured)
-        # `_analyze` determines the next three attributes.
-        self.one_by_one = False  # Whether each client has its own forward passes
-        self.uncut_batches = False  # Whether samples interact, so batches cannot be split or padded
-        self.random = False  # Whether the model may draw random numbers during training
-        self._loaded: set[str] = set()  # The paths of the tensors restored from a saved model
+        self.one_by_one = False
+        self.uncut_batches = False
+        self.random = False
+        self._loaded_paths: set[str] = set()  # `fix` lists the tensors of a saved model here.
 
         self._prepare_trial_samples(run, dataset)
-        cached = self.examples
 
         # `failure` describes the current stage, in case the user's code raises an error in it.
         failure = "building the model failed"
@@ -208,15 +184,17 @@ class Stacked(Learner):
             # The samples are preprocessed again, with the size and normalization that the model
             # requires.
             self.view = replace(self.view, **part.prepare())
-            x = self.view.ready(cached)
-            # `notes` collects warnings about the model, which are stored with the run. `remarks`
-            # warns if the images are much smaller than those of the pretraining.
+            x = self.view.ready(self.examples)
+            # `remarks` warns if the images are much smaller than those of the pretraining.
             self.notes = self.view.remarks(part.display_name, x.shape[-1])
             dtype = str(x.dtype).removeprefix("torch.")
             failure = f"the model fails on a batch of {dtype} {tuple(x.shape)}"
             if self.view.layout:  # The model has several inputs.
                 failure = f"the model fails on a batch with the inputs {self.view.layout}"
-            self._analyze(module, run, cached, x, mask_shape=tuple(mask_shape), half=half)
+            trial = _TrialBatch(cached=self.examples, preprocessed=x)
+            trial = self._wrap_in_network(module, run, trial, tuple(mask_shape))
+            trial = self._choose_path(run, trial, half)
+            self._probe(run, trial)
         except UnsupportedModelError as error:
             raise ValueError(f"{part.as_setting}: {error}") from None
         except Exception as error:
@@ -227,6 +205,8 @@ class Stacked(Learner):
                 f"merge.head=local: {part.display_name} has no identifiable output layer; end the "
                 "model with nn.Linear"
             )
+
+    # Setup: the steps of the constructor, and the path that it has chosen.
 
     def _prepare_trial_samples(self, run: RunSettings, dataset: Dataset) -> None:
         """Keep a few evenly spaced samples, with which the model is built and tested."""
@@ -244,33 +224,32 @@ class Stacked(Learner):
         subset = dataset.train.at(np.arange(len(rows)) % len(dataset.train))
         self.labels: Tensor = torch.as_tensor(run.task.targets(subset, dataset), device=self.device)
 
-    def _analyze(
+    def _build_module(self, client: int) -> torch.nn.Module:
+        """Return a new module from the backbone's factory, with this client's initial weights."""
+        rng = seeds.stream(self.seed, "weights", round=0, client=client)
+        # `drawn` builds a module that fits the trial samples, with weights drawn from `rng`.
+        return self.part.drawn(self.few, self.classes, self.weights, rng)
+
+    def _wrap_in_network(
         self,
         module: torch.nn.Module,
         run: RunSettings,
-        cached: Tensor,
-        x: Tensor,
-        *,
+        trial: _TrialBatch,
         mask_shape: tuple[int, ...],
-        half: bool,
-    ) -> None:
-        """Wrap `module` in a `Network`, choose its path, and test that path on a few samples.
-
-        `cached` has the samples as workers cache them, and `x` after resizing and normalization.
-        """
+    ) -> _TrialBatch:
+        """Create `self.network` for `module`, and return the trial batch for the further tests."""
         # A `pure` model is declared to be stateless, so the next two tests are skipped for it.
-        # The first test finds weights that the module keeps in plain lists or attributes instead of
-        # registering them as parameters. `ModelProbe`, which runs below, reports them to the user.
-        self._unregistered = [] if self.part.pure else find_unregistered_weights(module)
-        # `copyable` says that a deep copy of the model equals a model that its factory builds.
+        # `_probe` warns about weights that are kept in plain lists or attributes.
+        self._unregistered_weights = [] if self.part.pure else find_unregistered_weights(module)
         self.copyable = self.part.pure or survives_deepcopy(module)
 
         # A text encoder is tested on shortened texts, which is faster. Token IDs are neither
         # resized nor normalized, so both forms of its samples are the same.
-        full_length = x
+        full_length = trial.preprocessed
         if isinstance(module, Encoder):
-            x = x[:, :PROBE_TOKENS]
-            cached = x
+            shortened = full_length[:, :PROBE_TOKENS]
+            trial = _TrialBatch(cached=shortened, preprocessed=shortened)
+        x = trial.preprocessed
         # `Network` runs the module on `x` to find its output layer and each client's own tensors.
         self.network = Network(
             module,
@@ -287,30 +266,96 @@ class Stacked(Learner):
         if is_shortened:  # The size of a pass depends on the activations of full-length texts.
             self.network.count_activations(full_length, self.classes)
         self.network.configure_lora(run.lora or LoRA(), self.seed, x)
-        # `body` is a batch size: the number of samples that the method `inputs` passes through the
-        # model's frozen body at a time to cache their features. It must be computed now, because
-        # `_samples_per_pass` counts only the head's activations once feature caching is enabled.
+        # This batch size must be computed now, because `_samples_per_pass` counts only the head's
+        # activations once feature caching is enabled.
         self.body = self._samples_per_pass()
         # Samples interact through buffers that training changes, such as BatchNorm statistics. They
         # may also interact through a loss that the module defines itself.
         self.uncut_batches = bool(self.network.buffers) or self.network.loss is not None
+        return trial
 
+    def _choose_path(self, run: RunSettings, trial: _TrialBatch, half: bool) -> _TrialBatch:
+        """Set up a fast path or else the plain path, and return the trial batch for that path."""
         try:
-            cached, x = self._choose_fast_path(run, cached, x, half)
+            return self._choose_fast_path(run, trial, half)
         except UnknownModelError as reason:
             self._choose_plain_path(str(reason), half)
+            return trial
 
-        # An algorithm's own loss may train layers that the model's loss does not reach.
-        own_loss = run.algorithm is not None and overrides_hook(run.algorithm, "client_update")
-        warns_of_unused_layers = not own_loss
-        # The probe takes a trial step on the chosen path, and adds warnings about common mistakes
-        # to `self.notes`.
-        ModelProbe(self, cached, x, unused_layers=warns_of_unused_layers).run()
-        if run.head.from_statistics:
-            # A classifier that is solved from feature statistics needs a linear output layer.
-            # Reading `network.width` raises an error if there is none, and otherwise gives that
-            # layer's input size. Other runs compute `self.width` on first use, without this check.
-            self.width = self.network.width
+    def _choose_fast_path(self, run: RunSettings, trial: _TrialBatch, half: bool) -> _TrialBatch:
+        """Set up the fastest path that is known to be correct, and return the trial batch for it.
+
+        With feature caching, the samples' features replace both forms of the trial batch.
+
+        Raises:
+            UnknownModelError: the model needs the plain path.
+        """
+        network = self.network
+        if reason := _plain_reason(run):  # for example, the setting `fast_paths=false`
+            raise UnknownModelError(reason)
+        if self.part.alone:
+            raise UnknownModelError("the backbone asks for it")
+
+        findings, features = self._inspect_and_cache_features(run, trial.preprocessed)
+        if features is not None:
+            trial = _TrialBatch(cached=features, preprocessed=features)
+
+        network.half = half  # This turns bfloat16 autocast on or off.
+        if findings.modifies_input:
+            network.spoils = True  # The model then gets a copy of each batch.
+        self.random = findings.dropout or bool(network.lora.dropout)
+        self._use_direct_passes_or_vmap(DirectPasses.choose(self, findings))
+        if not self.one_by_one:  # Clients that share passes need a model that works under vmap.
+            failure = ModelProbe(self, trial.cached, trial.preprocessed).vmap_failure()
+            if failure:
+                raise UnknownModelError(f"vmap fails: {failure}")
+        return trial
+
+    def _inspect_and_cache_features(
+        self, run: RunSettings, x: Tensor
+    ) -> tuple[Findings, Tensor | None]:
+        """Inspect the layers that a fast path would run, and enable feature caching if possible.
+
+        Return what the inspection has found, and the features of `x` if caching is now enabled.
+
+        Raises:
+            UnknownModelError: the model has a layer or operation that no fast path knows.
+        """
+        network = self.network
+        # `network.deepen(x)` tries to enable feature caching. If it succeeds, it sets the flag
+        # `network.deep` and returns the features of `x`. Otherwise, it returns None.
+        #
+        # Caching is correct only if the frozen layers are stateless. A `pure` model declares that,
+        # so caching is tried at once. Any other model must first pass the inspection.
+        features = network.deepen(x) if self.part.pure else None
+        if features is not None:
+            # The fast path will run only the output layer, so only that layer is inspected.
+            return inspect_model(network, network._head_module, features), features
+        findings = inspect_model(network, network.module, network.inputs(x.clone()))
+        # An algorithm receives the user's whole module, which does not take features.
+        if findings.ends_with_head and run.algorithm is None:
+            features = network.deepen(x)
+        return findings, features
+
+    def _use_direct_passes_or_vmap(self, direct: DirectPasses | None) -> None:
+        """Train with `direct`, or with vmap if no direct passes are faster for this model."""
+        self._direct = direct
+        if direct is None:
+            # On a CPU, vmap gets faster convolutions, unless the model uses LoRA or bfloat16.
+            network = self.network
+            has_cpu_kernels = self.device.type == "cpu" and not network._uses_lora_or_bfloat16
+            self.one_by_one = False
+            self._uses_grouped_kernels = has_cpu_kernels and bool(network.convolutions)
+            return
+        # `direct.together` says that several clients share a forward pass, in which each trained
+        # layer is a batched matrix product. This requires that all trained layers are linear. If
+        # the flag is false, the clients run one after the other.
+        self.one_by_one = not direct.together
+        self._uses_grouped_kernels = False
+        if direct.together:
+            # `PerceptronPasses` is a subclass of `DirectPasses` that computes the same results
+            # faster. `of` returns None unless the model is a plain multilayer perceptron.
+            self._direct = PerceptronPasses.of(self) or direct
 
     def _choose_plain_path(self, reason: str, half: bool) -> None:
         """Undo what `_choose_fast_path` has set up, and assume nothing about the model."""
@@ -322,75 +367,19 @@ class Stacked(Learner):
         self.network.spoils = True  # The model may modify its input in place, so it gets a copy.
         self.network.half = half  # This turns bfloat16 autocast on or off.
 
-    def _choose_fast_path(
-        self, run: RunSettings, cached: Tensor, x: Tensor, half: bool
-    ) -> tuple[Tensor, Tensor]:
-        """Set up the fastest path that is known to be correct, and return the trial samples for it.
-
-        The result is `(cached, x)`. With feature caching, the samples' features replace both.
-
-        Raises:
-            UnknownModelError: the model needs the plain path.
-        """
-        network = self.network
-        if reason := _plain_reason(run):  # for example, the setting `fast_paths=false`
-            raise UnknownModelError(reason)
-        if self.part.alone:
-            raise UnknownModelError("the backbone asks for it")
-
-        # `network.deepen(x)` tries to enable feature caching. If it succeeds, it sets the flag
-        # `network.deep` and returns the features of `x`. Otherwise, it returns None.
-        #
-        # Caching is correct only if the frozen layers are stateless. A `pure` model declares that,
-        # so caching is tried at once. Any other model must first pass the inspection below.
-        features = network.deepen(x) if self.part.pure else None
-        # `inspect_model` raises UnknownModelError if it finds a layer or operation that it does not
-        # know. Otherwise, its findings describe the model, such as whether it applies dropout.
-        if features is not None:
-            # The fast path will run only the output layer, so only that layer is inspected.
-            findings = inspect_model(network, network._head_module, features)
-        else:
-            findings = inspect_model(network, network.module, network.inputs(x.clone()))
-            # The inspection has shown that the layers are stateless, so features may be cached now.
-            # But an algorithm receives the user's whole module, which does not take features.
-            if findings.ends_with_head and run.algorithm is None:
-                features = network.deepen(x)
-        if features is not None:
-            cached = features
-            x = features
-
-        network.half = half  # This turns bfloat16 autocast on or off.
-        if findings.modifies_input:
-            network.spoils = True  # The model then gets a copy of each batch.
-        self.random = findings.dropout or bool(network.lora.dropout)
-        # `choose` returns None if vmap is the fastest way for this model and device. Otherwise, it
-        # returns an object that computes the gradients of this learner's `network` without vmap.
-        self._use_direct_passes_or_vmap(DirectPasses.choose(self, findings))
-        # Clients that share forward passes need a model that works under vmap. `vmap_failure` tries
-        # that on the samples, and describes the failure if there is one.
-        if not self.one_by_one and (failure := ModelProbe(self, cached, x).vmap_failure()):
-            raise UnknownModelError(f"vmap fails: {failure}")
-        return cached, x
-
-    def _use_direct_passes_or_vmap(self, direct: DirectPasses | None) -> None:
-        """Train with `direct`, or with vmap if no direct passes are faster for this model."""
-        self._direct = direct
-        if direct is None:
-            # On a CPU, vmap gets faster convolutions, unless the model uses LoRA or bfloat16.
-            network = self.network
-            has_cpu_kernels = self.device.type == "cpu" and not network._uses_lora_or_bfloat16
-            self.one_by_one = False
-            self._grouped = has_cpu_kernels and bool(network.convolutions)
-            return
-        # `direct.together` says that several clients share a forward pass, in which each trained
-        # layer is a batched matrix product. This requires that all trained layers are linear. If
-        # the flag is false, the clients run one after the other.
-        self.one_by_one = not direct.together
-        self._grouped = False
-        if direct.together:
-            # `PerceptronPasses` is a subclass of `DirectPasses` that computes the same results
-            # faster. `of` returns None unless the model is a plain multilayer perceptron.
-            self._direct = PerceptronPasses.of(self) or direct
+    def _probe(self, run: RunSettings, trial: _TrialBatch) -> None:
+        """Test the chosen path, and add warnings about common mistakes to `self.notes`."""
+        # An algorithm's own loss may train layers that the model's loss does not reach.
+        own_loss = run.algorithm is not None and overrides_hook(run.algorithm, "client_update")
+        warns_of_unused_layers = not own_loss
+        ModelProbe(
+            self, trial.cached, trial.preprocessed, unused_layers=warns_of_unused_layers
+        ).run()
+        if run.head.from_statistics:
+            # A classifier that is solved from feature statistics needs a linear output layer.
+            # Reading `network.width` raises an error if there is none, and otherwise gives that
+            # layer's input size. Other runs compute `self.width` on first use, without this check.
+            self.width = self.network.width
 
     @property
     def _is_stateless(self) -> bool:
@@ -399,18 +388,19 @@ class Stacked(Learner):
 
     @property
     def _plain(self) -> PlainPath | None:
-        """The object that runs the plain path, or None if the model takes a fast path."""
+        """The plain path or None, which the training loop and `Learner.evaluate` also read."""
         return self._network_path if self.plain_reason else None
 
     @cached_property
     def _network_path(self) -> NetworkPath:
+        """The plain path, which is created once because it keeps modules for reuse."""
         return NetworkPath(self)
 
     def _describe_path(self) -> str:
         """Return how clients are trained and why, which `--dry-run` prints."""
         if self.plain_reason:
             return f"plain module ({self.plain_reason})"
-        how = "grouped convolutions" if self._grouped else "vmap"
+        how = "grouped convolutions" if self._uses_grouped_kernels else "vmap"
         if direct := self._direct:
             how = "batched linear layers" if direct.together else "faster CPU kernels"
         if self.network.deep:  # `deep` says that feature caching is enabled.
@@ -422,33 +412,7 @@ class Stacked(Learner):
         """The number of features per sample that enter the output layer."""
         return self.network.num_features
 
-    def _build_module(self, client: int) -> torch.nn.Module:
-        """Return a new module from the backbone's factory, with this client's initial weights."""
-        rng = seeds.stream(self.seed, "weights", round=0, client=client)
-        # `drawn` builds a module that fits the trial samples, with weights drawn from `rng`.
-        return self.part.drawn(self.few, self.classes, self.weights, rng)
-
-    def _new_module(self) -> torch.nn.Module:
-        """Return the model as its factory builds it, with the run's frozen weights.
-
-        Frozen parameters share their memory with those of `network.module`.
-        """
-        template = self.network.module
-        module = self._build_module(client=0)
-        template_layers = {id(layer) for layer in template.modules()}
-        if any(id(layer) in template_layers for layer in module.modules()):
-            module = copy_module(module)  # The factory returns layers that exist outside it.
-        module.to(self.device)
-        # The tensors of which each client has its own copy are left as the factory made them.
-        per_client = self.network._client_paths
-        # The factory's buffers are kept too, unless their values were loaded from a saved model.
-        # Loaded buffers are copied instead of shared, because a module may change its buffers.
-        restored = {path: value for path, value in module.named_buffers() if path in self._loaded}
-        for path, value in (dict(module.named_parameters()) | restored).items():
-            if path not in per_client:
-                shared = _tensor_at(template, path).data
-                value.data = shared.clone() if path in restored else shared
-        return module
+    # Inputs and initial weights.
 
     def inputs(self, images: np.ndarray) -> Tensor:
         """Convert dataset samples to the tensors that a worker caches for training.
@@ -510,69 +474,7 @@ class Stacked(Learner):
             if network._layer_of(path) in network.batch_norms
         )
 
-    # The next three methods convert between payloads and whole models. When a model is saved,
-    # `fixed` supplies the frozen tensors that a payload lacks, and `fix` loads them again. `one`
-    # combines them with one client's payload into an ordinary module.
-
-    def fixed(self) -> dict[str, Tensor]:
-        """Return the frozen tensors of the state dict, which all clients share."""
-        per_client = self.network._client_paths
-        state = self.network.module.state_dict()
-        return {
-            path: value
-            for path, value in state.items()
-            if path not in per_client and isinstance(value, Tensor)
-        }
-
-    def fix(self, fixed: Mapping[str, Tensor], payload: Payload) -> None:
-        """Restore the frozen weights, `fixed`, when a saved model is loaded.
-
-        `payload` holds one client's saved trainable parameters, whose shapes are checked.
-
-        Raises:
-            ValueError: the saved tensors belong to a different architecture.
-        """
-        # `network.held` returns the initial tensors of one client's payload. Only their names and
-        # shapes are used here, so any seed will do.
-        expected = self.network.held(self.network.module, seeds.stream(0, "weights"))
-        fixed = dict(fixed)
-        for name, path in self.network.buffers.items():
-            # A model from an earlier release may have saved this buffer among the frozen tensors.
-            if name not in payload and path in fixed:
-                payload[name] = fixed.pop(path)[None].to(self.device, torch.float32)
-        # LoRA aggregation may add full-size updates of frozen weights (residuals) to a payload.
-        # An initial payload has none, so they are left out of the comparison.
-        residual_names = self.network.added
-        saved = {name: value[0] for name, value in payload.items() if name not in residual_names}
-        check_shapes_match(expected, saved)
-        check_shapes_match(self.fixed(), fixed)
-        state = self.network.module.state_dict()
-        for path, value in fixed.items():
-            state[path].copy_(value)
-        self._loaded = set(fixed)
-        if self._plain:
-            self._plain.reset()  # Its modules were built with the previous frozen weights.
-
-    def one(self, payload: Payload) -> torch.nn.Module:
-        """Return an eval-mode copy of the model with one client's weights from `payload`."""
-        network = self.network
-        if self._is_stateless and self.copyable:
-            module = copy_module(network.module)
-        else:
-            module = self._new_module()
-        for value in module.parameters():  # Loading must not overwrite the shared frozen weights.
-            value.data = value.data.clone()
-        # `state` combines the frozen tensors and the client's own into an ordinary state dict.
-        module.load_state_dict(network.state(payload))
-        for name, path in network.buffers.items():  # The state dict omits non-persistent buffers.
-            if name in payload:
-                _tensor_at(module, path).data.copy_(payload[name][0])
-        module.eval()
-        return module.requires_grad_(False)  # noqa: FBT003
-
-    def _module_factory(self, entries: Mapping[str, Tensor]) -> StackedModules:
-        """Return the object that builds ordinary modules of this model, for `Learner.modules`."""
-        return StackedModules(self)
+    # Training.
 
     def gradients(
         self,
@@ -596,8 +498,8 @@ class Stacked(Learner):
         chunk = chunk or self._samples_per_training_pass()
         direct = self._compiled or self._direct
         if direct is None:
-            return self._vmap_gradients(payload, inputs, labels, counts, chunk)
-        grads = _zero_gradients(payload)
+            return vmap_gradients(self, payload, inputs, labels, counts, chunk)
+        grads = zero_gradients(payload)
         # This adds each gradient, multiplied by its entry in `scales`, to `totals` in place.
         losses = direct.add_gradients(
             totals=grads,
@@ -646,96 +548,133 @@ class Stacked(Learner):
             self._compiled = compiled
         return obstacle
 
-    def _vmap_gradients(
-        self, payload: Payload, inputs: Tensor, labels: Tensor, counts: Sequence[int], chunk: int
-    ) -> tuple[Payload, Tensor]:
-        """Compute `gradients` under vmap, running several clients' batches in each pass."""
-        # A group lists the batches of one pass, which has at most `chunk` samples. A larger batch
-        # is split over several passes or, with `uncut_batches`, runs whole in a pass of its own.
-        groups = list(passes.plan_training_passes(counts, chunk, self.uncut_batches))
-        # If one pass holds all clients in order, nothing needs to be gathered or scattered.
-        all_clients = False
-        if len(groups) == 1:
-            all_clients = [batch.client for batch in groups[0]] == list(range(len(counts)))
-        # The generator is lazy, so the forward passes run inside the `with` block below.
-        forward = (
-            self._forward(payload, inputs, labels, counts, group, all_clients) for group in groups
-        )
-        with preserve_rng_state(self.device, needed=self.random):
-            # Each result is (the indices of a pass's clients, their gradients, their losses).
-            results = passes.run_backward_passes(forward, self.device)
-            if all_clients:
-                ((_, grads, losses),) = results
-                grads = _writable(grads)
-            else:
-                grads = _zero_gradients(payload)
-                losses = torch.zeros(len(counts), device=self.device)
-                for index, pass_grads, loss in results:
-                    for name, grad in pass_grads.items():
-                        grads[name].index_add_(0, index, grad)
-                    losses.index_add_(0, index, loss)
-        # The entry `DRAWS` has each client's dropout seed, which must differ in the next step.
-        if DRAWS in payload:
-            payload[DRAWS] += 1
-        return grads, losses
-
-    def _dropout_keys(self, payload: Payload, group: Sequence[BatchSlice]) -> list[int]:
+    def _dropout_seeds(self, payload: Payload, group: Sequence[BatchSlice]) -> list[int]:
         """Return the seed of each batch's dropout masks, or [] if the model draws none."""
         if not self.random:
             return []
         clients = [batch.client for batch in group]
-        keys = payload[DRAWS][clients].tolist() if DRAWS in payload else [0] * len(group)
+        client_seeds = payload[DRAWS][clients].tolist() if DRAWS in payload else [0] * len(group)
         # A client's batch may be split over several passes, whose masks must differ. `before` is
         # the number of the client's samples in earlier passes. With the seed 100, a batch that is
         # split into parts of 4, 4 and 2 samples thus uses the seeds 100, 104 and 108.
-        return [key + batch.before for key, batch in zip(keys, group, strict=True)]
+        return [seed + batch.before for seed, batch in zip(client_seeds, group, strict=True)]
 
-    def _forward(
-        self,
-        payload: Payload,
-        inputs: Tensor,
-        labels: Tensor,
-        counts: Sequence[int],
-        group: list[BatchSlice],
-        all_clients: bool,
-    ) -> tuple[Tensor, Payload, Tensor]:
-        """Run one training forward pass for a group of clients.
+    def buffers(self, payload: Payload, who: Tensor) -> dict[str, Tensor]:
+        """Return copies of the buffers, such as BatchNorm statistics, of the clients `who`.
 
-        Return the clients' indices, the parameters to differentiate and the clients' losses.
-        `all_clients` says that the group consists of all of the payload's clients, in order.
+        The result also includes any updates that LoRA aggregation added to the frozen weights.
         """
-        clients = [batch.client for batch in group]
-        index = to_device(clients, self.device)
-        params = payload.trained  # the trainable parameters, without buffers and other state
-        if not all_clients:
-            params = params.at(index)
-        params = Payload(
-            {name: value.detach().contiguous().requires_grad_() for name, value in params.items()}
-        )
-        buffers = self.buffers(payload, index)
-        x, y = gather_padded(inputs, labels, group)  # Both are (clients, batch, …).
-        self.network.set_mode(training=True, batch=group[0].size)
-        keys = self._dropout_keys(payload, group)
-        kernels = self._kernels(len(group))
-        logits = self._outputs(params, buffers, self.ready(x), keys, kernels=kernels).logits
-        sums = self.network.losses(logits, y, [batch.size for batch in group])
-        # The forward pass has updated the copies in `buffers`, which are now written back.
+        # Averaging the two LoRA factors separately does not give the mean of their products, so
+        # aggregation may store the difference, or residual, in the payload. `network.added` maps
+        # the payload name of each possible residual to the key under which the forward pass looks
+        # it up, for example "sent.buffers.lora.fc.weight" to "lora.fc.weight".
+        residual_keys = self.network.added.items()
+        buffers = {key: payload[name][who] for name, key in residual_keys if name in payload}
+        # The forward pass looks up an ordinary buffer by its path, such as "bn.running_mean".
         for name, path in self.network.buffers.items():
+            default = tensor_at(self.network.module, path)
             if name in payload:
-                payload[name][index] = buffers[path].to(payload[name].dtype)
-        # Each sum is divided by the size of the client's whole batch, so that the parts of a split
-        # batch add up to its mean loss.
-        batch_sizes = to_device([counts[client] for client in clients], self.device)
-        return index, params, sums / batch_sizes
+                value = payload[name][who]
+            else:  # Every client uses the module's own buffer.
+                value = default.expand(len(who), *default.shape)
+            buffers[path] = value.to(default.dtype, copy=True)
+        return buffers
+
+    def _kernels(self, clients: int) -> TorchFunctionMode | None:
+        """Return the faster CPU operators for a call of `run_clients`, if the model has any."""
+        if self._uses_grouped_kernels and clients > 1:
+            return GroupedKernels()
+        # `run_clients` uses no vmap for a single client, or if the clients run one after the other.
+        # `Kernels` has the faster operators for such a pass. It can also compute the gradients of
+        # given `weights`, but gets none here, so that any gradients are left to autograd.
+        runs_directly_one_by_one = self._direct and self.one_by_one
+        if self._uses_grouped_kernels or runs_directly_one_by_one:
+            return Kernels(weights={}, channels_last=True)
+        return None
+
+    # Evaluation, and the outputs for custom losses.
+
+    @torch.no_grad()
+    def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
+        """Run every client's model in eval mode on one shared batch, `inputs`.
+
+        `payload` holds the clients' stacked weights. Return logits (clients, batch, classes).
+        """
+        clients = len(next(iter(payload.values())))
+        if self._plain:
+            batches = [inputs] * clients
+            return self._plain.stacked_outputs(payload, batches, training=False).logits
+        if isinstance(self._direct, PerceptronPasses):
+            return self._direct.logits(payload, inputs)
+        self.network.set_mode(training=False, batch=len(inputs))
+        x = self.ready(inputs)
+        buffers = self.buffers(payload, torch.arange(clients, device=self.device))
+        kernels = self._kernels(clients)
+        outputs = run_clients(
+            self.network,
+            payload.trained,
+            buffers,
+            x,
+            dropout_seeds=[],
+            one_by_one=self.one_by_one,
+            shared=True,
+            kernels=kernels,
+        )
+        return outputs.logits
+
+    def outputs(self, payload: Payload, inputs: Tensor, training: bool = False) -> Outputs:
+        """Run each client's model on its own batch; return logits and output-layer inputs.
+
+        `payload` has the clients' stacked parameters and buffers, and `inputs` is (clients, batch,
+        …).
+        """
+        if self._plain:
+            return self._plain.stacked_outputs(payload, inputs.unbind(), training)
+        self.network.set_mode(training, inputs.shape[1])
+        buffers = self.buffers(payload, torch.arange(len(inputs), device=self.device))
+        dropout_seeds = payload[DRAWS].tolist() if training and self.random else []
+        with preserve_rng_state(self.device, needed=self.random):
+            outputs = run_clients(
+                self.network,
+                payload.trained,
+                buffers,
+                self.ready(inputs),
+                dropout_seeds,
+                one_by_one=self.one_by_one,
+            )
+        # In training, the forward pass has updated the copies in `buffers`.
+        for name, path in self.network.buffers.items():
+            if training and name in payload:
+                payload[name].copy_(buffers[path])
+        return Outputs(outputs.logits, outputs.features.flatten(2).float())
+
+    def features(
+        self, payload: Payload, inputs: Tensor, client: int
+    ) -> Iterator[tuple[slice, Tensor]]:
+        """Yield, batch by batch, the features that enter the output layer of one client's model.
+
+        Each item is (slice of `inputs`, features of those samples).
+        """
+        shares_frozen_body = self.network.train == "head" and not self._plain
+        if not shares_frozen_body:
+            yield from super().features(payload, inputs, client)
+            return
+        # All clients then have the same features, so `payload` is not needed.
+        for start in range(0, len(inputs), self._samples_per_pass()):
+            part = slice(start, start + self._samples_per_pass())
+            yield part, self.network.features(self.ready(inputs[part].to(self.device))).flatten(1)
 
     def total(self, logits: Tensor, labels: Tensor) -> Tensor:
         """Return each client's loss summed over its batch, as a float64 tensor (clients,)."""
         return self.network.losses(logits, labels).double()
 
+    # The sizes of forward passes.
+
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
         """Return the evaluation batch size for this device."""
         if self._convolution_batch_size:
             return self._convolution_batch_size
+        # Each client of a pass has its own activations, so the clients divide the limit of a pass.
         clients = 1 if self.one_by_one else CLIENTS_PER_PASS
         return self._samples_per_pass() // clients
 
@@ -775,141 +714,6 @@ class Stacked(Learner):
         values_per_pass = self._samples_per_pass() * activations_per_sample
         return max(default_clients, values_per_pass // values_per_client)
 
-    @torch.no_grad()
-    def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
-        """Run every client's model in eval mode on one shared batch, `inputs`.
-
-        `payload` holds the clients' stacked weights. Return logits (clients, batch, classes).
-        """
-        clients = len(next(iter(payload.values())))
-        if self._plain:
-            batches = [inputs] * clients
-            return self._plain.stacked_outputs(payload, batches, training=False).logits
-        if isinstance(self._direct, PerceptronPasses):
-            return self._direct.logits(payload, inputs)
-        self.network.set_mode(training=False, batch=len(inputs))
-        x = self.ready(inputs)
-        buffers = self.buffers(payload, torch.arange(clients, device=self.device))
-        kernels = self._kernels(clients)
-        outputs = self._outputs(payload.trained, buffers, x, keys=[], shared=True, kernels=kernels)
-        return outputs.logits
-
-    def outputs(self, payload: Payload, inputs: Tensor, training: bool = False) -> Outputs:
-        """Run each client's model on its own batch; return logits and output-layer inputs.
-
-        `payload` has the clients' stacked parameters and buffers, and `inputs` is (clients, batch,
-        …).
-        """
-        if self._plain:
-            return self._plain.stacked_outputs(payload, inputs.unbind(), training)
-        self.network.set_mode(training, inputs.shape[1])
-        buffers = self.buffers(payload, torch.arange(len(inputs), device=self.device))
-        keys = payload[DRAWS].tolist() if training and self.random else []
-        with preserve_rng_state(self.device, needed=self.random):
-            outputs = self._outputs(payload.trained, buffers, self.ready(inputs), keys)
-        # In training, the forward pass has updated the copies in `buffers`.
-        for name, path in self.network.buffers.items():
-            if training and name in payload:
-                payload[name].copy_(buffers[path])
-        return Outputs(outputs.logits, outputs.features.flatten(2).float())
-
-    def features(
-        self, payload: Payload, inputs: Tensor, client: int
-    ) -> Iterator[tuple[slice, Tensor]]:
-        """Yield, batch by batch, the features that enter the output layer of one client's model.
-
-        Each item is (slice of `inputs`, features of those samples).
-        """
-        shares_frozen_body = self.network.train == "head" and not self._plain
-        if not shares_frozen_body:
-            yield from super().features(payload, inputs, client)
-            return
-        # All clients then have the same features, so `payload` is not needed.
-        for start in range(0, len(inputs), self._samples_per_pass()):
-            part = slice(start, start + self._samples_per_pass())
-            yield part, self.network.features(self.ready(inputs[part].to(self.device))).flatten(1)
-
-    def buffers(self, payload: Payload, who: Tensor) -> dict[str, Tensor]:
-        """Return copies of the buffers, such as BatchNorm statistics, of the clients `who`.
-
-        The result also includes any updates that LoRA aggregation added to the frozen weights.
-        """
-        # Averaging the two LoRA factors separately does not give the mean of their products, so
-        # aggregation may store the difference, or residual, in the payload. `network.added` maps
-        # the payload name of each possible residual to the key under which the forward pass looks
-        # it up, for example "sent.buffers.lora.fc.weight" to "lora.fc.weight".
-        residual_keys = self.network.added.items()
-        buffers = {key: payload[name][who] for name, key in residual_keys if name in payload}
-        # The forward pass looks up an ordinary buffer by its path, such as "bn.running_mean".
-        for name, path in self.network.buffers.items():
-            default = _tensor_at(self.network.module, path)
-            if name in payload:
-                value = payload[name][who]
-            else:  # Every client uses the module's own buffer.
-                value = default.expand(len(who), *default.shape)
-            buffers[path] = value.to(default.dtype, copy=True)
-        return buffers
-
-    def _outputs(
-        self,
-        params: Mapping[str, Tensor],
-        buffers: Mapping[str, Tensor],
-        x: Tensor,
-        keys: Sequence[int],
-        *,
-        shared: bool = False,
-        kernels: TorchFunctionMode | None = None,
-    ) -> Outputs:
-        """Run every client's model on `x` and return the stacked logits and features.
-
-        `x` has one batch per client or, if `shared` is true, a single batch for all clients. `keys`
-        has the clients' dropout seeds, or is empty if no masks are drawn. `kernels` replaces
-        PyTorch's operators during the pass.
-        """
-
-        def forward(
-            params: dict[str, Tensor], buffers: dict[str, Tensor], x: Tensor, position: Tensor
-        ) -> Outputs:
-            """Run one client's model; `position` is the index of its seed in `keys`."""
-            with ClientDropout(keys, position) if keys else nullcontext():
-                return self.network.call(params, buffers, x, kernels)
-
-        count = len(next(iter(params.values())))
-        positions = torch.arange(count, device=x.device)
-        if not self.one_by_one and count > 1:
-            x_axis = None if shared else 0
-            # `ClientDropout` draws all clients' masks at once, so vmap must not vary the draws.
-            batched = vmap(forward, in_dims=(0, 0, x_axis, 0), randomness="same")
-            return batched(dict(params), dict(buffers), x, positions)
-
-        # The clients run one after the other. Their rows come from `unbind`, because the backward
-        # pass of `value[client]` would allocate all clients' gradients for each one.
-        unbound = {
-            name: value.unbind() if count > 1 else [value.squeeze(0)]
-            for name, value in params.items()
-        }
-        outputs = []
-        for client in range(count):
-            weights = {name: rows[client] for name, rows in unbound.items()}
-            state = {path: rows[client] for path, rows in buffers.items()}
-            batch = x if shared else x[client]
-            outputs.append(forward(weights, state, batch, positions[client]))
-        logits, features = zip(*outputs, strict=True)
-        return Outputs(torch.stack(logits), torch.stack(features))
-
-    def _kernels(self, clients: int) -> TorchFunctionMode | None:
-        """Return the faster CPU operators for a call of `_outputs`, if the model has any."""
-        if self._grouped and clients > 1:
-            return GroupedKernels()
-        # `_outputs` uses no vmap for a single client, or if the clients run one after the other.
-        # `Kernels` has the faster operators for such a pass. It can also compute the gradients of
-        # given `weights`, but gets none here, so that any gradients are left to autograd.
-        is_single_grouped_client = self._grouped  # A larger group has returned above.
-        runs_directly_one_by_one = self._direct and self.one_by_one
-        if is_single_grouped_client or runs_directly_one_by_one:
-            return Kernels(weights={}, channels_last=True)
-        return None
-
     def _samples_per_training_pass(self) -> int:
         """Return the largest number of samples in one forward pass of training."""
         # Direct passes for one client at a time can be larger. A model with dropout keeps the
@@ -926,38 +730,129 @@ class Stacked(Learner):
         activations_per_sample = self.network.values
         return max(1, limit // activations_per_sample)
 
+    # Conversion to ordinary modules. When a model is saved, `fixed` supplies the frozen tensors
+    # that a payload lacks, and `fix` loads them again. `one` combines them with a client's payload.
 
-def _zero_gradients(payload: Payload) -> Payload:
-    return Payload({name: value.new_zeros(value.shape) for name, value in payload.trained.items()})
+    def fixed(self) -> dict[str, Tensor]:
+        """Return the frozen tensors of the state dict, which all clients share."""
+        per_client = self.network._client_paths
+        state = self.network.module.state_dict()
+        return {
+            path: value
+            for path, value in state.items()
+            if path not in per_client and isinstance(value, Tensor)
+        }
+
+    def fix(self, fixed: Mapping[str, Tensor], payload: Payload) -> None:
+        """Restore the frozen weights, `fixed`, when a saved model is loaded.
+
+        `payload` holds one client's saved trainable parameters, whose shapes are checked.
+
+        Raises:
+            ValueError: the saved tensors belong to a different architecture.
+        """
+        # `network.held` returns the initial tensors of one client's payload. Only their names and
+        # shapes are used here, so any seed will do.
+        expected = self.network.held(self.network.module, seeds.stream(0, "weights"))
+        fixed = dict(fixed)
+        for name, path in self.network.buffers.items():
+            # A model from an earlier release may have saved this buffer among the frozen tensors.
+            if name not in payload and path in fixed:
+                payload[name] = fixed.pop(path)[None].to(self.device, torch.float32)
+        # LoRA aggregation may add full-size updates of frozen weights (residuals) to a payload.
+        # An initial payload has none, so they are left out of the comparison.
+        residual_names = self.network.added
+        saved = {name: value[0] for name, value in payload.items() if name not in residual_names}
+        check_shapes_match(expected, saved)
+        check_shapes_match(self.fixed(), fixed)
+        state = self.network.module.state_dict()
+        for path, value in fixed.items():
+            state[path].copy_(value)
+        self._loaded_paths = set(fixed)
+        if self._plain:
+            self._plain.reset()  # Its modules were built with the previous frozen weights.
+
+    def one(self, payload: Payload) -> torch.nn.Module:
+        """Return an eval-mode copy of the model with one client's weights from `payload`."""
+        network = self.network
+        if self._is_stateless and self.copyable:
+            module = copy_module(network.module)
+        else:
+            module = self._new_module()
+        for value in module.parameters():  # Loading must not overwrite the shared frozen weights.
+            value.data = value.data.clone()
+        # `state` combines the frozen tensors and the client's own into an ordinary state dict.
+        module.load_state_dict(network.state(payload))
+        for name, path in network.buffers.items():  # The state dict omits non-persistent buffers.
+            if name in payload:
+                tensor_at(module, path).data.copy_(payload[name][0])
+        module.eval()
+        return module.requires_grad_(False)  # noqa: FBT003
+
+    def _new_module(self) -> torch.nn.Module:
+        """Return the model as its factory builds it, with the run's frozen weights.
+
+        Frozen parameters share their memory with those of `network.module`.
+        """
+        template = self.network.module
+        module = self._build_module(client=0)
+        template_layers = {id(layer) for layer in template.modules()}
+        if any(id(layer) in template_layers for layer in module.modules()):
+            module = copy_module(module)  # The factory returns layers that exist outside it.
+        module.to(self.device)
+        # The tensors of which each client has its own copy are left as the factory made them.
+        per_client = self.network._client_paths
+        # The factory's buffers are kept too, unless their values were loaded from a saved model.
+        # Loaded buffers are copied instead of shared, because a module may change its buffers.
+        restored = {
+            path: value for path, value in module.named_buffers() if path in self._loaded_paths
+        }
+        for path, value in (dict(module.named_parameters()) | restored).items():
+            if path not in per_client:
+                shared = tensor_at(template, path).data
+                value.data = shared.clone() if path in restored else shared
+        return module
+
+    def _module_factory(self, entries: Mapping[str, Tensor]) -> StackedModules:
+        """Return the object that builds ordinary modules of this model, for `Learner.modules`."""
+        return StackedModules(self)
 
 
-def _contiguous(grad: Tensor) -> Tensor:
-    """Return a gradient tensor in contiguous memory layout.
+class ModelSource(Protocol):
+    """The methods and settings that a backbone component provides to build a trainable model."""
 
-    This is faster than `grad.contiguous()` for the transposed gradients that linear layers produce
-    under vmap.
-    """
-    if grad.is_contiguous() or grad.is_cuda or grad.ndim != 3 or not grad.mT.is_contiguous():
-        return grad.contiguous()
-    # `grad` is (clients, rows, columns), but each client's matrix is stored column by column. The
-    # matrix [[a, b, c], [d, e, f]] is stored as a d b e c f, and must become a b c d e f.
-    # A channel shuffle with one group per column does exactly this: it splits the channels into the
-    # groups (a d), (b e) and (c f), and then takes one value from each group in turn. Its CPU
-    # kernel is vectorized, and thus faster than a general copy. It expects images, so each client's
-    # values are viewed as the channels of an image with a single pixel.
-    clients, _rows, columns = grad.shape
-    channels_last = grad.mT.view(clients, 1, 1, -1)  # (clients, 1, 1, columns · rows)
-    images = channels_last.permute(0, 3, 1, 2)  # (clients, columns · rows, 1, 1)
-    return F.channel_shuffle(images, columns).reshape(grad.shape)
+    @property
+    def train(self) -> str:
+        """What is trained: "all", "head" or "lora"."""
 
+    @property
+    def rank(self) -> int:
+        """The rank of the LoRA adapters."""
 
-def _writable(grads: Payload) -> Payload:
-    """Return contiguous gradients that share no memory, so that hooks can modify them in place."""
-    result = Payload()
-    addresses = set()
-    for name, grad in grads.items():
-        dense = _contiguous(grad.detach())
-        address = dense.untyped_storage().data_ptr()
-        result[name] = dense.clone() if address in addresses else dense
-        addresses.add(address)
-    return result
+    @property
+    def coloured(self) -> bool:
+        """Whether grayscale images are expanded to three channels."""
+
+    @property
+    def pure(self) -> bool:
+        """Whether the model is declared to be stateless and to treat samples separately."""
+
+    @property
+    def alone(self) -> bool:
+        """Whether the model asks for the plain path."""
+
+    @property
+    def display_name(self) -> str:
+        """The model's name in messages."""
+
+    @property
+    def as_setting(self) -> str:
+        """The setting that selects the model, such as "backbone.name=mlp"."""
+
+    def prepare(self) -> dict[str, Any]:
+        """Return the image size and normalization that the model requires."""
+
+    def drawn(
+        self, x: Any, classes: int, weights: Weights, rng: np.random.Generator
+    ) -> torch.nn.Module:
+        """Build a module for inputs like `x`, with random initial weights drawn from `rng`."""

@@ -11,7 +11,7 @@ from torch import nn
 import fedscale as fs
 from fedscale.engine.problems import load_problem
 from fedscale.models import passes
-from fedscale.models.full import _direct, _fourier
+from fedscale.models.full import _direct, _fourier, _vmap
 from fedscale.models.full._perceptron import PerceptronPasses
 from fedscale.payload import DRAWS, Payload
 from tests.support import tabular
@@ -296,7 +296,7 @@ def test_dropout_masks_and_split_batches_equal_those_of_vmap(chunk):
     learner, payload, x, y = prepare(with_dropout)
     payload[DRAWS] = torch.arange(len(COUNTS)) * 1000
     assert learner._direct.together
-    expected, _ = learner._vmap_gradients(copy.deepcopy(payload), x, y, COUNTS, chunk)
+    expected, _ = _vmap.vmap_gradients(learner, copy.deepcopy(payload), x, y, COUNTS, chunk)
     grads, _ = learner.gradients(payload, x, y, COUNTS, chunk=chunk)
     torch.testing.assert_close(dict(grads), dict(expected))
 
