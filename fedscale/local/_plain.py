@@ -1,6 +1,6 @@
 """Local training on the plain path: real modules, `loss.backward()` and `torch.optim`.
 
-This is the reference that the faster, batched loop in `fedscale.local.cohort` must agree with.
+This is the reference that the faster, batched loop in `_batched.py` must agree with.
 `PlainTraining` runs the loop over clients and steps. A `_Client` holds the module and the optimizer
 of one client, and takes that client's steps.
 
@@ -23,8 +23,9 @@ from fedscale.local._batch_loading import BatchLoader
 from fedscale.local.batching import BatchSchedule
 from fedscale.local.custom_loss import CustomLoss
 from fedscale.local.optimizers import SGD, Adam, AdamW, Optimizer
+from fedscale.models._client_module import ClientModule
 from fedscale.models._memory import retry_with_smaller_passes
-from fedscale.models._plain import ClientModule, PlainPath, dropout_keys
+from fedscale.models._plain import PlainPath, dropout_seeds
 from fedscale.part import overrides_hook
 from fedscale.payload import BUFFERS, Outputs, Payload
 
@@ -96,7 +97,7 @@ class PlainTraining:
             for name, value in state.items()
             if name in self.rates or name.startswith(BUFFERS)
         }
-        dropout_seeds = dropout_keys(state)  # one integer per client
+        client_seeds = dropout_seeds(state)
 
         # A group takes its steps together. It has either all clients that train, or a single one.
         group_size = max(1, num_with_steps) if self.in_step else 1
@@ -117,7 +118,7 @@ class PlainTraining:
                         for row in range(first_row, first_row + group_size)
                     ]
                     self._train_group(
-                        group, batches, dropout_seeds, aligned, losses, trained_and_buffers
+                        group, batches, client_seeds, aligned, losses, trained_and_buffers
                     )
         return losses
 
@@ -125,7 +126,7 @@ class PlainTraining:
         self,
         group: list[_Client],
         batches: list[list[np.ndarray]],
-        dropout_seeds: list[int],
+        client_seeds: list[int],
         aligned: Mapping[str, Payload | Tensor],
         losses: Tensor,
         results: Mapping[str, Tensor],
@@ -149,7 +150,7 @@ class PlainTraining:
                 # rows therefore get a batch size of 0, as in [0, 0, 32] for row 2.
                 batch_sizes = [0] * row + [len(batch)]
                 x, y = self.load(batch, batch_sizes)
-                losses[row] += client.backward(x, y, seed=dropout_seeds[row] + step)
+                losses[row] += client.backward(x, y, seed=client_seeds[row] + step)
             if self.correct:
                 rows = slice(first_row, first_row + len(unfinished))
                 self._correct(unfinished, aligned, rows)
@@ -187,8 +188,8 @@ class _Client:
         row: the client's row in the arguments of `PlainTraining.run`.
         state, moments: views of that row of these arguments, with a leading dimension of size 1.
         steps: the number of optimizer steps so far, including those of earlier rounds.
-        settings: fedscale's `Optimizer`, which has the update rule and its hyperparameters.
-        optimizer: the equivalent `torch.optim.Optimizer`, or None if there is none.
+        optimizer: fedscale's `Optimizer`, which has the update rule and its hyperparameters.
+        torch_optimizer: the equivalent `torch.optim.Optimizer`, or None if there is none.
     """
 
     def __init__(
@@ -206,14 +207,14 @@ class _Client:
         self.state = state
         self.moments = moments
         self.steps = steps
-        self.settings = training.optimizer
+        self.optimizer = training.optimizer
         self.parameters = {name: module.parameters[name] for name in training.rates}
-        self.optimizer = self._torch_optimizer()
+        self.torch_optimizer = self._build_torch_optimizer()
 
-    def _torch_optimizer(self) -> torch.optim.Optimizer | None:
+    def _build_torch_optimizer(self) -> torch.optim.Optimizer | None:
         """Return PyTorch's version of the optimizer, if any. It updates `moments` in place."""
         # The types must match exactly, because a subclass may have another update rule.
-        settings = self.settings
+        settings = self.optimizer
         if type(settings) is SGD:
             return self._torch_sgd(settings)
         if type(settings) is Adam:
@@ -221,13 +222,6 @@ class _Client:
         if type(settings) is AdamW:
             return self._torch_adam(torch.optim.AdamW, settings)
         return None
-
-    def _parameter_groups(self) -> list[dict[str, object]]:
-        """Return one parameter group per learning rate."""
-        by_rate: dict[float, list[Tensor]] = {}
-        for name, lr in self.training.rates.items():
-            by_rate.setdefault(lr, []).append(self.parameters[name])
-        return [{"params": params, "lr": lr} for lr, params in by_rate.items()]
 
     def _torch_sgd(self, settings: SGD) -> torch.optim.Optimizer:
         optimizer = torch.optim.SGD(
@@ -255,6 +249,13 @@ class _Client:
                 "exp_avg_sq": self.moments[f"v.{name}"][0],
             }
         return optimizer
+
+    def _parameter_groups(self) -> list[dict[str, object]]:
+        """Return one parameter group per learning rate."""
+        by_rate: dict[float, list[Tensor]] = {}
+        for name, lr in self.training.rates.items():
+            by_rate.setdefault(lr, []).append(self.parameters[name])
+        return [{"params": params, "lr": lr} for lr, params in by_rate.items()]
 
     def params(self) -> Payload:
         """Return views of the trained parameters, with a leading client dimension of size 1."""
@@ -297,19 +298,18 @@ class _Client:
 
         # An optimizer such as SAM overrides `perturb`, which returns perturbed parameters, or None.
         # The step then uses the gradients at those parameters, which need a second pass.
-        perturbs = overrides_hook(self.settings, "perturb")
+        perturbs = overrides_hook(self.optimizer, "perturb")
         buffers_before = _copied(self._buffers()) if perturbs else {}
         mean_loss = compute_gradients()
-        perturbed = self.settings.perturb(self.params(), self.grads()) if perturbs else None
+        perturbed = self.optimizer.perturb(self.params(), self.grads()) if perturbs else None
         if perturbed:
             # The second pass starts from the same buffers as the first. Afterwards, the parameters
-            # and buffers are restored, so that only its gradients remain. `load` copies the row
-            # `client` of a payload into the module, and these payloads have a single row.
+            # and buffers are restored, so that only its gradients remain.
             after_first_pass = _copied(self.module.tensors())
-            self.module.load(buffers_before | perturbed, client=0)
+            self.module.load(buffers_before | perturbed, row=0)
             compute_gradients()
-            self.module.load(after_first_pass, client=0)
-        if limit := self.settings.max_grad_norm:
+            self.module.load(after_first_pass, row=0)
+        if limit := self.optimizer.max_grad_norm:
             torch.nn.utils.clip_grad_norm_(self.parameters.values(), limit)
         return mean_loss
 
@@ -333,10 +333,10 @@ class _Client:
         """Take an optimizer step, which leaves out the parameters without a gradient."""
         self.steps += 1
         unused = [name for name, value in self.parameters.items() if value.grad is None]
-        if self.optimizer is None:
+        if self.torch_optimizer is None:
             self._custom_step(unused)
             return
-        self.optimizer.step()
+        self.torch_optimizer.step()
         if unused and SKIPPED in self.moments:
             names = list(self.parameters)
             columns = [names.index(name) for name in unused]
@@ -354,8 +354,10 @@ class _Client:
         idle = [params[name] for name in unused]
         idle += [value for name, value in self.moments.items() if name.endswith(suffixes)]
         backups = [value.clone() for value in idle]
-        grads = self.settings.decayed(params, self.grads())  # This adds the weight decay term.
-        self.settings._update_in_place(params, grads, self.moments, self.training.rates, self.steps)
+        grads = self.optimizer.decayed(params, self.grads())  # This adds the weight decay term.
+        self.optimizer._update_in_place(
+            params, grads, self.moments, self.training.rates, self.steps
+        )
         for value, backup in zip(idle, backups, strict=True):
             value.copy_(backup)
 

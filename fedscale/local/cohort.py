@@ -4,14 +4,15 @@ Every trainable tensor has a leading client dimension, and the result equals tra
 separately. Clients are sorted by decreasing number of mini-batches, so those that are still
 training always occupy the first rows.
 
-`train` plans the mini-batches and chooses a loop: `_BatchedTraining` below, or `PlainTraining`,
-which runs each client on a real `nn.Module`. `_train_sorted` sorts the clients, runs that loop and
-restores their order. The tensors are held in a `Payload`, a dict of tensors with a row per client.
+`train` plans the mini-batches and chooses a loop: `BatchedTraining`, in which all clients take each
+step together, or `PlainTraining`, which runs each client on a real `nn.Module`. `_train_sorted`
+sorts the clients, runs that loop and restores their order. The tensors are held in a `Payload`, a
+dict of tensors with a row per client.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -22,17 +23,16 @@ from torch import Tensor
 
 from fedscale import seeds
 from fedscale.compat._member_names import with_earlier_names
-from fedscale.local import custom_loss
-from fedscale.local._batch_loading import BatchLoader, CohortData, plan_batches
+from fedscale.local._batch_loading import CohortData, plan_batches
+from fedscale.local._batched import BatchedTraining, select_clients
 from fedscale.local._plain import PlainTraining
-from fedscale.local._sgd import is_plain_sgd, learning_rates
+from fedscale.local._sgd import learning_rates
 from fedscale.local.base import Local
-from fedscale.local.batching import BatchSchedule, client_streams
+from fedscale.local.batching import client_streams
 from fedscale.local.custom_loss import CustomLoss
 from fedscale.local.optimizers import Optimizer
-from fedscale.models._memory import retry_with_smaller_passes
-from fedscale.models.learner import Batch, Learner
-from fedscale.part import Clients, get_hook, overrides_hook
+from fedscale.models.learner import Learner
+from fedscale.part import Clients, get_hook
 from fedscale.payload import BUFFERS, DRAWS, Payload
 
 GradientCorrection = Callable[..., Mapping[str, Tensor]]
@@ -154,7 +154,7 @@ def train(
 
     # If the learner trains each client on a real `nn.Module`, its `_plain` provides the modules.
     plain_path = getattr(learner, "_plain", None)
-    training: PlainTraining | _BatchedTraining
+    training: PlainTraining | BatchedTraining
     if plain_path:
         # This loop normally trains one client after the other, and calls `correct` with one row.
         # A built-in correction allows that, but one that the user wrote may expect the rows of all
@@ -173,7 +173,7 @@ def train(
             in_step=has_custom_correction,
         )
     else:
-        training = _BatchedTraining(
+        training = BatchedTraining(
             learner=learner,
             schedule=schedule,
             load=load,
@@ -187,8 +187,15 @@ def train(
     return _train_sorted(training, payload, start, moments, aligned or {})
 
 
+def _dropout_seeds(seed: int, round: int, clients: Sequence[int]) -> Tensor:
+    """Return each client's seed for the dropout masks of its first step, (C,) int64."""
+    # The learner adds 1 to the seeds in every step. Starting below 2**62, they cannot overflow.
+    keys = [rng.integers(2**62) for rng in client_streams(seed, "dropout", round, clients)]
+    return torch.tensor(np.array(keys))
+
+
 def _train_sorted(
-    training: PlainTraining | _BatchedTraining,
+    training: PlainTraining | BatchedTraining,
     payload: Payload,
     start: Payload,
     moments: Payload,
@@ -211,7 +218,7 @@ def _train_sorted(
         unsort = slice(None)
     else:
         order = torch.from_numpy(schedule.order)
-        sorted_copy = partial(_select, clients=order)  # Indexing with a tensor makes a copy.
+        sorted_copy = partial(select_clients, clients=order)  # Indexing with a tensor makes a copy.
         unsort = order.argsort()
 
     sorted_state = sorted_copy(payload)
@@ -244,159 +251,6 @@ def _train_sorted(
         effective_steps=effective_steps(steps.clamp(min=1)),  # `mean_gradient` divides by it.
         _samples=schedule.samples,
     )
-
-
-@dataclass
-class _BatchedTraining:
-    """One round in which all clients take each step together; `train` documents the attributes.
-
-    Attributes:
-        rates: the learning rate of each parameter to train, by name.
-        width: the largest batch size, to which the learner may pad smaller batches.
-    """
-
-    learner: Learner
-    schedule: BatchSchedule
-    load: BatchLoader
-    optimizer: Optimizer
-    rates: Mapping[str, float]
-    correct: GradientCorrection | None
-    loss: CustomLoss | None
-    chunk: int | None
-    width: int
-
-    def run(
-        self,
-        state: Payload,
-        moments: Payload,
-        aligned: Mapping[str, Payload | Tensor],
-        previous_steps: Tensor,
-    ) -> Tensor:
-        """Update `state` and `moments` in place, and return the sum of each client's losses.
-
-        All arguments have one row per client, in the order of the schedule. `previous_steps` counts
-        the optimizer's steps before this round.
-        """
-        device = next(iter(state.values())).device
-        loaded = self._batches(device)
-        if self._may_fuse_steps():
-            # `_sgd_steps` either takes all steps, or returns None without consuming a batch.
-            loss_sums = self.learner._sgd_steps(state, loaded, rates=self.rates, width=self.width)
-            if loss_sums is not None:
-                return loss_sums
-
-        optimizer = self.optimizer
-        has_earlier_steps = bool(previous_steps.any())
-        loss_sums = torch.zeros(len(previous_steps), device=device)
-        for step, batch in enumerate(loaded, 1):
-            # `counts` has the batch size of each client that is still training. These clients are
-            # the first rows, so `at` returns views, whose updates in place reach the whole state.
-            _, _, counts = batch
-            unfinished = slice(len(counts))
-            current = state.at(unfinished)
-            params = Payload({name: current[name] for name in self.rates})
-            grads, batch_losses = self._step_gradients(current, params, batch)
-            if optimizer.max_grad_norm:
-                grads = _clip(grads, optimizer.max_grad_norm)
-            if self.correct is not None:
-                arguments = {name: _select(value, unfinished) for name, value in aligned.items()}
-                grads = Payload(self.correct(grads, params, **arguments))
-            grads = optimizer.decayed(params, grads)  # This adds the weight decay.
-            # Adam's bias correction needs the step count, which can differ between clients.
-            step_count: int | Tensor = step
-            if has_earlier_steps:
-                step_count = (previous_steps[unfinished] + step).to(device, non_blocking=True)
-            optimizer._update_in_place(
-                params, grads, moments.at(unfinished), self.rates, step_count
-            )
-            loss_sums[unfinished] += batch_losses
-            del grads  # Free the memory for the next step's gradients.
-        return loss_sums
-
-    def _batches(self, device: torch.device) -> Iterator[Batch]:
-        for rows, counts in self.schedule:
-            inputs, labels = self.load(rows, counts)
-            yield inputs.to(device), labels.to(device), counts
-
-    def _may_fuse_steps(self) -> bool:
-        """Return whether the learner's own SGD loop, `_sgd_steps`, can replace the general one."""
-        if not is_plain_sgd(self.optimizer) or self.correct or self.loss or self.chunk:
-            return False
-        # Suppose that a subclass overrides the learner's `gradients`, but inherits `_sgd_steps`.
-        # That loop never calls `gradients`, so it would ignore the override. It is therefore used
-        # only if both methods are defined in the same place. The search follows Python's attribute
-        # lookup, which tries the instance, then its class, and then the base classes.
-        for owner in (self.learner, *type(self.learner).__mro__):
-            if "gradients" in vars(owner):
-                return "_sgd_steps" in vars(owner)
-        return False
-
-    def _step_gradients(
-        self, state: Payload, params: Payload, batch: Batch
-    ) -> tuple[Payload, Tensor]:
-        """Return the gradients of `params` and the clients' losses for one mini-batch.
-
-        For an optimizer such as SAM, the gradients are recomputed at the perturbed parameters.
-        """
-        # A pass advances the dropout seeds (DRAWS) and updates the buffers in place. The second
-        # pass runs on a snapshot of both from before the first. It thus draws the same dropout
-        # masks, and the real buffers are updated only once.
-        snapshot = {}
-        if overrides_hook(self.optimizer, "perturb"):
-            snapshot = {
-                name: value.clone()
-                for name, value in state.items()
-                if name == DRAWS or name.startswith(BUFFERS)
-            }
-        grads, losses = self._gradients(state, batch)
-        grads = Payload({name: grads[name] for name in params})
-        perturbed = self.optimizer.perturb(params, grads)  # An ordinary optimizer returns None.
-        if perturbed is not None:
-            grads, _ = self._gradients(state | perturbed | snapshot, batch)
-        return Payload({name: grads[name] for name in params}), losses
-
-    def _gradients(self, state: Payload, batch: Batch) -> tuple[Payload, Tensor]:
-        """Return the clients' gradients and losses for one mini-batch, at the weights `state`."""
-        if self.loss is not None:
-            return custom_loss.gradients(self.learner, self.loss, state, *batch)
-        compute = partial(self.learner.gradients, state, *batch, pad=self.width, chunk=self.chunk)
-        inputs, _, _ = batch
-        if inputs.device.type == "cpu":
-            return compute()
-        # If the GPU runs out of memory, the computation is repeated with fewer samples per pass,
-        # after restoring the buffers from a copy. The buffers with these two prefixes are not
-        # copied: they are FedEx-LoRA's corrections to frozen weights, which are large and constant
-        # during local training.
-        constant_prefixes = f"{BUFFERS}.lora.", f"{BUFFERS}.alike."
-        buffers = [
-            value
-            for name, value in state.items()
-            if name.startswith(BUFFERS) and not name.startswith(constant_prefixes)
-        ]
-        return retry_with_smaller_passes(compute, inputs.device, buffers)
-
-
-def _dropout_seeds(seed: int, round: int, clients: Sequence[int]) -> Tensor:
-    """Return each client's seed for the dropout masks of its first step, (C,) int64."""
-    # The learner adds 1 to the seeds in every step. Starting below 2**62, they cannot overflow.
-    keys = [rng.integers(2**62) for rng in client_streams(seed, "dropout", round, clients)]
-    return torch.tensor(np.array(keys))
-
-
-def _clip(grads: Payload, limit: float) -> Payload:
-    """Scale each client's gradient to a norm of at most `limit`, as `clip_grad_norm_` does."""
-    # `unsqueeze` gives a scalar parameter, of shape (C,), a dimension to flatten.
-    parameter_norms = [grad.unsqueeze(-1).flatten(1).norm(dim=1) for grad in grads.values()]
-    client_norms = torch.stack(parameter_norms).norm(dim=0)
-    factors = limit / (client_norms + 1e-6)  # PyTorch adds the same constant.
-    return grads * factors.clamp(max=1)
-
-
-def _select(value: Any, clients: Tensor | slice) -> Any:
-    """Select the given clients' rows from a tensor, an array or a `Payload`."""
-    if isinstance(value, Payload):
-        return Payload({name: _select(entry, clients) for name, entry in value.items()})
-    return value[clients]
 
 
 def _copy(value: Any) -> Any:

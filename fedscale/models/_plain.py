@@ -24,9 +24,8 @@ import torch
 from torch import Tensor, nn
 
 from fedscale.models import passes
-from fedscale.models._modules import flatten_recurrent_weights
+from fedscale.models._client_module import ClientModule
 from fedscale.models._seeding import seed_rng
-from fedscale.models._state import Snapshot
 from fedscale.models.full.dropout import ClientDropout, preserve_rng_state
 from fedscale.payload import DRAWS, Outputs, Payload
 
@@ -34,148 +33,12 @@ BatchLoss = Callable[[Outputs, Tensor], Tensor]
 """A loss that replaces the model's: (outputs, labels) → the mean over the batch."""
 
 
-def has_global_hooks() -> bool:
-    """Return whether hooks are registered for all modules or for all optimizers."""
-    from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
-
-    kinds = "forward_pre", "forward", "backward_pre", "backward"
-    hooks = (getattr(nn.modules.module, f"_global_{kind}_hooks") for kind in kinds)
-    return any((*hooks, _global_optimizer_pre_hooks, _global_optimizer_post_hooks))
-
-
-def dropout_keys(payload: Mapping[str, Tensor]) -> list[int]:
-    """Return each client's seed for its next mini-batch, or zeros if `payload` has no seeds."""
-    # The payload entry `DRAWS` has one seed per client. Only models that draw random numbers in
-    # training, as dropout does, have this entry.
-    clients = len(next(iter(payload.values())))
-    return payload[DRAWS].tolist() if DRAWS in payload else [0] * clients
-
-
-def same_values(first: Tensor, second: Tensor) -> bool:
-    """Return whether two tensors are equal, with NaN equal to itself."""
-    if torch.equal(first, second):
-        return True
-    if first.shape != second.shape:
-        return False
-    both_nan = first.isnan() & second.isnan()
-    return bool(((first == second) | both_nan).all())
-
-
-class ClientModule:
-    """A real module that holds the weights of one client at a time."""
-
-    def __init__(self, module: nn.Module, keys: Mapping[str, str], shared: set[int]) -> None:
-        """Wrap a newly built module.
-
-        Args:
-            module: the module, which `load` later fills with a client's weights.
-            keys: maps each payload name to the path of its tensor in the module, such as `fc.bias`.
-            shared: the `id` of each object that this module shares with other modules, such as a
-                pretrained weight. These objects are left out when the module is restored.
-        """
-        self.module = module
-        # A subclass of `PlainPath` may record here which training or eval mode it has last set, so
-        # that its `set_mode` can skip setting the same mode again. None means an unknown mode.
-        self.mode: Any = None
-
-        # A slot is the layer and the attribute name that hold a payload entry. The tensor itself is
-        # looked up at each use, because a model may assign a new tensor to a buffer.
-        self._slots: dict[str, tuple[nn.Module, str]] = {}
-        for name, path in keys.items():
-            layer_path, _, attribute = path.rpartition(".")
-            self._slots[name] = module.get_submodule(layer_path), attribute
-        client_tensors = Payload({name: getattr(*slot) for name, slot in self._slots.items()})
-        # `load` overwrites these tensors, so they must not share memory with pretrained weights.
-        for value in filter(torch.is_tensor, client_tensors.values()):  # A buffer may be None.
-            value.data = value.data.clone()
-        # The clones are separate tensors, whereas cuDNN needs an RNN's weights in one memory block.
-        flatten_recurrent_weights(module)
-        self.parameters = client_tensors.trained  # The trainable parameters, by payload name
-
-        # The module's other tensors are the same for all clients, so training must not change them.
-        # `_check_constants` verifies this by comparing them with the following two records.
-        client_tensor_ids = {id(value) for value in client_tensors.values()}
-        # Each frozen parameter is recorded with `_version`, PyTorch's count of in-place updates.
-        self._frozen = [
-            (path, parameter, parameter._version)
-            for path, parameter in module.named_parameters()
-            if id(parameter) not in client_tensor_ids
-        ]
-        # Each dense buffer is recorded with its path for messages, the dict and the key under which
-        # its layer keeps it, and a copy of its value.
-        self._constants = [
-            (f"{layer_path}.{name}".lstrip("."), layer._buffers, name, buffer.detach().clone())
-            for layer_path, layer in module.named_modules()
-            for name, buffer in layer.named_buffers(recurse=False)
-            if id(buffer) not in client_tensor_ids and buffer.layout == torch.strided
-        ]
-
-        # This saves the module's Python state, such as counters and lists, for `PlainPath.open`.
-        self.snapshot = Snapshot(module, shared)
-
-    def load(self, payload: Mapping[str, Tensor], client: int) -> None:
-        """Copy the parameters and buffers in row `client` of `payload` into the module."""
-        for name, (layer, attribute) in self._slots.items():
-            if name not in payload:
-                continue
-            value = payload[name][client].detach()
-            target = getattr(layer, attribute)
-            if target is None:  # The buffer was registered without a value.
-                setattr(layer, attribute, value)
-            else:
-                target.data.copy_(value)
-
-    def tensors(self) -> dict[str, Tensor]:
-        """Return the module's present parameters and buffers, by payload name."""
-        found = {name: getattr(*slot) for name, slot in self._slots.items()}
-        return {name: value.detach() for name, value in found.items() if value is not None}
-
-    def store(self, payload: Mapping[str, Tensor], client: int) -> None:
-        """Copy the module's tensors to row `client` of `payload`, skipping names that it lacks.
-
-        Raises:
-            ValueError: training changed a tensor in a way that cannot be stored.
-        """
-        self._check_constants()
-        for name, value in self.tensors().items():
-            if name not in payload:
-                continue
-            layer, attribute = self._slots[name]
-            if value.shape == payload[name].shape[1:]:
-                payload[name][client].copy_(value)
-            # A non-persistent buffer, such as a cache, may change its shape, and is then skipped.
-            elif attribute not in layer._non_persistent_buffers_set:
-                raise ValueError(
-                    f"the model's {attribute} changed its shape to {tuple(value.shape)} in "
-                    "training, so clients cannot average it; give it a fixed size"
-                )
-
-    def _check_constants(self) -> None:
-        """Raise ValueError if training has changed a tensor that all clients share."""
-        for path, parameter, saved_version in self._frozen:
-            if parameter._version != saved_version or parameter.grad is not None:
-                raise ValueError(
-                    f"the frozen parameter {path} was changed or unfrozen in training, but all "
-                    "clients share it; create it with requires_grad=True and use backbone.train=all"
-                )
-        for path, buffers, name, saved in self._constants:
-            now = buffers.get(name)
-            if now is not None and now.shape == saved.shape and not same_values(now, saved):
-                raise ValueError(
-                    f"the buffer {path} changed in training, which its model's code did not show "
-                    f"beforehand, so it would be lost; update it in forward() as self.{name} = ..."
-                )
-
-    def gradients(self) -> dict[str, Tensor | None]:
-        """Return the dense gradient of each parameter, or None where the loss did not use it."""
-        for value in self.parameters.values():
-            if value.grad is not None and value.grad.is_sparse:
-                value.grad = value.grad.to_dense()
-        return {name: value.grad for name, value in self.parameters.items()}
-
-
 class PlainPath:
-    """Trains and evaluates a learner's clients on real modules. Subclasses define the model."""
+    """Trains and evaluates a learner's clients on real modules. Subclasses define the model.
+
+    A learner calls `gradients`, `stacked_outputs` and `evaluate`. The training loop instead opens
+    each client's module itself, and calls `backward` for every step.
+    """
 
     def __init__(self, learner: Any, keys: Mapping[str, str]) -> None:
         """Serve `learner`; `keys` maps its payload names to the paths of a module's tensors."""
@@ -185,6 +48,228 @@ class PlainPath:
         # `open` passes these IDs on to each `ClientModule`.
         self.shared: dict[int, Any] = {}
         self._idle: list[ClientModule] = []  # `open` can lend these restored modules again.
+
+    def gradients(
+        self, payload: Payload, inputs: Tensor, labels: Tensor, counts: Sequence[int], chunk: Any
+    ) -> tuple[Payload, Tensor]:
+        """Return each client's gradients and mean loss; a parameter that is not used gets zeros.
+
+        `inputs` and `labels` concatenate the clients' mini-batches, whose sizes are `counts`. The
+        buffers and seeds in `payload` are updated in place. `chunk` is passed on to `backward`.
+        """
+        grads = Payload(
+            {name: value.new_zeros(value.shape) for name, value in payload.trained.items()}
+        )
+        buffers = {name: value for name, value in payload.items() if name not in grads}
+        seeds = dropout_seeds(payload)
+        losses = []
+        with self.keeping_generators():
+            for row, stop in enumerate(accumulate(counts)):
+                start = stop - counts[row]
+                batch = slice(start, stop)
+                with self.open(payload, row) as client:
+                    losses.append(
+                        self.backward(client, inputs[batch], labels[batch], seeds[row], chunk=chunk)
+                    )
+                    for name, grad in client.gradients().items():
+                        if grad is not None:
+                            grads[name][row] = grad
+                    client.store(buffers, row)
+        if DRAWS in payload:  # The clients' next mini-batches need new seeds.
+            payload[DRAWS] += 1
+        return grads, torch.stack(losses)
+
+    def stacked_outputs(
+        self, payload: Payload, inputs: Sequence[Tensor], training: bool
+    ) -> Outputs:
+        """Run each client on its batch of `inputs`; the result is differentiable in `payload`."""
+        seeds = dropout_seeds(payload)
+        trained = payload.trained
+        buffers = {name: value for name, value in payload.items() if name not in trained}
+        client_outputs = []
+        with self.keeping_generators():
+            for row, x in enumerate(inputs):
+                self._seed(seeds[row] if training else 0)
+                with self.open(payload, row) as client, ClientDropout([seeds[row]], place=None):
+                    # `open` has only copied the values. For gradients to reach the payload, its
+                    # rows must replace the module's parameters during the call. The paths start
+                    # with "module." because the wrapper `_Call` has the module in that attribute.
+                    weights = {
+                        f"module.{self.keys[name]}": value[row]
+                        for name, value in trained.items()
+                        if value.requires_grad and torch.is_grad_enabled()
+                    }
+                    call = _Call(self, client)
+                    client_outputs.append(torch.func.functional_call(call, weights, (x, training)))
+                    if training:
+                        client.store(buffers, row)
+        logits, features = zip(*client_outputs, strict=True)
+        return Outputs(torch.stack(logits), torch.stack(features))
+
+    @torch.no_grad()
+    def evaluate(
+        self,
+        payload: Payload,
+        inputs: Tensor,
+        labels: Tensor,
+        batch_size: int,
+        keep: Tensor | None,
+        loss_override: Callable[[Tensor, Tensor], Tensor] | None,
+    ) -> tuple[Tensor, Tensor]:
+        """Evaluate every client on the same samples.
+
+        Return the scores, of shape (clients, samples), and each client's mean loss.
+
+        Args:
+            payload: the clients' parameters and buffers.
+            inputs, labels: the samples.
+            batch_size: the number of samples per forward pass.
+            keep: if it is given, the logits are written to this tensor, as (clients, samples, …).
+            loss_override: a function to use instead of the method `total`, or None. It takes logits
+                and labels with a leading client axis, and returns each client's summed loss.
+        """
+        device = self.learner.device
+        task = self.learner.task
+        clients = len(next(iter(payload.values())))
+
+        def scored() -> Iterator[tuple[slice, slice, Tensor, Tensor]]:
+            """Yield (sample slice, client slice, scores, summed loss) for each batch.
+
+            `collect_scores` assembles these into the result. It expects a leading client axis,
+            which has one entry here.
+            """
+            for row in range(clients):
+                with self.open(payload, row) as client:
+                    self._seed(0)
+                    # With 1 client per pass, this just cuts the samples into batches.
+                    for batch, _ in passes.plan_evaluation_passes(len(labels), batch_size, 1):
+                        x = inputs[batch].to(device)
+                        y = labels[batch].to(device)
+                        self.set_mode(client, training=False, size=len(x))
+                        logits = self.forward(client.module, x, training=False)
+                        if keep is not None:
+                            keep[row, batch] = logits.to(keep)
+                        if loss_override:
+                            loss = loss_override(logits[None], y[None])
+                        else:
+                            loss = self.total(client.module, logits, y).double()[None]
+                        yield batch, slice(row, row + 1), task.scores(logits[None], y[None]), loss
+
+        with self.keeping_generators():
+            return passes.collect_scores(scored(), clients, len(labels), device)
+
+    @contextmanager
+    def open(self, payload: Mapping[str, Tensor], row: int) -> Iterator[ClientModule]:
+        """Lend a module that is like a new one and has the weights in one row of `payload`."""
+        if self._idle:
+            lent = self._idle.pop()
+        else:
+            # The module may be reused for training, even if it is built during an evaluation.
+            with torch.inference_mode(mode=False), torch.enable_grad():
+                lent = ClientModule(self.build(), self.keys, shared={*self.shared})
+        lent.load(payload, row)
+        yield lent
+        # The module is discarded if the `with` block has raised an error, which skips these lines.
+        # It is also discarded if its snapshot is incomplete, which means that it has state that
+        # cannot be restored, such as a Python generator.
+        if lent.snapshot.complete:
+            lent.snapshot.restore()
+            lent.mode = None
+            self._idle.append(lent)
+
+    def reset(self) -> None:
+        """Discard the modules, because the frozen weights have changed."""
+        self._idle.clear()
+
+    @torch.enable_grad()
+    def backward(
+        self,
+        client: ClientModule,
+        x: Tensor,
+        y: Tensor,
+        seed: int,
+        loss: BatchLoss | None = None,
+        chunk: int | None = None,
+    ) -> Tensor:
+        """Compute the gradients of one mini-batch into `.grad`, and return its mean loss.
+
+        Args:
+            client: the module that `open` has lent.
+            x, y: the inputs and labels of the mini-batch.
+            seed: the seed of the dropout masks and of all other random numbers.
+            loss: replaces the model's loss, if it is given.
+            chunk: the most samples in one part of the mini-batch; see `part_size`.
+        """
+        for value in client.parameters.values():
+            value.grad = None
+        if loss:  # A custom loss may couple the samples, so the batch is one part and one pass.
+            part_size, separate_passes = 0, False
+        else:
+            part_size, separate_passes = self.part_size(chunk)
+        pass_size = part_size if separate_passes else len(x)
+
+        means = []  # Each pass adds its contribution to the mean loss of the whole batch.
+        for start in range(0, len(x), pass_size):
+            inputs = x[start : start + pass_size]
+            labels = y[start : start + pass_size]
+            pass_seed = seed + start
+            self._seed(pass_seed)
+            # Inside `with dropout`, PyTorch's dropout functions draw their masks from `pass_seed`.
+            # `parts` is (samples in this pass, samples per part). A part that starts at sample i of
+            # the mini-batch gets the seed `seed + i`, whether or not it has its own pass.
+            # `place` is needed only when several clients run under vmap.
+            dropout = ClientDropout([pass_seed], place=None, parts=(len(inputs), part_size))
+            if loss:
+                with dropout:
+                    outputs = self.outputs(client, inputs, training=True)
+                mean = loss(outputs, labels)
+            else:
+                self.set_mode(client, training=True, size=len(inputs))
+                with dropout:
+                    logits = self.forward(client.module, inputs, training=True)
+                mean = self.total(client.module, logits, labels) / len(x)
+            if mean.requires_grad:
+                mean.backward()
+            means.append(mean.detach())
+        return torch.stack(means).sum()
+
+    def outputs(self, client: ClientModule, x: Tensor, training: bool) -> Outputs:
+        """Run a module; return its logits and the features that enter its output layer."""
+        self.set_mode(client, training, len(x))
+        head_inputs: list[Tensor] = []
+        head = self.head(client.module)
+        hook = None
+        if head is not None:
+            hook = head.register_forward_pre_hook(lambda _, args: head_inputs.extend(args[:1]))
+        try:
+            logits = self.forward(client.module, x, training)
+        finally:
+            if hook is not None:
+                hook.remove()
+        features = logits  # They stand in for the features if the output layer received no tensor.
+        if head_inputs and isinstance(head_inputs[-1], Tensor):
+            features = head_inputs[-1]
+        return Outputs(logits, features.flatten(1).float())
+
+    @contextmanager
+    def keeping_generators(self) -> Iterator[None]:
+        """Restore the global random generators after a block in which `_seed` reseeds them."""
+        python_state = random.getstate()
+        numpy_state = np.random.get_state()
+        try:
+            with preserve_rng_state(self.learner.device):
+                yield
+        finally:
+            random.setstate(python_state)
+            np.random.set_state(numpy_state)
+
+    def _seed(self, seed: int) -> None:
+        """Seed the global generators of PyTorch, Python and NumPy."""
+        seed_rng(seed, self.learner.device)
+        random.seed(seed)
+        np.random.seed(seed % 2**32)  # NumPy accepts only 32-bit seeds.
+
+    # A subclass implements `build`, and may override the methods after it to suit its model.
 
     def build(self) -> nn.Module:
         """Return a new module on the learner's device."""
@@ -221,233 +306,6 @@ class PlainPath:
         """
         return 0, False
 
-    def reset(self) -> None:
-        """Discard the modules, because the frozen weights have changed."""
-        self._idle.clear()
-
-    @contextmanager
-    def open(self, payload: Mapping[str, Tensor], client: int) -> Iterator[ClientModule]:
-        """Lend a module that is like a new one and has the weights of row `client` of `payload`.
-
-        `client` is a row index here. The methods that run the model, such as `backward`, instead
-        take the lent `ClientModule` as their `client`.
-        """
-        if self._idle:
-            lent = self._idle.pop()
-        else:
-            # The module may be reused for training, even if it is built during an evaluation.
-            with torch.inference_mode(mode=False), torch.enable_grad():
-                lent = ClientModule(self.build(), self.keys, shared={*self.shared})
-        lent.load(payload, client)
-        yield lent
-        # The module is discarded if the `with` block has raised an error, which skips these lines.
-        # It is also discarded if its snapshot is incomplete, which means that it has state that
-        # cannot be restored, such as a Python generator.
-        if lent.snapshot.complete:
-            lent.snapshot.restore()
-            lent.mode = None
-            self._idle.append(lent)
-
-    @contextmanager
-    def keeping_generators(self) -> Iterator[None]:
-        """Restore the global random generators after a block in which `_seed` reseeds them."""
-        python_state = random.getstate()
-        numpy_state = np.random.get_state()
-        try:
-            with preserve_rng_state(self.learner.device):
-                yield
-        finally:
-            random.setstate(python_state)
-            np.random.set_state(numpy_state)
-
-    def _seed(self, seed: int) -> None:
-        """Seed the global generators of PyTorch, Python and NumPy."""
-        seed_rng(seed, self.learner.device)
-        random.seed(seed)
-        np.random.seed(seed % 2**32)  # NumPy accepts only 32-bit seeds.
-
-    def outputs(self, client: ClientModule, x: Tensor, training: bool) -> Outputs:
-        """Run a module; return its logits and the features that enter its output layer."""
-        self.set_mode(client, training, len(x))
-        head_inputs: list[Tensor] = []
-        head = self.head(client.module)
-        hook = None
-        if head is not None:
-            hook = head.register_forward_pre_hook(lambda _, args: head_inputs.extend(args[:1]))
-        try:
-            logits = self.forward(client.module, x, training)
-        finally:
-            if hook is not None:
-                hook.remove()
-        features = logits  # They stand in for the features if the output layer received no tensor.
-        if head_inputs and isinstance(head_inputs[-1], Tensor):
-            features = head_inputs[-1]
-        return Outputs(logits, features.flatten(1).float())
-
-    @torch.enable_grad()
-    def backward(
-        self,
-        client: ClientModule,
-        x: Tensor,
-        y: Tensor,
-        key: int,
-        loss: BatchLoss | None = None,
-        chunk: int | None = None,
-    ) -> Tensor:
-        """Compute the gradients of one mini-batch into `.grad`, and return its mean loss.
-
-        Args:
-            client: the module that `open` has lent.
-            x, y: the inputs and labels of the mini-batch.
-            key: the seed of the dropout masks and of all other random numbers.
-            loss: replaces the model's loss, if it is given.
-            chunk: the most samples in one part of the mini-batch; see `part_size`.
-        """
-        for value in client.parameters.values():
-            value.grad = None
-        batch_seed = key
-        if loss:  # A custom loss may couple the samples, so the batch is one part and one pass.
-            part_size, separate_passes = 0, False
-        else:
-            part_size, separate_passes = self.part_size(chunk)
-        pass_size = part_size if separate_passes else len(x)
-
-        means = []  # Each pass adds its contribution to the mean loss of the whole batch.
-        for start in range(0, len(x), pass_size):
-            inputs = x[start : start + pass_size]
-            labels = y[start : start + pass_size]
-            pass_seed = batch_seed + start
-            self._seed(pass_seed)
-            # Inside `with dropout`, PyTorch's dropout functions draw their masks from `pass_seed`.
-            # `parts` is (samples in this pass, samples per part). A part that starts at sample i of
-            # the mini-batch gets the seed `batch_seed + i`, whether or not it has its own pass.
-            # `place` is needed only when several clients run under vmap.
-            dropout = ClientDropout([pass_seed], place=None, parts=(len(inputs), part_size))
-            if loss:
-                with dropout:
-                    outputs = self.outputs(client, inputs, training=True)
-                mean = loss(outputs, labels)
-            else:
-                self.set_mode(client, training=True, size=len(inputs))
-                with dropout:
-                    logits = self.forward(client.module, inputs, training=True)
-                mean = self.total(client.module, logits, labels) / len(x)
-            if mean.requires_grad:
-                mean.backward()
-            means.append(mean.detach())
-        return torch.stack(means).sum()
-
-    def gradients(
-        self, payload: Payload, inputs: Tensor, labels: Tensor, counts: Sequence[int], chunk: Any
-    ) -> tuple[Payload, Tensor]:
-        """Return each client's gradients and mean loss; a parameter that is not used gets zeros.
-
-        `inputs` and `labels` concatenate the clients' mini-batches, whose sizes are `counts`. The
-        buffers and seeds in `payload` are updated in place. `chunk` is passed on to `backward`.
-        """
-        grads = Payload(
-            {name: value.new_zeros(value.shape) for name, value in payload.trained.items()}
-        )
-        buffers = {name: value for name, value in payload.items() if name not in grads}
-        seeds = dropout_keys(payload)  # one integer per client
-        losses = []
-        with self.keeping_generators():
-            for row, stop in enumerate(accumulate(counts)):
-                start = stop - counts[row]
-                batch = slice(start, stop)
-                with self.open(payload, row) as client:
-                    losses.append(
-                        self.backward(client, inputs[batch], labels[batch], seeds[row], chunk=chunk)
-                    )
-                    for name, grad in client.gradients().items():
-                        if grad is not None:
-                            grads[name][row] = grad
-                    client.store(buffers, row)
-        if DRAWS in payload:  # The clients' next mini-batches need new seeds.
-            payload[DRAWS] += 1
-        return grads, torch.stack(losses)
-
-    def stacked_outputs(
-        self, payload: Payload, inputs: Sequence[Tensor], training: bool
-    ) -> Outputs:
-        """Run each client on its batch of `inputs`; the result is differentiable in `payload`."""
-        seeds = dropout_keys(payload)
-        trained = payload.trained
-        buffers = {name: value for name, value in payload.items() if name not in trained}
-        client_outputs = []
-        with self.keeping_generators():
-            for row, x in enumerate(inputs):
-                self._seed(seeds[row] if training else 0)
-                with self.open(payload, row) as client, ClientDropout([seeds[row]], place=None):
-                    # `open` has only copied the values. For gradients to reach the payload, its
-                    # rows must replace the module's parameters during the call. The paths start
-                    # with "module." because the wrapper `_Call` has the module in that attribute.
-                    weights = {
-                        f"module.{self.keys[name]}": value[row]
-                        for name, value in trained.items()
-                        if value.requires_grad and torch.is_grad_enabled()
-                    }
-                    call = _Call(self, client)
-                    client_outputs.append(torch.func.functional_call(call, weights, (x, training)))
-                    if training:
-                        client.store(buffers, row)
-        logits, features = zip(*client_outputs, strict=True)
-        return Outputs(torch.stack(logits), torch.stack(features))
-
-    @torch.no_grad()
-    def evaluate(
-        self,
-        payload: Payload,
-        inputs: Tensor,
-        labels: Tensor,
-        size: int,
-        keep: Tensor | None,
-        total: Callable[[Tensor, Tensor], Tensor] | None,
-    ) -> tuple[Tensor, Tensor]:
-        """Evaluate every client on the same samples, in batches of `size`.
-
-        Return the scores, of shape (clients, samples), and each client's mean loss.
-
-        Args:
-            payload: the clients' parameters and buffers.
-            inputs, labels: the samples.
-            size: the batch size.
-            keep: if it is given, the logits are written to this tensor, as (clients, samples, …).
-            total: a loss function to use instead of the method `self.total`, or None. It takes
-                logits and labels with a leading client axis, and returns each client's loss summed
-                over the batch.
-        """
-        device = self.learner.device
-        task = self.learner.task
-        custom_loss = total
-        clients = len(next(iter(payload.values())))
-
-        def scored() -> Iterator[tuple[slice, slice, Tensor, Tensor]]:
-            """Yield (sample slice, client slice, scores, summed loss) for each batch.
-
-            `collect_scores` assembles these into the result. It expects a leading client axis,
-            which has one entry here.
-            """
-            for row in range(clients):
-                with self.open(payload, row) as client:
-                    self._seed(0)
-                    # With 1 client per pass, this just yields slices of at most `size` samples.
-                    for batch, _ in passes.plan_evaluation_passes(len(labels), size, 1):
-                        x = inputs[batch].to(device)
-                        y = labels[batch].to(device)
-                        self.set_mode(client, training=False, size=len(x))
-                        logits = self.forward(client.module, x, training=False)
-                        if keep is not None:
-                            keep[row, batch] = logits.to(keep)
-                        if custom_loss:
-                            loss = custom_loss(logits[None], y[None])
-                        else:
-                            loss = self.total(client.module, logits, y).double()[None]
-                        yield batch, slice(row, row + 1), task.scores(logits[None], y[None]), loss
-
-        with self.keeping_generators():
-            return passes.collect_scores(scored(), clients, len(labels), device)
-
 
 class _Call(nn.Module):
     """Wraps `PlainPath.outputs` in a module, because `functional_call` can only call `forward`."""
@@ -460,3 +318,20 @@ class _Call(nn.Module):
 
     def forward(self, x: Tensor, training: bool) -> Outputs:
         return self.path.outputs(self.client, x, training)
+
+
+def dropout_seeds(payload: Mapping[str, Tensor]) -> list[int]:
+    """Return each client's seed for its next mini-batch, or zeros if `payload` has no seeds."""
+    # The payload entry `DRAWS` has one seed per client. Only models that draw random numbers in
+    # training, as dropout does, have this entry.
+    clients = len(next(iter(payload.values())))
+    return payload[DRAWS].tolist() if DRAWS in payload else [0] * clients
+
+
+def has_global_hooks() -> bool:
+    """Return whether hooks are registered for all modules or for all optimizers."""
+    from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
+
+    kinds = "forward_pre", "forward", "backward_pre", "backward"
+    hooks = (getattr(nn.modules.module, f"_global_{kind}_hooks") for kind in kinds)
+    return any((*hooks, _global_optimizer_pre_hooks, _global_optimizer_post_hooks))

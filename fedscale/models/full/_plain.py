@@ -16,7 +16,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedscale.models._plain import ClientModule, PlainPath
+from fedscale.models._client_module import ClientModule
+from fedscale.models._plain import PlainPath
 from fedscale.models._state import reachable
 from fedscale.models.full._convnet import ConvNet
 from fedscale.models.full._lora_layers import add_adapters, tensor_paths

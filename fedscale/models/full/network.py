@@ -36,7 +36,7 @@ from fedscale.models._calling import (
     select_prediction,
     separate_inputs,
 )
-from fedscale.models._plain import same_values
+from fedscale.models._client_module import same_values
 from fedscale.models._seeding import seed_rng
 from fedscale.models.full._paths import (
     canonical_paths,

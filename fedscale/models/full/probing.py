@@ -20,7 +20,8 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from fedscale import seeds
-from fedscale.models._plain import ClientModule, PlainPath
+from fedscale.models._client_module import ClientModule
+from fedscale.models._plain import PlainPath
 from fedscale.models._seeding import seed_rng
 from fedscale.models.full._paths import layer_path
 from fedscale.models.full.dropout import ClientDropout, rng_state
@@ -38,19 +39,6 @@ _MAX_QUOTED_CHARACTERS = 150
 """These two limits keep a warning short."""
 _FIRST_CLIENT = slice(1)
 """Selects the first trial client's row of each tensor, and keeps the client axis."""
-
-
-class _ValueReads(TorchFunctionMode):
-    """Notes whether Python code reads the values of a tensor, so that it may branch on them."""
-
-    found = False
-
-    def __torch_function__(
-        self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
-    ) -> Any:
-        if getattr(func, "__name__", "") in _VALUE_READERS:
-            self.found = True
-        return func(*args, **(kwargs or {}))
 
 
 class _TrialStep(NamedTuple):
@@ -312,6 +300,19 @@ class ModelProbe:
     def _warn(self, text: str) -> None:
         """Add a warning, which starts with the model's setting, such as `backbone.name=mlp`."""
         self.learner.notes += (f"{self.learner.part.as_setting}: {text}",)
+
+
+class _ValueReads(TorchFunctionMode):
+    """Notes whether Python code reads the values of a tensor, so that it may branch on them."""
+
+    found = False
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        if getattr(func, "__name__", "") in _VALUE_READERS:
+            self.found = True
+        return func(*args, **(kwargs or {}))
 
 
 def probe_model(learner: Any, kept: Tensor, x: Tensor) -> None:

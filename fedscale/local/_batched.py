@@ -1,0 +1,182 @@
+"""The mini-batch loop in which all clients of a group take each step together.
+
+Weights and optimizer state are passed as a `Payload`: a dict of tensors with one row per client.
+The clients are sorted by decreasing number of steps, so those that are still training always occupy
+the first rows. The result must agree with that of `PlainTraining`, which uses ordinary modules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fedscale.local import custom_loss
+from fedscale.local._batch_loading import BatchLoader
+from fedscale.local._sgd import is_plain_sgd
+from fedscale.local.batching import BatchSchedule
+from fedscale.local.custom_loss import CustomLoss
+from fedscale.local.optimizers import Optimizer
+from fedscale.models._memory import retry_with_smaller_passes
+from fedscale.models.learner import Batch, Learner
+from fedscale.part import overrides_hook
+from fedscale.payload import BUFFERS, DRAWS, Payload
+
+
+@dataclass
+class BatchedTraining:
+    """One round of local training.
+
+    Attributes:
+        learner: computes the gradients of many clients at once.
+        schedule: yields each step's concatenated sample indices and the clients' batch sizes.
+        load: returns the inputs and targets for such indices and batch sizes.
+        optimizer: the update rule and its settings, not a `torch.optim.Optimizer`.
+        rates: the learning rate of each parameter to train, by name.
+        correct: modifies the gradients at each step, as `correct(grads, params, **aligned)`.
+        loss: replaces the task's loss.
+        chunk: the largest number of samples per forward pass; None lets the learner choose.
+        width: the largest batch size, to which the learner may pad smaller batches.
+    """
+
+    learner: Learner
+    schedule: BatchSchedule
+    load: BatchLoader
+    optimizer: Optimizer
+    rates: Mapping[str, float]
+    correct: Callable[..., Mapping[str, Tensor]] | None
+    loss: CustomLoss | None
+    chunk: int | None
+    width: int
+
+    def run(
+        self,
+        state: Payload,
+        moments: Payload,
+        aligned: Mapping[str, Payload | Tensor],
+        previous_steps: Tensor,
+    ) -> Tensor:
+        """Update `state` and `moments` in place, and return the sum of each client's losses.
+
+        All arguments have one row per client, in the order of the schedule. `previous_steps` counts
+        the optimizer's steps before this round.
+        """
+        device = next(iter(state.values())).device
+        loaded = self._batches(device)
+        if self._may_fuse_steps():
+            # `_sgd_steps` either takes all steps, or returns None without consuming a batch.
+            loss_sums = self.learner._sgd_steps(state, loaded, rates=self.rates, width=self.width)
+            if loss_sums is not None:
+                return loss_sums
+
+        optimizer = self.optimizer
+        has_earlier_steps = bool(previous_steps.any())
+        loss_sums = torch.zeros(len(previous_steps), device=device)
+        for step, batch in enumerate(loaded, 1):
+            # `counts` has the batch size of each client that is still training. These clients are
+            # the first rows, so `at` returns views, whose updates in place reach the whole state.
+            _, _, counts = batch
+            unfinished = slice(len(counts))
+            current = state.at(unfinished)
+            params = Payload({name: current[name] for name in self.rates})
+            grads, batch_losses = self._step_gradients(current, params, batch)
+            if optimizer.max_grad_norm:
+                grads = _clip(grads, optimizer.max_grad_norm)
+            if self.correct is not None:
+                arguments = {
+                    name: select_clients(value, unfinished) for name, value in aligned.items()
+                }
+                grads = Payload(self.correct(grads, params, **arguments))
+            grads = optimizer.decayed(params, grads)  # This adds the weight decay.
+            # Adam's bias correction needs the step count, which can differ between clients.
+            step_count: int | Tensor = step
+            if has_earlier_steps:
+                step_count = (previous_steps[unfinished] + step).to(device, non_blocking=True)
+            optimizer._update_in_place(
+                params, grads, moments.at(unfinished), self.rates, step_count
+            )
+            loss_sums[unfinished] += batch_losses
+            del grads  # Free the memory for the next step's gradients.
+        return loss_sums
+
+    def _batches(self, device: torch.device) -> Iterator[Batch]:
+        for rows, counts in self.schedule:
+            inputs, labels = self.load(rows, counts)
+            yield inputs.to(device), labels.to(device), counts
+
+    def _may_fuse_steps(self) -> bool:
+        """Return whether the learner's own SGD loop, `_sgd_steps`, can replace the general one."""
+        if not is_plain_sgd(self.optimizer) or self.correct or self.loss or self.chunk:
+            return False
+        # Suppose that a subclass overrides the learner's `gradients`, but inherits `_sgd_steps`.
+        # That loop never calls `gradients`, so it would ignore the override. It is therefore used
+        # only if both methods are defined in the same place. The search follows Python's attribute
+        # lookup, which tries the instance, then its class, and then the base classes.
+        for owner in (self.learner, *type(self.learner).__mro__):
+            if "gradients" in vars(owner):
+                return "_sgd_steps" in vars(owner)
+        return False
+
+    def _step_gradients(
+        self, state: Payload, params: Payload, batch: Batch
+    ) -> tuple[Payload, Tensor]:
+        """Return the gradients of `params` and the clients' losses for one mini-batch.
+
+        For an optimizer such as SAM, the gradients are recomputed at the perturbed parameters.
+        """
+        # A pass advances the dropout seeds (DRAWS) and updates the buffers in place. The second
+        # pass runs on a snapshot of both from before the first. It thus draws the same dropout
+        # masks, and the real buffers are updated only once.
+        snapshot = {}
+        if overrides_hook(self.optimizer, "perturb"):
+            snapshot = {
+                name: value.clone()
+                for name, value in state.items()
+                if name == DRAWS or name.startswith(BUFFERS)
+            }
+        grads, losses = self._gradients(state, batch)
+        grads = Payload({name: grads[name] for name in params})
+        perturbed = self.optimizer.perturb(params, grads)  # An ordinary optimizer returns None.
+        if perturbed is not None:
+            grads, _ = self._gradients(state | perturbed | snapshot, batch)
+        return Payload({name: grads[name] for name in params}), losses
+
+    def _gradients(self, state: Payload, batch: Batch) -> tuple[Payload, Tensor]:
+        """Return the clients' gradients and losses for one mini-batch, at the weights `state`."""
+        if self.loss is not None:
+            return custom_loss.gradients(self.learner, self.loss, state, *batch)
+        compute = partial(self.learner.gradients, state, *batch, pad=self.width, chunk=self.chunk)
+        inputs, _, _ = batch
+        if inputs.device.type == "cpu":
+            return compute()
+        # If the GPU runs out of memory, the computation is repeated with fewer samples per pass,
+        # after restoring the buffers from a copy. The buffers with these two prefixes are not
+        # copied: they are FedEx-LoRA's corrections to frozen weights, which are large and constant
+        # during local training.
+        constant_prefixes = f"{BUFFERS}.lora.", f"{BUFFERS}.alike."
+        buffers = [
+            value
+            for name, value in state.items()
+            if name.startswith(BUFFERS) and not name.startswith(constant_prefixes)
+        ]
+        return retry_with_smaller_passes(compute, inputs.device, buffers)
+
+
+def _clip(grads: Payload, limit: float) -> Payload:
+    """Scale each client's gradient to a norm of at most `limit`, as `clip_grad_norm_` does."""
+    # `unsqueeze` gives a scalar parameter, of shape (C,), a dimension to flatten.
+    parameter_norms = [grad.unsqueeze(-1).flatten(1).norm(dim=1) for grad in grads.values()]
+    client_norms = torch.stack(parameter_norms).norm(dim=0)
+    factors = limit / (client_norms + 1e-6)  # PyTorch adds the same constant.
+    return grads * factors.clamp(max=1)
+
+
+def select_clients(value: Any, clients: Tensor | slice) -> Any:
+    """Select the given clients' rows from a tensor, an array or a `Payload`."""
+    if isinstance(value, Payload):
+        return Payload({name: select_clients(entry, clients) for name, entry in value.items()})
+    return value[clients]
