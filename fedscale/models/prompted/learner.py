@@ -21,7 +21,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import numpy as np
 import torch
@@ -33,6 +33,8 @@ from fedscale.models._memory import pass_size
 from fedscale.models.learner import Learner
 from fedscale.models.passes import parallel_map, plan_evaluation_passes
 from fedscale.models.prompted._modules import PromptModules
+from fedscale.models.prompted._padding import padded_indices
+from fedscale.models.prompted._pool import majority_vote, select_prompts
 from fedscale.models.prompted.fast import FastPrompted
 from fedscale.payload import PROMPT_COUNTS, Outputs, Payload
 from fedscale.tasks.base import Task, padding_label
@@ -53,6 +55,16 @@ STEP_VALUES = (2**16, 2**19)
 Small chunks are inefficient. For the bundled backbone `nano`, chunks of 16 images are 13 % slower
 per image than chunks of 128, and chunks of 40 are 4 % slower. ViT-B reaches full speed at 4 images.
 """
+
+
+class _Chunk(NamedTuple):
+    """The images of one forward pass in training, which belong to consecutive clients."""
+
+    clients: slice
+    samples: slice
+    """The rows of the clients' concatenated batches."""
+    counts: list[int]
+    """Each client's number of images in this chunk, which may be a part of its batch."""
 
 
 @dataclass(frozen=True)
@@ -112,7 +124,7 @@ class PromptLearner(Learner):
         with torch.no_grad():
             # Without prompts, `model.features` returns the plain CLS features (images, width).
             # `parallel_map` works like `map`, but uses several threads on a CPU.
-            token_chunks = tokens.split(_chunk_size(self.model, tokens, prompts=0))
+            token_chunks = tokens.split(_default_chunk_size(self.model, tokens, prompts=0))
             queries = torch.cat([*parallel_map(self.model.features, token_chunks, self.device)])
         return torch.cat([tokens, queries[:, None].to(tokens.dtype)], 1)
 
@@ -145,120 +157,6 @@ class PromptLearner(Learner):
             }
         )
 
-    def _nearest(
-        self, query: Tensor, prompts: Tensor, counts: Sequence[int], allowed: Tensor | None
-    ) -> tuple[Tensor, Tensor, Tensor]:
-        """Find the prompts in each image's pool with the highest cosine similarity to its query.
-
-        Args:
-            query: (images, width) the images' prompt-free CLS features.
-            prompts: (clients, pool, width) each client's pool.
-            counts: each client's number of images.
-            allowed: (clients, pool) which prompts may be selected; None allows all.
-
-        Returns:
-            Each image's client (images,), and the similarities and the pool indices of its nearest
-            prompts, both (images, selected).
-        """
-        # `owners` has each image's client. For example, the counts [2, 1] give [0, 0, 1].
-        owners, _ = _padded_indices(tuple(counts), max(counts), prompts.device)
-        keys = F.normalize(prompts, dim=-1)[owners]  # (images, pool, width)
-        cosine = torch.einsum("bd,bnd->bn", F.normalize(query.float(), dim=-1), keys)
-        if allowed is not None:
-            cosine = cosine.masked_fill(~allowed[owners], -torch.inf)
-        best, index = cosine.topk(min(self.selected, prompts.shape[1]), dim=1)
-        return owners, best, index
-
-    def _select(
-        self, query: Tensor, prompts: Tensor, counts: Sequence[int], allowed: Tensor | None = None
-    ) -> tuple[Tensor, Tensor]:
-        """For each image, select the prompts in its client's pool that best match its features.
-
-        The arguments are those of `_nearest`. Return the selected prompts (images, selected, width)
-        and, for each image, the sum of their cosine similarities to its query.
-        """
-        owners, best, index = self._nearest(query, prompts, counts, allowed)
-        return prompts[owners[:, None], index], best.sum(1)
-
-    @torch.no_grad()
-    def _selectable(
-        self, inputs: Tensor, payload: Mapping[str, Tensor], counts: Sequence[int], training: bool
-    ) -> Tensor | None:
-        """Return a mask (clients, pool) of the prompts that each client's batch may select.
-
-        The mask excludes padding. In batchwise training, it keeps only the prompts that the most
-        images of the batch selected, and the lower index wins a tie. None allows all prompts.
-        """
-        prompts = payload["prompts"]
-        allowed = None
-        if self.selected and PROMPT_COUNTS in payload:
-            positions = torch.arange(prompts.shape[1], device=prompts.device)
-            allowed = positions < payload[PROMPT_COUNTS].to(positions.device)[:, None]
-        takes_vote = self.batchwise and training
-        if not takes_vote:
-            return allowed
-        query = inputs[:, -1, : self.model.width]  # The last token is the query, (images, width).
-        owners, _, index = self._nearest(query, prompts, counts, allowed)
-        # `votes[client, prompt]` counts the client's images that have selected the prompt.
-        votes = index.new_zeros(prompts.shape[:2])
-        votes.index_put_((owners[:, None], index), index.new_ones(()), accumulate=True)
-        winners = votes.argsort(dim=1, descending=True, stable=True)[:, : self.selected]
-        return torch.zeros_like(votes, dtype=torch.bool).scatter_(1, winners, value=True)
-
-    def _backbone_features(
-        self,
-        inputs: Tensor,
-        prompts: Tensor,
-        counts: list[int],
-        prompt_counts: list[int] | None,
-        allowed: Tensor | None,
-    ) -> tuple[Tensor, Tensor | None]:
-        """Compute each image's backbone features with the prompts of the client that holds it.
-
-        `counts` and `prompt_counts` give each client's numbers of images and of prompts. If images
-        select their prompts from a pool, also return each image's summed cosine similarity to its
-        selection; otherwise the second result is None. `allowed` comes from `_selectable`.
-        """
-        # `model.features(tokens, prompt_sets, counts)` gives the first set of prompts to the first
-        # `counts[0]` images, the second set to the next `counts[1]` images, and so on. Without
-        # `counts`, it takes one set per image. All sets must have the same number of prompts.
-        if self.selected:  # Each image selects its own set of prompts.
-            query = inputs[:, -1, : self.model.width]  # The last token is the query.
-            chosen, similarity = self._select(query, prompts, counts, allowed)
-            return self.model.features(inputs[:, :-1], chosen), similarity
-        if prompt_counts is None:  # The prompts are not padded.
-            return self.model.features(inputs, prompts, counts), None
-        if len(set(prompt_counts)) == 1:  # All clients have the same amount of padding.
-            unpadded_prompts = prompts[:, : prompt_counts[0]]
-            return self.model.features(inputs, unpadded_prompts, counts), None
-
-        # Otherwise, the backbone runs once for each group of clients with equally many prompts.
-        batches = list(inputs.split(counts))
-        features_by_client: dict[int, Tensor] = {}
-        for length in sorted(set(prompt_counts)):
-            group = [client for client, held in enumerate(prompt_counts) if held == length]
-            sizes = [counts[client] for client in group]
-            x = torch.cat([batches[client] for client in group])
-            features = self.model.features(x, prompts[group, :length], sizes).split(sizes)
-            features_by_client.update(zip(group, features, strict=True))
-        return torch.cat([features_by_client[client] for client in range(len(counts))]), None
-
-    def _features(
-        self,
-        inputs: Tensor,
-        prompts: Tensor,
-        counts: list[int],
-        prompt_counts: list[int] | None,
-        allowed: Tensor | None = None,
-    ) -> tuple[Tensor, Tensor | None]:
-        """Return the result of `_backbone_features`, normalized if the head expects that."""
-        features, similarity = self._backbone_features(
-            inputs, prompts, counts, prompt_counts, allowed
-        )
-        if self.normalise:
-            features = normalise(features)
-        return features, similarity
-
     def gradients(
         self,
         payload: Payload,
@@ -285,11 +183,8 @@ class PromptLearner(Learner):
         # split into chunks, which may divide that batch.
         allowed = self._selectable(inputs, payload, counts, training=True)
 
-        def chunk_gradients(job: tuple[slice, slice, list[int]]) -> tuple[slice, Payload, Tensor]:
+        def chunk_gradients(job: _Chunk) -> tuple[slice, Payload, Tensor]:
             """Return one chunk's clients, and its contribution to their gradients and losses."""
-            # `clients` and `samples` are the chunk's slices of the clients and of `inputs`.
-            # `chunk_counts` has each client's number of images in the chunk. That is less than its
-            # entry of `counts` if its batch is divided among several chunks.
             clients, samples, chunk_counts = job
             # Detaching the chunk's parameters gives it an autograd graph of its own.
             leaves = {name: payload[name][clients].detach().requires_grad_() for name in names}
@@ -305,10 +200,8 @@ class PromptLearner(Learner):
             )
 
             # Pad every client's images to `pad` rows, so that one product applies all the heads.
-            # For each image, `owners` is its client in the chunk and `padded_rows` its new row. For
-            # example, the counts [2, 1] with pad = 3 give the owners [0, 0, 1] and rows [0, 1, 3].
             num_clients = len(chunk_counts)
-            owners, padded_rows = _padded_indices(tuple(chunk_counts), pad, features.device)
+            owners, padded_rows = padded_indices(tuple(chunk_counts), pad, features.device)
             padded = features.new_zeros(num_clients * pad, features.shape[1])
             padded = padded.index_copy(0, padded_rows, features)
             targets = labels.new_full((len(padded), *labels.shape[1:]), padding_label(labels))
@@ -327,7 +220,6 @@ class PromptLearner(Learner):
             chunk_grads = torch.autograd.grad(total, list(leaves.values()))
             return clients, Payload(zip(leaves, chunk_grads, strict=True)), loss.detach()
 
-        # `chunks` yields one `job` per chunk, and `parallel_map` yields their results in order.
         for clients, chunk_grads, loss in parallel_map(
             chunk_gradients, chunks(counts, chunk), self.device
         ):
@@ -350,15 +242,106 @@ class PromptLearner(Learner):
         features = features.unflatten(0, inputs.shape[:2])
         return Outputs(_apply_heads(payload, features), features)
 
-    def _module_factory(self, entries: Mapping[str, Tensor]) -> PromptModules:
-        """Return the object that presents a client's prompts and classifier as an `nn.Module`."""
-        return PromptModules(self, entries)
+    @torch.no_grad()
+    def _selectable(
+        self, inputs: Tensor, payload: Mapping[str, Tensor], counts: Sequence[int], training: bool
+    ) -> Tensor | None:
+        """Return a mask (clients, pool) of the prompts that each client's batch may select.
 
-    def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
-        """Return the number of images per forward pass during evaluation on this device."""
-        return _chunk_size(self.model, inputs, payload["prompts"].shape[1])
+        The mask excludes padding. In batchwise training, it keeps only the prompts that the most
+        images of the batch selected, and the lower index wins a tie. None allows all prompts.
+        """
+        prompts = payload["prompts"]
+        allowed = None
+        if self.selected and PROMPT_COUNTS in payload:
+            positions = torch.arange(prompts.shape[1], device=prompts.device)
+            allowed = positions < payload[PROMPT_COUNTS].to(positions.device)[:, None]
+        takes_vote = self.batchwise and training
+        if not takes_vote:
+            return allowed
+        query = inputs[:, -1, : self.model.width]  # The last token is the query, (images, width).
+        return majority_vote(query, prompts, counts, allowed, self.selected)
 
-    def _iter_features(
+    def _features(
+        self,
+        inputs: Tensor,
+        prompts: Tensor,
+        counts: list[int],
+        prompt_counts: list[int] | None,
+        allowed: Tensor | None = None,
+    ) -> tuple[Tensor, Tensor | None]:
+        """Return the result of `_backbone_features`, normalized if the head expects that."""
+        features, similarity = self._backbone_features(
+            inputs, prompts, counts, prompt_counts, allowed
+        )
+        if self.normalise:
+            features = normalise(features)
+        return features, similarity
+
+    def _backbone_features(
+        self,
+        inputs: Tensor,
+        prompts: Tensor,
+        counts: list[int],
+        prompt_counts: list[int] | None,
+        allowed: Tensor | None,
+    ) -> tuple[Tensor, Tensor | None]:
+        """Compute each image's backbone features with the prompts of the client that holds it.
+
+        `counts` and `prompt_counts` give each client's numbers of images and of prompts. If images
+        select their prompts from a pool, also return each image's summed cosine similarity to its
+        selection; otherwise the second result is None. `allowed` comes from `_selectable`.
+        """
+        # `model.features(tokens, prompt_sets, counts)` gives the first set of prompts to the first
+        # `counts[0]` images, the second set to the next `counts[1]` images, and so on. Without
+        # `counts`, it takes one set per image. All sets must have the same number of prompts.
+        if self.selected:  # Each image selects its own set of prompts.
+            query = inputs[:, -1, : self.model.width]  # The last token is the query.
+            chosen, similarity = select_prompts(query, prompts, counts, allowed, self.selected)
+            return self.model.features(inputs[:, :-1], chosen), similarity
+        if prompt_counts is None:  # The prompts are not padded.
+            return self.model.features(inputs, prompts, counts), None
+        if len(set(prompt_counts)) == 1:  # All clients have the same amount of padding.
+            unpadded_prompts = prompts[:, : prompt_counts[0]]
+            return self.model.features(inputs, unpadded_prompts, counts), None
+
+        # Otherwise, the backbone runs once for each group of clients with equally many prompts.
+        batches = list(inputs.split(counts))
+        features_by_client: dict[int, Tensor] = {}
+        for length in sorted(set(prompt_counts)):
+            group = [client for client, held in enumerate(prompt_counts) if held == length]
+            sizes = [counts[client] for client in group]
+            x = torch.cat([batches[client] for client in group])
+            features = self.model.features(x, prompts[group, :length], sizes).split(sizes)
+            features_by_client.update(zip(group, features, strict=True))
+        return torch.cat([features_by_client[client] for client in range(len(counts))]), None
+
+    @torch.no_grad()
+    def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
+        """Evaluate every client's model on the same batch; return logits (clients, batch, classes).
+
+        `payload` holds the clients' stacked parameters.
+        """
+        weights = payload["head.weight"]
+        biases = payload["head.bias"]
+        logits_by_client: list[list[Tensor]] = [[] for _ in biases]
+        for _, client, features in self._evaluation_features(payload, inputs):
+            logits_by_client[client].append(F.linear(features, weights[client], biases[client]))
+        return torch.stack([torch.cat(parts) for parts in logits_by_client])
+
+    @torch.no_grad()
+    def features(
+        self, payload: Payload, inputs: Tensor, client: int
+    ) -> Iterator[tuple[slice, Tensor]]:
+        """Compute the backbone features of `inputs` with one client's prompts, in mini-batches.
+
+        Yield (slice of `inputs`, features). `payload` holds the clients' stacked parameters.
+        """
+        client_params = payload.at(slice(client, client + 1))
+        for samples, _, features in self._evaluation_features(client_params, inputs):
+            yield samples, features
+
+    def _evaluation_features(
         self, payload: Payload, inputs: Tensor
     ) -> Iterator[tuple[slice, int, Tensor]]:
         """Compute the backbone features of `inputs` with each client's prompts, in mini-batches.
@@ -391,7 +374,9 @@ class PromptLearner(Learner):
                 active_prompts = prompts[client : client + 1, : int(prompt_counts[client])]
                 # `active_prompts` has a single client, so `[len(x)]` gives it all of the images.
                 if query is not None:
-                    chosen, _ = self._select(query, active_prompts, [len(x)])
+                    chosen, _ = select_prompts(
+                        query, active_prompts, [len(x)], allowed=None, selected=self.selected
+                    )
                     features = self.model.features(x, chosen)
                 else:
                     features = self.model.features(x, active_prompts, [len(x)])
@@ -407,63 +392,13 @@ class PromptLearner(Learner):
         for results in parallel_map(features_of, jobs, self.device):
             yield from results
 
-    @torch.no_grad()
-    def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
-        """Evaluate every client's model on the same batch; return logits (clients, batch, classes).
+    def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
+        """Return the number of images per forward pass during evaluation on this device."""
+        return _default_chunk_size(self.model, inputs, payload["prompts"].shape[1])
 
-        `payload` holds the clients' stacked parameters.
-        """
-        weights = payload["head.weight"]
-        biases = payload["head.bias"]
-        logits_by_client: list[list[Tensor]] = [[] for _ in biases]
-        for _, client, features in self._iter_features(payload, inputs):
-            logits_by_client[client].append(F.linear(features, weights[client], biases[client]))
-        return torch.stack([torch.cat(parts) for parts in logits_by_client])
-
-    @torch.no_grad()
-    def features(
-        self, payload: Payload, inputs: Tensor, client: int
-    ) -> Iterator[tuple[slice, Tensor]]:
-        """Compute the backbone features of `inputs` with one client's prompts, in mini-batches.
-
-        Yield (slice of `inputs`, features). `payload` holds the clients' stacked parameters.
-        """
-        client_params = payload.at(slice(client, client + 1))
-        for samples, _, features in self._iter_features(client_params, inputs):
-            yield samples, features
-
-
-def _apply_heads(payload: Mapping[str, Tensor], features: Tensor) -> Tensor:
-    """Apply each client's linear classifier to its features (clients, batch, width)."""
-    weights = payload["head.weight"].transpose(1, 2)
-    return torch.baddbmm(payload["head.bias"][:, None], features, weights)
-
-
-@lru_cache(256)
-def on_device(values: tuple[int, ...], device: torch.device) -> Tensor:
-    """Return `values` as a tensor on `device`, cached to avoid a GPU synchronization per step."""
-    return torch.tensor(values, device=device)
-
-
-@lru_cache(256)
-def _padded_indices(
-    sizes: tuple[int, ...], pad: int, device: torch.device
-) -> tuple[Tensor, Tensor]:
-    """Return the indices that scatter concatenated client batches into a padded tensor.
-
-    `sizes` holds the batch sizes, and each batch is padded to `pad` rows. Return each image's
-    client index c and its target row, which is c·pad + i for the client's i-th image.
-    """
-    owners = np.repeat(np.arange(len(sizes)), sizes)
-    rows = np.concatenate([client * pad + np.arange(size) for client, size in enumerate(sizes)])
-    return torch.tensor(owners, device=device), torch.tensor(rows, device=device)
-
-
-def _chunk_size(model: FastPrompted, tokens: Tensor, prompts: int) -> int:
-    """Return the number of images per pass, if each gets `prompts` additional tokens."""
-    # `pass_size` adapts a GPU's limit to the memory of this worker, and leaves a CPU's unchanged.
-    values = pass_size(CHUNK_VALUES.get(model.device.type, CHUNK_VALUES["cuda"]), model.device)
-    return max(1, values // ((tokens.shape[1] + prompts) * model.width))
+    def _module_factory(self, entries: Mapping[str, Tensor]) -> PromptModules:
+        """Return the factory with which `Learner.modules` builds a client's `nn.Module`."""
+        return PromptModules(self, entries)
 
 
 def _training_chunk_size(model: FastPrompted, tokens: Tensor, prompts: int, pad: int) -> int:
@@ -473,7 +408,7 @@ def _training_chunk_size(model: FastPrompted, tokens: Tensor, prompts: int, pad:
     is the size of the largest client batch.
     """
     if model.device.type != "cpu":
-        return _chunk_size(model, tokens, prompts)
+        return _default_chunk_size(model, tokens, prompts)
     # On a CPU, chunks run in parallel threads. The images are therefore spread evenly over `PASSES`
     # chunks, or over fewer if a chunk would otherwise have less than `fewest_images`.
     values_per_image = (tokens.shape[1] + prompts) * model.width
@@ -487,7 +422,14 @@ def _training_chunk_size(model: FastPrompted, tokens: Tensor, prompts: int, pad:
     return min(most_images, max(pad, even_share))
 
 
-def chunks(counts: Sequence[int], size: int) -> Iterator[tuple[slice, slice, list[int]]]:
+def _default_chunk_size(model: FastPrompted, tokens: Tensor, prompts: int) -> int:
+    """Return the number of images per pass, if each gets `prompts` additional tokens."""
+    # `pass_size` adapts a GPU's limit to the memory of this worker, and leaves a CPU's unchanged.
+    values = pass_size(CHUNK_VALUES.get(model.device.type, CHUNK_VALUES["cuda"]), model.device)
+    return max(1, values // ((tokens.shape[1] + prompts) * model.width))
+
+
+def chunks(counts: Sequence[int], size: int) -> Iterator[_Chunk]:
     """Split the clients' concatenated batches into chunks, one for each forward pass.
 
     `counts` gives each client's batch size. A chunk is (client slice, sample slice, samples per
@@ -504,19 +446,31 @@ def chunks(counts: Sequence[int], size: int) -> Iterator[tuple[slice, slice, lis
     sizes: list[int] = []  # its samples per client
     for client, count in enumerate(counts):
         if sizes and sum(sizes) + count > size:  # The batch does not fit, so close the open chunk.
-            yield slice(first_client, client), slice(start, start + sum(sizes)), sizes
+            yield _Chunk(slice(first_client, client), slice(start, start + sum(sizes)), sizes)
             start += sum(sizes)
             sizes = []
         remaining = count
         if not sizes:  # This client opens a new chunk.
             first_client = client
             while remaining > size:  # A large batch first fills whole chunks on its own.
-                yield slice(client, client + 1), slice(start, start + size), [size]
+                yield _Chunk(slice(client, client + 1), slice(start, start + size), [size])
                 start += size
                 remaining -= size
         sizes.append(remaining)
     if sizes:
-        yield slice(first_client, len(counts)), slice(start, start + sum(sizes)), sizes
+        yield _Chunk(slice(first_client, len(counts)), slice(start, start + sum(sizes)), sizes)
+
+
+def _apply_heads(payload: Mapping[str, Tensor], features: Tensor) -> Tensor:
+    """Apply each client's linear classifier to its features (clients, batch, width)."""
+    weights = payload["head.weight"].transpose(1, 2)
+    return torch.baddbmm(payload["head.bias"][:, None], features, weights)
+
+
+@lru_cache(256)
+def on_device(values: tuple[int, ...], device: torch.device) -> Tensor:
+    """Return `values` as a tensor on `device`, cached to avoid a GPU synchronization per step."""
+    return torch.tensor(values, device=device)
 
 
 def normalise(h: Tensor) -> Tensor:
