@@ -1,4 +1,8 @@
-"""Formats conversations with a chat template and masks non-response tokens from the loss."""
+"""Formats conversations with a chat template and masks non-response tokens from the loss.
+
+`ChatFormat` converts one conversation to token IDs. `instruction_dataset` applies it to all
+conversations of a dataset, and selects the test questions for which answers are generated.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +12,6 @@ import os
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime, timezone
-from functools import lru_cache
 from itertools import groupby
 from typing import Any
 
@@ -18,6 +20,7 @@ import numpy as np
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.custom.conversations import Message
 from fedscale.models.language import tokenization
+from fedscale.models.language._template_date import with_fixed_date
 from fedscale.models.language.tokenization import Question, SequenceSplit
 from fedscale.tasks.causal_lm import TOKEN_FLAG
 
@@ -98,7 +101,7 @@ class ChatFormat:
         state = random.getstate()
         random.seed(0)
         try:
-            template = _with_fixed_date(self.tokenizer.get_chat_template())
+            template = with_fixed_date(self.tokenizer.get_chat_template())
             text = self.tokenizer.apply_chat_template(
                 messages, tokenize=False, add_generation_prompt=prompt, chat_template=template
             )
@@ -192,39 +195,6 @@ class ChatFormat:
         if len(tokens) > length:
             text += f" … ({len(tokens) - length:,} tokens truncated)"
         return text
-
-
-_TEMPLATE_DATE = datetime(2024, 7, 26, tzinfo=timezone.utc)
-"""The fixed date that chat templates see. It is also the fallback date of Llama 3's templates."""
-_ENGLISH_DATE = {
-    "a": "Fri", "A": "Friday", "b": "Jul", "h": "Jul", "B": "July", "p": "AM", "P": "am",
-    "c": "Fri Jul 26 00:00:00 2024", "x": "07/26/24", "X": "00:00:00", "r": "12:00:00 AM",
-    "s": "1721952000",
-}  # fmt: skip
-"""The `strftime` fields of that date that would depend on the locale or the time zone."""
-
-
-@lru_cache(maxsize=8)
-def _with_fixed_date(template: str) -> str:
-    """Make a chat template see `_TEMPLATE_DATE` instead of the current date.
-
-    Templates get the date by calling `strftime_now(format)`, which `transformers` provides. The
-    result starts with a Jinja macro of the same name, which takes precedence.
-    """
-    if "strftime_now" not in template:
-        return template
-    # `fields` maps each `strftime` code to its text, such as "Y" to "2024".
-    fields = {code: _TEMPLATE_DATE.strftime(f"%{code}") for code in "CdDeFgGHIjmMRSTuUVwWyYzZf"}
-    for code in "deHIjmMSy":  # "%-d" is "%d" without padding
-        fields[f"-{code}"] = str(int(fields[code]))
-    fields |= _ENGLISH_DATE
-    # The macro is a chain of Jinja filters, such as format|replace('%Y', '2024'). An escaped "%%"
-    # becomes a null character first and "%" last, so that it is not read as the start of a code.
-    replacements = [("%%", "\0")]
-    replacements += [(f"%{code}", value) for code, value in fields.items()]
-    replacements.append(("\0", "%"))
-    calls = "".join(f"|replace({old!r}, {new!r})" for old, new in replacements)
-    return "{% macro strftime_now(format) %}{{ format" + calls + " }}{% endmacro %}\n" + template
 
 
 def _is_response(message: Message) -> bool:

@@ -120,22 +120,7 @@ class Language(HuggingFaceBackbone):
                 f"data.name={run.data.name}: the texts have no labels; set data.label=NAME, "
                 "or use a causal model with task.name=causal_lm"
             )
-        # `run.prompts` is None without prompt tuning, and its `key` is the setting `prompts.name`.
-        if run.prompts and run.prompts.key != "all":
-            raise ValueError(
-                f"{run.prompts.as_setting}: this prompt type needs a vision model; with a language "
-                "model, use prompts.name=all, which is standard prompt tuning"
-            )
-        if run.prompts and run.prompts.start != "noise":
-            raise ValueError(
-                f"prompts.start={run.prompts.start}: this initialization needs a vision model; "
-                "use prompts.start=noise, which samples token embeddings"
-            )
-        if self.model.causal and run.prompts and run.prompts.head_init != "zeros":
-            raise ValueError(
-                f"prompts.head_init={run.prompts.head_init}: a causal language model has no "
-                "separate classifier head to initialize; use prompts.head_init=zeros"
-            )
+        self._check_prompts(run)
         if self.model.causal and self.train == "head":
             raise ValueError(
                 "backbone.train=head: a causal language model has no separate classifier to "
@@ -174,6 +159,25 @@ class Language(HuggingFaceBackbone):
             f"backbone.length={self.length}: {self.display_name} accepts at most "
             f"{context_length:,} tokens{uses}; {remedy}"
         )
+
+    def _check_prompts(self, run: RunSettings) -> None:
+        """Reject the prompt settings that do not apply to this model."""
+        # `run.prompts` is None without prompt tuning, and its `key` is the setting `prompts.name`.
+        if run.prompts and run.prompts.key != "all":
+            raise ValueError(
+                f"{run.prompts.as_setting}: this prompt type needs a vision model; with a language "
+                "model, use prompts.name=all, which is standard prompt tuning"
+            )
+        if run.prompts and run.prompts.start != "noise":
+            raise ValueError(
+                f"prompts.start={run.prompts.start}: this initialization needs a vision model; "
+                "use prompts.start=noise, which samples token embeddings"
+            )
+        if self.model.causal and run.prompts and run.prompts.head_init != "zeros":
+            raise ValueError(
+                f"prompts.head_init={run.prompts.head_init}: a causal language model has no "
+                "separate classifier head to initialize; use prompts.head_init=zeros"
+            )
 
     def check_data(self, run: RunSettings, problem: Problem) -> None:
         """Check that the model has the LoRA target modules and supports gradient checkpointing.

@@ -7,7 +7,7 @@ The clients' parameters come in a `Payload`, which maps names to tensors with on
 `gradients` and `evaluate` both work in three stages:
 
 1. `_plan` divides the sequences into forward passes.
-2. `_select` takes the rows of a pass's clients from the payload. The result is called `params`.
+2. `_params_of` takes the rows of a pass's clients from the payload. They are called `params`.
 3. The shared model runs with these parameters. In training, `_backpropagate` runs the forward and
    the backward pass. In evaluation, `_score` returns each sequence's loss and accuracy.
 """
@@ -28,6 +28,7 @@ from fedscale.models._memory import pass_size, retry_with_smaller_passes
 from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.models.full.unwrapping import check_shapes_match
 from fedscale.models.language import frozen_linear, full, inference, layers, library
+from fedscale.models.language._cross_entropy import backpropagate_cross_entropy
 from fedscale.models.language._modules import LanguageModules
 from fedscale.models.language.chat import ChatFormat
 from fedscale.models.language.network import LanguageNetwork
@@ -77,6 +78,7 @@ class LanguageLearner(Learner):
     train: "lora", "prompts" or "all". The type is `Any` because its module imports this one."""
     device: torch.device
     width: int
+    """The number of features that `outputs` returns per sequence."""
     sharing = 1
     """How many clients share a forward pass in the base class's `evaluate`, which is used for
     encoders and custom tasks."""
@@ -115,19 +117,14 @@ class LanguageLearner(Learner):
                 skeleton, run.lora or LoRA(), self.part.rank, self.classes, run.seed, self.device
             )
 
-        # `width` is the number of features that `outputs` returns per sequence. An encoder has one
-        # hidden state per sequence, whereas a causal model concatenates those of all input tokens.
         config = skeleton.config.get_text_config()
         self.width = config.hidden_size
         if self.source.causal:
-            # Every dataset calls its sample arrays `images`, even if they hold token IDs.
-            sequence_length = problem.dataset.train.images[0].shape[1]
-            input_tokens = sequence_length - 1  # The last token is only a target.
-            features_per_token = skeleton.get_output_embeddings().weight.shape[1]
-            self.width = input_tokens * features_per_token
+            self.width = _features_per_sequence(skeleton, problem)
+        self._set_memory_limits(config, device)
 
-        # To bound memory, a forward pass has at most `pass_tokens` tokens, and the logits are
-        # computed for at most `chunk_tokens` tokens at a time.
+    def _set_memory_limits(self, config: Any, device: str) -> None:
+        """Limit the tokens per forward pass, and the tokens whose logits are computed at a time."""
         hardware = "cpu" if device == "cpu" else "cuda"
         self.pass_tokens = PASS_VALUES[hardware] // (config.hidden_size * config.num_hidden_layers)
         self.chunk_tokens = max(MIN_CHUNK_TOKENS, MAX_LOGITS[hardware] // config.vocab_size)
@@ -138,20 +135,20 @@ class LanguageLearner(Learner):
         if self.source.causal and custom_task:
             self.pass_tokens = min(self.pass_tokens, self.chunk_tokens)
 
-    def _load(self) -> Any:
-        precision = "float32" if self._trains_all_weights else self.precision
-        return self.part.load_model(self.source, self.weights, precision).to(self.device)
-
     @cached_property
     def shared_model(self) -> LanguageNetwork:
         """The worker's copy of the pretrained model."""
-        model = self._load()
+        model = self._load_model()
         if not self._trains_all_weights:
             frozen_linear.accelerate(model)
         if self.part.gradient_checkpointing:
             layers.enable_checkpointing(model)
         # `lora.prefixes` is keyed by the paths of the layers that get LoRA adapters.
         return LanguageNetwork(model, self.source.causal, self.lora.prefixes if self.lora else {})
+
+    def _load_model(self) -> Any:
+        precision = "float32" if self._trains_all_weights else self.precision
+        return self.part.load_model(self.source, self.weights, precision).to(self.device)
 
     @property
     def random(self) -> bool:  # type: ignore[override]
@@ -208,10 +205,12 @@ class LanguageLearner(Learner):
         uses_dropout = self.random
         self.shared_model.train(uses_dropout)  # Without dropout, the model stays in eval mode.
         owners = np.repeat(np.arange(len(counts)), counts)  # the client of each sequence
-        # A client's loss is a weighted sum of its sequences' mean losses, with the weights
-        # `shares`. For example, sequences with 30 and 10 target tokens have the shares ¾ and ¼.
+        # A client's loss is a weighted sum of its sequences' mean losses. For example, sequences
+        # with 30 and 10 target tokens have the weights ¾ and ¼.
         targets_by_client = self._sample_weights(labels).split([*counts])
-        shares = torch.cat([targets / targets.sum().clamp(min=1) for targets in targets_by_client])
+        loss_weights = torch.cat(
+            [targets / targets.sum().clamp(min=1) for targets in targets_by_client]
+        )
         grads = Payload(  # `payload.trained` selects the trainable tensors.
             {name: value.new_zeros(value.shape) for name, value in payload.trained.items()}
         )
@@ -219,21 +218,20 @@ class LanguageLearner(Learner):
 
         def run(planned: ForwardPass) -> tuple[ForwardPass, Payload, Tensor]:
             """Backpropagate one pass; return it, its leaf tensors and its sequences' losses."""
-            params = self._select(payload, planned.clients)
+            params = self._params_of(payload, planned.clients)
             rows = to_device(planned.rows, self.device)
             # Each pass has its own leaf tensors, so that passes can run in parallel threads.
             leaves = Payload({name: params[name].detach().requires_grad_() for name in grads})
             # The seed matters only with dropout, in which case the pass has a single client.
             client = planned.clients[0]
             position_in_batch = planned.rows[0] - sum(counts[:client])
-            self._seed(payload, client, offset=position_in_batch)
+            self._seed_dropout(payload, client, offset=position_in_batch)
             tokens = inputs[rows, : planned.length]
-            # `_backpropagate` fills each leaf's `grad`. `_call` calls it, and in full fine-tuning
-            # first swaps the leaves into the shared model as its weights.
+            # `_backpropagate` fills each leaf's `grad`.
             backpropagate = partial(
-                self._backpropagate, params | leaves, tokens, labels[rows], shares[rows]
+                self._backpropagate, params | leaves, tokens, labels[rows], loss_weights[rows]
             )
-            pass_losses = self._call(leaves, backpropagate)
+            pass_losses = self._call_with_weights(leaves, backpropagate)
             return planned, leaves, pass_losses
 
         # Dropout draws from PyTorch's global generator. For reproducible masks, each pass then has
@@ -253,7 +251,7 @@ class LanguageLearner(Learner):
         # The entry `DRAWS` holds each client's dropout seed. The next step must get new masks.
         if DRAWS in payload:
             payload[DRAWS] += 1
-        weighted_losses = (losses * shares).split([*counts])
+        weighted_losses = (losses * loss_weights).split([*counts])
         return grads, torch.stack([client_losses.sum() for client_losses in weighted_losses])
 
     @torch.no_grad()
@@ -281,10 +279,10 @@ class LanguageLearner(Learner):
         results = torch.zeros(2, clients, len(labels))  # losses and accuracies
 
         def run(planned: ForwardPass) -> tuple[ForwardPass, Tensor]:
-            params = self._select(payload, planned.clients)
+            params = self._params_of(payload, planned.clients)
             rows = to_device(planned.rows, self.device)
             score = partial(self._score, params, inputs[rows, : planned.length], labels[rows])
-            return planned, torch.stack(self._call(params, score))
+            return planned, torch.stack(self._call_with_weights(params, score))
 
         def run_all() -> None:
             # All clients get the same batch. The passes are therefore planned as if client 0 owned
@@ -314,9 +312,11 @@ class LanguageLearner(Learner):
             self.shared_model.train(dropout)
 
         def run(client: int) -> Outputs:
-            params = self._select(payload, np.array([client]))
-            self._seed(payload, client)
-            outputs: Outputs = self._call(params, lambda: self._outputs(params, inputs[client]))
+            params = self._params_of(payload, np.array([client]))
+            self._seed_dropout(payload, client)
+            outputs: Outputs = self._call_with_weights(
+                params, lambda: self._outputs(params, inputs[client])
+            )
             return outputs
 
         with preserve_rng_state(self.device, dropout):
@@ -336,12 +336,13 @@ class LanguageLearner(Learner):
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
         """Return the evaluation batch size for this device."""
+        # Every sequence may have the full length, so the limit on tokens is divided by that.
         # `pass_size` adapts a limit to the memory of this GPU, and leaves it unchanged on a CPU.
         return max(1, pass_size(self.pass_tokens, self.device) // inputs.shape[1])
 
     def answer(self, payload: Payload, client: int, max_new_tokens: int) -> list[str]:
         """Generate answers to the test prompts with one client's model, using greedy decoding."""
-        params = self._select(payload, np.array([client]))
+        params = self._params_of(payload, np.array([client]))
         model = self.shared_model.eval().model
         prompts = _active_prompts(params)
         chat = ChatFormat.choose(library.load_tokenizer(self.source), self.part.template)
@@ -356,7 +357,7 @@ class LanguageLearner(Learner):
         )
         # Within this context, the shared model applies the client's LoRA adapters.
         with layers.PassState(self._adapters(params)).activate():
-            return [*self._call(params, generate)]
+            return [*self._call_with_weights(params, generate)]
 
     def fix(self, fixed: Mapping[str, Tensor], payload: Payload) -> None:
         """Restore the fixed (frozen) weights when a saved model is loaded for inference.
@@ -402,26 +403,10 @@ class LanguageLearner(Learner):
         return module.eval()
 
     def _module_factory(self, entries: Mapping[str, Tensor]) -> LanguageModules:
-        """Return the factory of the single-client `nn.Module`s that an algorithm's hooks get."""
+        """Return the factory with which `Learner.modules` builds a client's `nn.Module`."""
         return LanguageModules(self, entries)
 
-    def _sample_weights(self, labels: Tensor) -> Tensor:
-        """Return each sequence's number of target tokens, or ones for classification."""
-        target_counts = self.task.targets_per_sample(labels)
-        if target_counts is None:
-            return torch.ones(len(labels), device=labels.device)
-        return target_counts.float()
-
-    def _seed(self, payload: Payload, client: int, offset: int = 0) -> None:
-        """Seed PyTorch's random generator so that a client's dropout masks are reproducible.
-
-        `offset` is the position of a pass's first sequence in the client's mini-batch. It gives
-        each pass over that mini-batch different masks.
-        """
-        if self.shared_model.training:
-            # The payload entry `DRAWS` holds each client's dropout seed.
-            key = int(payload[DRAWS][client]) if DRAWS in payload else 0
-            torch.manual_seed(int(np.random.SeedSequence([key, offset]).generate_state(1)[0]))
+    # The stages of `gradients` and `evaluate`, in the order of the module's docstring.
 
     def _plan(
         self,
@@ -470,7 +455,7 @@ class LanguageLearner(Learner):
             yield ForwardPass(rows, owners[first_row_of_each_group], length)
             pending = pending[len(rows) :]
 
-    def _select(self, payload: Payload, clients: np.ndarray) -> Payload:
+    def _params_of(self, payload: Payload, clients: np.ndarray) -> Payload:
         """Return the given clients' parameters from `payload`, which stacks those of all clients.
 
         For consecutive clients, the tensors are views instead of copies.
@@ -485,7 +470,18 @@ class LanguageLearner(Learner):
             {name: value.index_select(0, index) for name, value in payload.trained.items()}
         )
 
-    def _call(self, params: Payload, work: Callable[[], Any]) -> Any:
+    def _seed_dropout(self, payload: Payload, client: int, offset: int = 0) -> None:
+        """Seed PyTorch's random generator so that a client's dropout masks are reproducible.
+
+        `offset` is the position of a pass's first sequence in the client's mini-batch. It gives
+        each pass over that mini-batch different masks.
+        """
+        if self.shared_model.training:
+            # The payload entry `DRAWS` holds each client's dropout seed.
+            key = int(payload[DRAWS][client]) if DRAWS in payload else 0
+            torch.manual_seed(int(np.random.SeedSequence([key, offset]).generate_state(1)[0]))
+
+    def _call_with_weights(self, params: Payload, work: Callable[[], Any]) -> Any:
         """Call the function `work`, which runs the shared model, and return its result.
 
         In full fine-tuning, one client's weights (`params`) replace the model's during the call.
@@ -498,29 +494,44 @@ class LanguageLearner(Learner):
             # model is therefore a wrapper whose `forward(work)` simply returns `work()`.
             return functional_call(self.shared_model, weights, (work,))
 
-    def _adapters(self, params: Payload) -> dict[str, Any]:
-        """Return the LoRA adapters in `params` by the path of their layer; empty without LoRA."""
-        return self.lora.adapters(params, self.shared_model.training) if self.lora else {}
+    def _backpropagate(
+        self, params: Payload, tokens: Tensor, labels: Tensor, loss_weights: Tensor
+    ) -> Tensor:
+        """Run the forward and backward pass with `params`, and return each sequence's mean loss.
 
-    def _hidden_states(self, params: Payload, tokens: Tensor) -> Tensor:
-        """Return the head's input: (batch, length − 1, width), or (batch, width) for an encoder."""
+        The gradients are those of the sum of these losses, weighted by `loss_weights`.
+        """
         if self.source.causal:
-            tokens = tokens[:, :-1]  # the last token is only a target
-        prompts = _active_prompts(params)
-        return self.shared_model.hidden_states(tokens, self._adapters(params), prompts)
+            labels = labels[:, : tokens.shape[1] - 1]  # One label per input token of this pass
+        if not self.chunks_logits:  # For an encoder or a custom task, the task computes the losses.
+            losses = self.task.losses(self._outputs(params, tokens).logits, labels)
+            losses.backward(loss_weights)
+            return losses.detach()
 
-    def _outputs(self, params: Payload, tokens: Tensor) -> Outputs:
-        """Return the logits and the final hidden states, each flattened to one row per sequence."""
-        hidden = self._hidden_states(params, tokens)
-        if self.source.causal:
-            logits = self.shared_model.token_logits(hidden.flatten(0, 1), self._adapters(params))
-            logits = logits.view(len(tokens), -1)  # (batch, (length − 1) · vocabulary)
-        else:  # Each client applies its own linear head to its equal share of the sequences.
-            weight = params["head.weight"]  # (clients, classes, width)
-            bias = params["head.bias"][:, None]  # (clients, 1, classes)
-            hidden_by_client = hidden.unflatten(0, (len(weight), -1))  # (clients, share, width)
-            logits = (hidden_by_client @ weight.mT + bias).flatten(0, 1)  # (batch, classes)
-        return Outputs(logits, hidden.flatten(1).float())
+        # As in `_score`, `hidden` has one row per token with a label, and is processed in chunks.
+        samples, positions = (labels != NO_LABEL).nonzero().unbind(1)
+        token_counts = self._sample_weights(labels).clamp(min=1)
+        hidden = self._hidden_states(params, tokens)[samples, positions]
+        # Each chunk is backpropagated only through the LM head, into `head_input.grad`. After the
+        # loop, a single backward pass carries that gradient through the transformer.
+        head_input = hidden.detach().requires_grad_()
+        token_losses = torch.zeros(labels.shape, device=self.device)
+        size = pass_size(self.chunk_tokens, self.device)
+        for start in range(0, len(hidden), size):
+            span = slice(start, start + size)
+            where = samples[span], positions[span]
+            logits = self.shared_model.token_logits(head_input[span], self._adapters(params))
+            # `backpropagate_cross_entropy` overwrites the logits. If the model rescales them, for
+            # example with tanh, autograd may still need their values, so they are copied.
+            if self.shared_model.rescales_logits:
+                logits = logits.clone()
+            # A sequence's weight is divided equally among its tokens.
+            token_weights = (loss_weights / token_counts)[samples[span]]
+            token_losses[where] = backpropagate_cross_entropy(logits, labels[where], token_weights)
+            del logits  # free this chunk before the next one is allocated
+        if head_input.grad is not None and hidden.requires_grad:
+            hidden.backward(head_input.grad)
+        return token_losses.sum(1) / token_counts
 
     def _score(self, params: Payload, tokens: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
         """Evaluate a causal model with `params`; return each sequence's mean loss and accuracy.
@@ -543,63 +554,45 @@ class LanguageLearner(Learner):
             del logits  # free this chunk before the next one is allocated
         return losses.sum(1) / token_counts, correct.sum(1) / token_counts
 
-    def _backpropagate(
-        self, params: Payload, tokens: Tensor, labels: Tensor, shares: Tensor
-    ) -> Tensor:
-        """Run the forward and backward pass with `params`, and return each sequence's mean loss.
-
-        The gradients are those of the sum of these losses, weighted by `shares`.
-        """
+    def _outputs(self, params: Payload, tokens: Tensor) -> Outputs:
+        """Return the logits and the final hidden states, each flattened to one row per sequence."""
+        hidden = self._hidden_states(params, tokens)
         if self.source.causal:
-            labels = labels[:, : tokens.shape[1] - 1]  # One label per input token of this pass
-        if not self.chunks_logits:  # For an encoder or a custom task, the task computes the losses.
-            losses = self.task.losses(self._outputs(params, tokens).logits, labels)
-            losses.backward(shares)
-            return losses.detach()
+            logits = self.shared_model.token_logits(hidden.flatten(0, 1), self._adapters(params))
+            logits = logits.view(len(tokens), -1)  # (batch, (length − 1) · vocabulary)
+        else:  # Each client applies its own linear head to its equal share of the sequences.
+            weight = params["head.weight"]  # (clients, classes, width)
+            bias = params["head.bias"][:, None]  # (clients, 1, classes)
+            hidden_by_client = hidden.unflatten(0, (len(weight), -1))  # (clients, share, width)
+            logits = (hidden_by_client @ weight.mT + bias).flatten(0, 1)  # (batch, classes)
+        return Outputs(logits, hidden.flatten(1).float())
 
-        # As in `_score`, `hidden` has one row per token with a label, and is processed in chunks.
-        samples, positions = (labels != NO_LABEL).nonzero().unbind(1)
-        token_counts = self._sample_weights(labels).clamp(min=1)
-        hidden = self._hidden_states(params, tokens)[samples, positions]
-        # Each chunk is backpropagated only through the LM head, into `head_input.grad`. After the
-        # loop, a single backward pass carries that gradient through the transformer.
-        head_input = hidden.detach().requires_grad_()
-        token_losses = torch.zeros(labels.shape, device=self.device)
-        size = pass_size(self.chunk_tokens, self.device)
-        for start in range(0, len(hidden), size):
-            span = slice(start, start + size)
-            where = samples[span], positions[span]
-            logits = self.shared_model.token_logits(head_input[span], self._adapters(params))
-            # `_backpropagate_cross_entropy` overwrites the logits. If the model rescales them, for
-            # example with tanh, autograd may still need their values, so they are copied.
-            if self.shared_model.rescales_logits:
-                logits = logits.clone()
-            # A sequence's share is divided equally among its tokens.
-            token_shares = (shares / token_counts)[samples[span]]
-            token_losses[where] = _backpropagate_cross_entropy(logits, labels[where], token_shares)
-            del logits  # free this chunk before the next one is allocated
-        if head_input.grad is not None and hidden.requires_grad:
-            hidden.backward(head_input.grad)
-        return token_losses.sum(1) / token_counts
+    def _hidden_states(self, params: Payload, tokens: Tensor) -> Tensor:
+        """Return the head's input: (batch, length − 1, width), or (batch, width) for an encoder."""
+        if self.source.causal:
+            tokens = tokens[:, :-1]  # the last token is only a target
+        prompts = _active_prompts(params)
+        return self.shared_model.hidden_states(tokens, self._adapters(params), prompts)
+
+    def _adapters(self, params: Payload) -> dict[str, Any]:
+        """Return the LoRA adapters in `params` by the path of their layer; empty without LoRA."""
+        return self.lora.adapters(params, self.shared_model.training) if self.lora else {}
+
+    def _sample_weights(self, labels: Tensor) -> Tensor:
+        """Return each sequence's number of target tokens, or ones for classification."""
+        target_counts = self.task.targets_per_sample(labels)
+        if target_counts is None:
+            return torch.ones(len(labels), device=labels.device)
+        return target_counts.float()
 
 
-def _backpropagate_cross_entropy(logits: Tensor, labels: Tensor, weights: Tensor) -> Tensor:
-    """Backpropagate the weighted sum of the tokens' cross-entropies; return the unweighted losses.
-
-    `logits` (tokens, vocabulary) is overwritten with its gradient, softmax − one-hot. Autograd
-    would allocate three more tensors of this size.
-    """
-    values = logits.detach()
-    labels = labels[:, None]
-    weights = weights[:, None]
-    values.sub_(values.amax(1, keepdim=True))  # so that exp cannot overflow
-    label_logits = values.gather(1, labels)
-    sums = values.exp_().sum(1, keepdim=True)
-    values.mul_(weights / sums)  # the weighted softmax
-    values.scatter_add_(1, labels, -weights)  # minus the weighted one-hot labels
-    logits.backward(values)
-    # The cross-entropy is log(sum(exp(logits))) minus the label's logit.
-    return (sums.log() - label_logits)[:, 0]
+def _features_per_sequence(causal_model: Any, problem: Problem) -> int:
+    """Return the size of the concatenated hidden states of all input tokens of a sequence."""
+    # Every dataset calls its sample arrays `images`, even if they hold token IDs.
+    sequence_length: int = problem.dataset.train.images[0].shape[1]
+    input_tokens = sequence_length - 1  # The last token is only a target.
+    features_per_token: int = causal_model.get_output_embeddings().weight.shape[1]
+    return input_tokens * features_per_token
 
 
 def _active_prompts(params: Payload) -> Tensor | None:

@@ -103,10 +103,138 @@ class SequenceSplit(Split):
         return Partition(sequences_by_example.indices, client_offsets)
 
 
+def tokenize_dataset(data: Dataset, tokenizer: Any, marked: bool, cache: Path) -> TokenizedTexts:
+    """Tokenize all texts of a dataset, or load the result from the cache.
+
+    Args:
+        data: the text dataset.
+        tokenizer: the model's tokenizer.
+        marked: whether to add special tokens, such as [CLS] and [SEP].
+        cache: the cache folder.
+
+    Raises:
+        ValueError: too many tokens are unknown to the tokenizer.
+    """
+    texts: Any = data.train.images[0]  # These are the texts of both splits.
+    # The cache key needs a serialized tokenizer, which only the backend of a fast one provides.
+    backend = getattr(tokenizer, "backend_tokenizer", None)
+    if backend is None:
+        tokenized = tokenize_texts(texts, tokenizer, marked)
+    else:
+        tokenized = _tokenize_with_cache(texts, tokenizer, marked, cache, backend)
+    check_known_tokens(tokenized.ids, tokenizer)
+    return tokenized
+
+
+def _tokenize_with_cache(
+    texts: Texts, tokenizer: Any, marked: bool, cache: Path, backend: Any
+) -> TokenizedTexts:
+    """Return the cached tokens of the texts, or tokenize the texts and cache the result."""
+    key = hashlib.sha256(backend.to_str().encode() + bytes([marked]))
+    key.update(np.ascontiguousarray(texts.content).data)
+    key.update(texts.ends.tobytes())
+    path = cache / f"{key.hexdigest()[:32]}.npz"
+    cached = _read_cache(path)
+    if cached is not None:
+        return cached
+    tokenized = tokenize_texts(texts, tokenizer, marked)
+    _write_cache(path, tokenized)
+    return tokenized
+
+
+def _read_cache(path: Path) -> TokenizedTexts | None:
+    try:
+        with np.load(path, allow_pickle=False) as archive:
+            return TokenizedTexts(archive["ids"], archive["ends"])
+    except (OSError, ValueError, KeyError, EOFError, BadZipFile):  # A damaged entry is rebuilt.
+        return None
+
+
+def _write_cache(path: Path, tokenized: TokenizedTexts) -> None:
+    temporary = path.with_name(f".{os.getpid()}-{path.name}")
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        np.savez(temporary, ids=tokenized.ids, ends=tokenized.ends)
+        os.replace(temporary, path)
+    except OSError:  # without a cache entry, the next run tokenizes again
+        pass
+
+
+def tokenize_texts(texts: Texts, tokenizer: Any, marked: bool) -> TokenizedTexts:
+    """Tokenize texts in batches, adding special tokens if `marked` is true."""
+
+    def read() -> Iterator[np.ndarray]:
+        os.environ.setdefault("TOKENIZERS_PARALLELISM", "true")  # avoids a warning about forking
+        # One counter increases every `BATCH_SIZE` texts, and the other every `MAX_EXAMPLE_BYTES`
+        # bytes. A new batch starts wherever either increases, which is where their sum changes.
+        by_count = np.arange(len(texts)) // BATCH_SIZE
+        by_bytes = texts.ends // MAX_EXAMPLE_BYTES
+        batch_starts = np.flatnonzero(np.diff(by_count + by_bytes)) + 1
+        for rows in np.split(np.arange(len(texts)), batch_starts):
+            batch = [texts[row] for row in rows]
+            for ids in tokenizer(batch, add_special_tokens=marked)["input_ids"]:
+                yield np.array(ids, np.int32)
+
+    _check_sizes(texts)
+    ids_per_text = [*read()]
+    ends = np.cumsum([len(ids) for ids in ids_per_text], dtype=np.int64)
+    return TokenizedTexts(np.concatenate(ids_per_text), ends)
+
+
 def _check_sizes(texts: Any) -> None:
     """Raise a ValueError if one of the `Texts` is too long to be tokenized."""
     # `Texts` stores the concatenated bytes (`content`) and the end offset of each text (`ends`).
     check_example_sizes(np.diff(texts.ends, prepend=0))
+
+
+def check_known_tokens(tokens: np.ndarray, tokenizer: Any) -> None:
+    """Raise a ValueError if too many of the tokens are unknown to the tokenizer."""
+    unknown = tokenizer.unk_token_id
+    ids = tokens[tokens >= 0]  # without the padding
+    # Byte-level tokenizers, such as GPT-2's, have no unknown token and report EOS instead.
+    if unknown is not None and unknown != tokenizer.eos_token_id and len(ids):
+        # In sentence pairs, the IDs of the second text are offset by `TOKEN_FLAG`.
+        share = float(np.isin(ids, [unknown, unknown + TOKEN_FLAG]).mean())
+        if share > MAX_UNKNOWN_FRACTION:
+            raise ValueError(
+                f"{share:.0%} of the tokens are unknown to the model's tokenizer; use a model "
+                "trained on the texts' language"
+            )
+
+
+def classification_dataset(
+    data: Dataset, found: TokenizedTexts, tokenizer: Any, length: int
+) -> tuple[Dataset, str]:
+    """Build a text classification dataset whose samples are padded token IDs.
+
+    Return the dataset and a message for the user about truncated texts.
+
+    Args:
+        data: the text dataset.
+        found: its tokenized texts.
+        tokenizer: the tokenizer that produced them.
+        length: the maximum sequence length. Truncation keeps a final special token.
+    """
+    sizes = np.diff(found.ends, prepend=0)
+    note = f"texts have up to {sizes.max(initial=0):,} tokens"
+    if truncated := int((sizes > length).sum()):
+        note += f"; {truncated:,} of {len(sizes):,} are truncated to {length} (backbone.length)"
+    special_ids = {*tokenizer.all_special_ids}
+    tokens = pad_and_truncate(found, length, separator_id(tokenizer), special_ids)
+    return _with_tokens(data, tokens, tokenizer), note
+
+
+def pair_dataset(data: Dataset, tokenizer: Any, length: int) -> tuple[Dataset, str]:
+    """Tokenize a sentence-pair classification dataset.
+
+    Return the tokenized dataset and a message for the user about truncated pairs.
+    """
+    # Each text is a JSON list of messages, which `as_pair` turns into two sentences.
+    texts: Any = data.train.images[0]  # These are the texts of both splits.
+    tokens, truncated = encode_pairs(tokenizer, [*map(as_pair, texts)], length)
+    check_known_tokens(tokens, tokenizer)
+    note = f"backbone.length={length} truncates {truncated:,} of {len(tokens):,} sentence pairs"
+    return _with_tokens(data, tokens, tokenizer), note
 
 
 def encode_pairs(
@@ -133,50 +261,6 @@ def encode_pairs(
     return pad_and_truncate(tokens, length, separator_id(tokenizer)), truncated
 
 
-def pair_dataset(data: Dataset, tokenizer: Any, length: int) -> tuple[Dataset, str]:
-    """Tokenize a sentence-pair classification dataset.
-
-    Return the tokenized dataset and a message for the user about truncated pairs.
-    """
-    # Each text is a JSON list of messages, which `as_pair` turns into two sentences.
-    texts: Any = data.train.images[0]  # These are the texts of both splits.
-    tokens, truncated = encode_pairs(tokenizer, [*map(as_pair, texts)], length)
-    check_known_tokens(tokens, tokenizer)
-    note = f"backbone.length={length} truncates {truncated:,} of {len(tokens):,} sentence pairs"
-    return _with_tokens(data, tokens, tokenizer), note
-
-
-def _with_tokens(data: Dataset, tokens: np.ndarray, tokenizer: Any) -> Dataset:
-    """Return a dataset in which `tokens`, with one row per text, replaces the texts.
-
-    The training and test splits share one store of samples, and each lists its own `rows` in it.
-    Both therefore get the whole array.
-    """
-    return replace(data._with_splits(images=(tokens,)), vocabulary=len(tokenizer))
-
-
-def classification_dataset(
-    data: Dataset, found: TokenizedTexts, tokenizer: Any, length: int
-) -> tuple[Dataset, str]:
-    """Build a text classification dataset whose samples are padded token IDs.
-
-    Return the dataset and a message for the user about truncated texts.
-
-    Args:
-        data: the text dataset.
-        found: its tokenized texts.
-        tokenizer: the tokenizer that produced them.
-        length: the maximum sequence length. Truncation keeps a final special token.
-    """
-    sizes = np.diff(found.ends, prepend=0)
-    note = f"texts have up to {sizes.max(initial=0):,} tokens"
-    if truncated := int((sizes > length).sum()):
-        note += f"; {truncated:,} of {len(sizes):,} are truncated to {length} (backbone.length)"
-    special_ids = {*tokenizer.all_special_ids}
-    tokens = pad_and_truncate(found, length, separator_id(tokenizer), special_ids)
-    return _with_tokens(data, tokens, tokenizer), note
-
-
 def pad_and_truncate(
     found: TokenizedTexts, length: int, end: int, marks: Collection[int] = ()
 ) -> np.ndarray:
@@ -199,6 +283,15 @@ def pad_and_truncate(
         if not size:  # an empty text, and the tokenizer adds no special tokens
             padded[row, 0] = end
     return padded
+
+
+def _with_tokens(data: Dataset, tokens: np.ndarray, tokenizer: Any) -> Dataset:
+    """Return a dataset in which `tokens`, with one row per text, replaces the texts.
+
+    The training and test splits share one store of samples, and each lists its own `rows` in it.
+    Both therefore get the whole array.
+    """
+    return replace(data._with_splits(images=(tokens,)), vocabulary=len(tokenizer))
 
 
 def next_token_dataset(
@@ -257,6 +350,20 @@ def next_token_dataset(
     return replace(data, train=train, test=test, vocabulary=vocabulary), note
 
 
+def _packing_groups(split: Split) -> list[np.ndarray]:
+    """Group text indices by the dataset's client ID and class label, for sequence packing.
+
+    Only texts in the same group may be concatenated into one sequence.
+    """
+    clients = np.zeros(len(split), np.int64) if split.clients is None else split.clients
+    # Each distinct (client, label) pair is a group. For example, the group numbers [1, 0, 1] sort
+    # the texts as [1, 0, 2], which is then cut into [1] and [0, 2].
+    _, inverse = np.unique(np.stack([clients, split.labels], 1), axis=0, return_inverse=True)
+    group_numbers = inverse.ravel()
+    group_ends = np.cumsum(np.bincount(group_numbers))
+    return np.split(np.argsort(group_numbers, kind="stable"), group_ends[:-1])
+
+
 def _sequences_of_groups(
     split: Split,
     groups: Iterable[np.ndarray],
@@ -301,20 +408,6 @@ def _cut_into_sequences(
         yield np.concatenate([prefix, stream[start : start + step]])
 
 
-def _packing_groups(split: Split) -> list[np.ndarray]:
-    """Group text indices by the dataset's client ID and class label, for sequence packing.
-
-    Only texts in the same group may be concatenated into one sequence.
-    """
-    clients = np.zeros(len(split), np.int64) if split.clients is None else split.clients
-    # Each distinct (client, label) pair is a group. For example, the group numbers [1, 0, 1] sort
-    # the texts as [1, 0, 2], which is then cut into [1] and [0, 2].
-    _, inverse = np.unique(np.stack([clients, split.labels], 1), axis=0, return_inverse=True)
-    group_numbers = inverse.ravel()
-    group_ends = np.cumsum(np.bincount(group_numbers))
-    return np.split(np.argsort(group_numbers, kind="stable"), group_ends[:-1])
-
-
 def _split_from_sequences(sources: Split, sequences: Sequence[np.ndarray], length: int) -> Split:
     """Return a split whose samples are the `sequences`, padded to `length`.
 
@@ -345,96 +438,3 @@ def separator_id(tokenizer: Any) -> int:
         if token_id is not None:
             return int(token_id)
     return 0
-
-
-def tokenize_dataset(data: Dataset, tokenizer: Any, marked: bool, cache: Path) -> TokenizedTexts:
-    """Tokenize all texts of a dataset, or load the result from the cache.
-
-    Args:
-        data: the text dataset.
-        tokenizer: the model's tokenizer.
-        marked: whether to add special tokens, such as [CLS] and [SEP].
-        cache: the cache folder.
-
-    Raises:
-        ValueError: too many tokens are unknown to the tokenizer.
-    """
-    texts: Any = data.train.images[0]  # These are the texts of both splits.
-    # The cache key needs a serialized tokenizer, which only the backend of a fast one provides.
-    backend = getattr(tokenizer, "backend_tokenizer", None)
-    if backend is None:
-        tokenized = tokenize_texts(texts, tokenizer, marked)
-    else:
-        tokenized = _tokenize_with_cache(texts, tokenizer, marked, cache, backend)
-    check_known_tokens(tokenized.ids, tokenizer)
-    return tokenized
-
-
-def _tokenize_with_cache(
-    texts: Texts, tokenizer: Any, marked: bool, cache: Path, backend: Any
-) -> TokenizedTexts:
-    """Return the cached tokens of the texts, or tokenize the texts and cache the result."""
-    key = hashlib.sha256(backend.to_str().encode() + bytes([marked]))
-    key.update(np.ascontiguousarray(texts.content).data)
-    key.update(texts.ends.tobytes())
-    path = cache / f"{key.hexdigest()[:32]}.npz"
-    cached = _read_cache(path)
-    if cached is not None:
-        return cached
-    tokenized = tokenize_texts(texts, tokenizer, marked)
-    _write_cache(path, tokenized)
-    return tokenized
-
-
-def check_known_tokens(tokens: np.ndarray, tokenizer: Any) -> None:
-    """Raise a ValueError if too many of the tokens are unknown to the tokenizer."""
-    unknown = tokenizer.unk_token_id
-    ids = tokens[tokens >= 0]  # without the padding
-    # Byte-level tokenizers, such as GPT-2's, have no unknown token and report EOS instead.
-    if unknown is not None and unknown != tokenizer.eos_token_id and len(ids):
-        # In sentence pairs, the IDs of the second text are offset by `TOKEN_FLAG`.
-        share = float(np.isin(ids, [unknown, unknown + TOKEN_FLAG]).mean())
-        if share > MAX_UNKNOWN_FRACTION:
-            raise ValueError(
-                f"{share:.0%} of the tokens are unknown to the model's tokenizer; use a model "
-                "trained on the texts' language"
-            )
-
-
-def tokenize_texts(texts: Texts, tokenizer: Any, marked: bool) -> TokenizedTexts:
-    """Tokenize texts in batches, adding special tokens if `marked` is true."""
-
-    def read() -> Iterator[np.ndarray]:
-        os.environ.setdefault("TOKENIZERS_PARALLELISM", "true")  # avoids a warning about forking
-        # One counter increases every `BATCH_SIZE` texts, and the other every `MAX_EXAMPLE_BYTES`
-        # bytes. A new batch starts wherever either increases, which is where their sum changes.
-        by_count = np.arange(len(texts)) // BATCH_SIZE
-        by_bytes = texts.ends // MAX_EXAMPLE_BYTES
-        batch_starts = np.flatnonzero(np.diff(by_count + by_bytes)) + 1
-        for rows in np.split(np.arange(len(texts)), batch_starts):
-            batch = [texts[row] for row in rows]
-            for ids in tokenizer(batch, add_special_tokens=marked)["input_ids"]:
-                yield np.array(ids, np.int32)
-
-    _check_sizes(texts)
-    ids_per_text = [*read()]
-    ends = np.cumsum([len(ids) for ids in ids_per_text], dtype=np.int64)
-    return TokenizedTexts(np.concatenate(ids_per_text), ends)
-
-
-def _read_cache(path: Path) -> TokenizedTexts | None:
-    try:
-        with np.load(path, allow_pickle=False) as archive:
-            return TokenizedTexts(archive["ids"], archive["ends"])
-    except (OSError, ValueError, KeyError, EOFError, BadZipFile):  # A damaged entry is rebuilt.
-        return None
-
-
-def _write_cache(path: Path, tokenized: TokenizedTexts) -> None:
-    temporary = path.with_name(f".{os.getpid()}-{path.name}")
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        np.savez(temporary, ids=tokenized.ids, ends=tokenized.ends)
-        os.replace(temporary, path)
-    except OSError:  # without a cache entry, the next run tokenizes again
-        pass
