@@ -102,31 +102,10 @@ def train(
         on_step: called after every step with (step, loss, accuracy on the batch, the model).
     """
     model: Any = weights.build_random(Nano().network, recipe.seed).requires_grad_().train()
-    with torch.random.fork_rng(devices=[]):  # nn.Linear consumes global random numbers
-        head_sizes = (formula.CLASSES, formula.CLASSES, THUMBNAIL**2)
-        heads = nn.ModuleList(nn.Linear(model.embed_dim, count) for count in head_sizes)
-    for values in heads.parameters():
-        nn.init.zeros_(values)
+    heads = _zero_heads(model.embed_dim)
     class_head, patch_head, thumbnail_head = heads
     parameters = dict([*model.named_parameters(), *heads.named_parameters(prefix="classifiers")])
-    decayed = []
-    not_decayed = []
-    for name, parameter in parameters.items():
-        if parameter.ndim > 1 and name not in _EMBEDDINGS:
-            decayed.append(parameter)
-        else:
-            not_decayed.append(parameter)
-    groups: list[dict[str, Any]] = [
-        {"params": decayed, "weight_decay": recipe.decay},
-        {"params": not_decayed},
-    ]
-    optimizer = torch.optim.AdamW(
-        groups,
-        lr=recipe.lr,
-        weight_decay=0.0,
-        betas=(0.9, 0.98),
-        fused=True,
-    )
+    optimizer = _optimizer(parameters, recipe)
     geometry = formula.make_shapes(recipe.seed)
     use_bfloat16 = has_native_bfloat16()
     for step in range(1, recipe.steps + 1):
@@ -152,6 +131,38 @@ def train(
             on_step(step, loss.item(), accuracy.item(), model)
     model.eval().requires_grad_(requires_grad=False)
     return model
+
+
+def _zero_heads(width: int) -> nn.ModuleList:
+    """Return linear heads for the class from CLS, the class from the patches, and the thumbnail."""
+    with torch.random.fork_rng(devices=[]):  # nn.Linear consumes global random numbers
+        head_sizes = (formula.CLASSES, formula.CLASSES, THUMBNAIL**2)
+        heads = nn.ModuleList(nn.Linear(width, count) for count in head_sizes)
+    for values in heads.parameters():
+        nn.init.zeros_(values)
+    return heads
+
+
+def _optimizer(parameters: dict[str, nn.Parameter], recipe: Recipe) -> torch.optim.Optimizer:
+    """Return AdamW with weight decay for all parameters except norms, biases and embeddings."""
+    decayed = []
+    not_decayed = []
+    for name, parameter in parameters.items():
+        if parameter.ndim > 1 and name not in _EMBEDDINGS:
+            decayed.append(parameter)
+        else:
+            not_decayed.append(parameter)
+    groups: list[dict[str, Any]] = [
+        {"params": decayed, "weight_decay": recipe.decay},
+        {"params": not_decayed},
+    ]
+    return torch.optim.AdamW(
+        groups,
+        lr=recipe.lr,
+        weight_decay=0.0,
+        betas=(0.9, 0.98),
+        fused=True,
+    )
 
 
 def thumbnails(images: Tensor) -> Tensor:
@@ -206,33 +217,6 @@ def versions() -> dict[str, str]:
     }
 
 
-def _run(recipe: Recipe, out: Path, every: int) -> None:
-    """Train with a progress bar, and save the weights to `out` every `every` steps."""
-    began = time.perf_counter()
-    columns = (TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn())
-    with Progress(*columns, TimeRemainingColumn(), refresh_per_second=1) as progress:
-        task = progress.add_task("nano", total=recipe.steps)
-        mean_loss = 0.0
-        mean_accuracy = 0.0
-
-        def on_step(step: int, loss: float, accuracy: float, model: BundledViT) -> None:
-            nonlocal mean_loss, mean_accuracy
-            keep = min(0.98, 1 - 1 / step)  # a plain mean for 50 steps, then a moving average
-            mean_loss = keep * mean_loss + (1 - keep) * loss
-            mean_accuracy = keep * mean_accuracy + (1 - keep) * accuracy
-            seconds = time.perf_counter() - began
-            text = (
-                f"step {step}/{recipe.steps} loss {mean_loss:.3f} accuracy {mean_accuracy:.3f} "
-                f"{step * recipe.batch / seconds:.0f} images/s"
-            )
-            progress.update(task, completed=step, description=text)
-            if step % every == 0 or step == recipe.steps:
-                save(model, out, provenance(recipe, step, seconds, mean_accuracy))
-                progress.console.print(text, highlight=False)
-
-        train(recipe, on_step)
-
-
 @click.command()
 @click.option("--images", default=Recipe.images, show_default=True, type=click.IntRange(1))
 @click.option("--batch", default=Recipe.batch, show_default=True, type=click.IntRange(2))
@@ -266,8 +250,40 @@ def main(
         torch.set_num_threads(threads)
     # `probed` is the value of --probe: a weights file, or "pretrained" for the bundled one.
     if probed is None:
-        _run(Recipe(images=images, batch=batch, lr=lr, seed=seed), out, every)
-        return
+        _train_and_save(Recipe(images=images, batch=batch, lr=lr, seed=seed), out, every)
+    else:
+        _print_probe(probed)
+
+
+def _train_and_save(recipe: Recipe, out: Path, every: int) -> None:
+    """Train with a progress bar, and save the weights to `out` every `every` steps."""
+    began = time.perf_counter()
+    columns = (TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn())
+    with Progress(*columns, TimeRemainingColumn(), refresh_per_second=1) as progress:
+        task = progress.add_task("nano", total=recipe.steps)
+        mean_loss = 0.0
+        mean_accuracy = 0.0
+
+        def on_step(step: int, loss: float, accuracy: float, model: BundledViT) -> None:
+            nonlocal mean_loss, mean_accuracy
+            keep = min(0.98, 1 - 1 / step)  # a plain mean for 50 steps, then a moving average
+            mean_loss = keep * mean_loss + (1 - keep) * loss
+            mean_accuracy = keep * mean_accuracy + (1 - keep) * accuracy
+            seconds = time.perf_counter() - began
+            text = (
+                f"step {step}/{recipe.steps} loss {mean_loss:.3f} accuracy {mean_accuracy:.3f} "
+                f"{step * recipe.batch / seconds:.0f} images/s"
+            )
+            progress.update(task, completed=step, description=text)
+            if step % every == 0 or step == recipe.steps:
+                save(model, out, provenance(recipe, step, seconds, mean_accuracy))
+                progress.console.print(text, highlight=False)
+
+        train(recipe, on_step)
+
+
+def _print_probe(probed: str) -> None:
+    """Print a weights file's metadata, and its probe accuracies beside an untrained model's."""
     from fedscale._pretraining import probe  # only the probe reads datasets
 
     console = Console()

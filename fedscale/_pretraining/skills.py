@@ -40,6 +40,11 @@ VARIANTS = 4
 PROMPTS_PER_MICROBATCH = (8, 4, 0, 4)
 """Number of prompt tokens in each micro-batch of a step; 0 uses single objects, not scenes."""
 
+ACCURACY_NAMES = ("object location", "object class", "image class")
+"""Names of the training accuracies: target location, target class and single-image class."""
+
+Report = Callable[[int, dict[str, float], BundledViT], None]
+
 
 @dataclass(frozen=True)
 class Recipe:
@@ -67,6 +72,80 @@ class Recipe:
         """Return the learning rate at optimizer step 1, 2, …: linear warmup with cosine decay."""
         rise = min(1.0, step / self.warmup)
         return self.lr * rise * (1 + math.cos(math.pi * step / self.steps)) / 2
+
+
+def train(recipe: Recipe, on_step: Report | None = None, threads: int = 2) -> BundledViT:
+    """Pretrain the `skills` ViT, starting from the `nano` ViT, and return the frozen model.
+
+    Matrix products run in bfloat16 if the CPU supports it; the weights stay float32.
+
+    Args:
+        recipe: the hyperparameters.
+        on_step: called after each step with the step, the accuracies by name and the backbone.
+        threads: the number of micro-batches computed in parallel; it does not affect the result.
+    """
+    student = Student(recipe.seed)
+    # `shapes` defines the synthetic classes, and `objects` is a pool of small images of them.
+    shapes = formula.make_shapes(recipe.seed)
+    objects = scenes.objects(shapes, recipe.seed, recipe.objects)
+    groups = _parameter_groups(student, recipe)
+    parameters = [parameter for group in groups for parameter in group["params"]]
+    optimizer = torch.optim.AdamW(groups, weight_decay=0.0, betas=(0.9, 0.98), fused=True)
+    use_bfloat16 = has_native_bfloat16()
+    level = 0.0  # the curriculum's difficulty, from 0 to 1
+    location_accuracy = 0.25  # a moving average, which starts at chance level
+
+    def run_microbatch(number: int) -> tuple[tuple[Tensor | None, ...], dict[str, float]]:
+        """Return a micro-batch's gradient of each parameter (None if unused) and its accuracies.
+
+        This function reads the current `step` and `level` from the training loop below.
+        """
+        # The streams 0 to 2 belong to the shapes, the objects and the initial tokens.
+        rng = stream(recipe.seed, "pretrain", step, client=3 + number)
+        prompt_count = PROMPTS_PER_MICROBATCH[number]
+        # Disable the autocast cache: threads would share its tensors and their autograd graphs.
+        with torch.autocast("cpu", torch.bfloat16, enabled=use_bfloat16, cache_enabled=False):
+            if prompt_count:
+                max_attributes = 1 + int(3 * level)  # The prompts of a scene name up to this many.
+                batch = scenes.compose(objects, rng, recipe.part, most=max_attributes)
+                loss, accuracies = _scene_loss(student, batch, prompt_count, level, rng)
+            else:
+                loss, accuracies = _image_loss(student, shapes, recipe.part, rng)
+        return torch.autograd.grad(loss, parameters, allow_unused=True), accuracies
+
+    microbatches = len(PROMPTS_PER_MICROBATCH)
+    with ThreadPoolExecutor(threads, initializer=torch.set_num_threads, initargs=(1,)) as pool:
+        for step in range(1, recipe.steps + 1):
+            results = list(pool.map(run_microbatch, range(microbatches)))
+            gradients, reports = zip(*results, strict=True)
+            # `grads` has one parameter's gradient from each micro-batch.
+            for parameter, *grads in zip(parameters, *gradients, strict=True):
+                parameter.grad = sum(grad for grad in grads if grad is not None) / microbatches
+            for group in optimizer.param_groups:
+                group["lr"] = recipe.rate(step) * group["lr_factor"]
+            nn.utils.clip_grad_norm_(parameters, 1.0)
+            optimizer.step()
+            means = {
+                name: float(np.mean([report[name] for report in reports if name in report]))
+                for name in ACCURACY_NAMES
+            }
+            location_accuracy = 0.95 * location_accuracy + 0.05 * means["object location"]
+            if location_accuracy > 0.7:  # The task gets harder while the model finds most targets.
+                level = min(1.0, level + 0.01)
+            if on_step:
+                on_step(step, means, student.body)
+    return student.body.eval().requires_grad_(requires_grad=False)
+
+
+def _parameter_groups(student: Student, recipe: Recipe) -> list[dict[str, Any]]:
+    """Return AdamW's parameter groups; `lr_factor` multiplies a group's learning rate."""
+    matrices = [parameter for parameter in student.body.parameters() if parameter.ndim > 1]
+    vectors = [parameter for parameter in student.body.parameters() if parameter.ndim == 1]
+    return [
+        {"params": matrices, "weight_decay": recipe.decay, "lr_factor": 1},
+        {"params": [*vectors, *student.heads.parameters()], "lr_factor": 1},
+        {"params": [student.marks], "lr_factor": 10},
+    ]
 
 
 class Student(nn.Module):
@@ -196,25 +275,6 @@ def _apply_block_to_cls(block: Any, x: Tensor) -> Tensor:
     return x + block.mlp(block.norm2(x))
 
 
-def _image_loss(
-    student: Student, shapes: formula.Shapes, count: int, rng: np.random.Generator
-) -> tuple[Tensor, dict[str, float]]:
-    """Return the loss and accuracy on single-object images without prompts."""
-    labels = formula.sample_labels(rng, count)
-    # `easy` is the fraction of the images that show a grey shape on black, without augmentation.
-    images = formula.render(shapes, labels, rng, easy=0.15)
-    truth = torch.from_numpy(labels)
-    no_prompts = torch.zeros(count, 0, student.marks.shape[2])
-    cls, _, late = student(images, no_prompts)
-    logits = student.heads["names"](cls).float()
-    loss = F.cross_entropy(logits, truth)
-    # The image has only one object, so the quadrants' class head reads the mean of all four.
-    loss = loss + 0.5 * F.cross_entropy(student.heads["parts"](late.mean(1)).float(), truth)
-    reconstruction = student.heads["drawing"](cls).float()
-    loss = loss + F.mse_loss(reconstruction, pretrain.thumbnails(images))
-    return loss, {"image class": _accuracy(logits, truth)}
-
-
 def _scene_loss(
     student: Student, batch: scenes.Scenes, n: int, level: float, rng: np.random.Generator
 ) -> tuple[Tensor, dict[str, float]]:
@@ -247,10 +307,6 @@ def _scene_loss(
     }
 
 
-def _accuracy(logits: Tensor, truth: Tensor) -> float:
-    return float((logits.argmax(1) == truth).float().mean())
-
-
 def _attribute_loss(logits: Tensor, marks: Tensor) -> Tensor:
     """Return the loss for predicting the visual attributes (`marks`) of synthetic objects.
 
@@ -264,84 +320,27 @@ def _attribute_loss(logits: Tensor, marks: Tensor) -> Tensor:
     return hue_loss + F.binary_cross_entropy_with_logits(flag_logits, flags)
 
 
-def _parameter_groups(student: Student, recipe: Recipe) -> list[dict[str, Any]]:
-    """Return AdamW's parameter groups; `lr_factor` multiplies a group's learning rate."""
-    matrices = [parameter for parameter in student.body.parameters() if parameter.ndim > 1]
-    vectors = [parameter for parameter in student.body.parameters() if parameter.ndim == 1]
-    return [
-        {"params": matrices, "weight_decay": recipe.decay, "lr_factor": 1},
-        {"params": [*vectors, *student.heads.parameters()], "lr_factor": 1},
-        {"params": [student.marks], "lr_factor": 10},
-    ]
+def _image_loss(
+    student: Student, shapes: formula.Shapes, count: int, rng: np.random.Generator
+) -> tuple[Tensor, dict[str, float]]:
+    """Return the loss and accuracy on single-object images without prompts."""
+    labels = formula.sample_labels(rng, count)
+    # `easy` is the fraction of the images that show a grey shape on black, without augmentation.
+    images = formula.render(shapes, labels, rng, easy=0.15)
+    truth = torch.from_numpy(labels)
+    no_prompts = torch.zeros(count, 0, student.marks.shape[2])
+    cls, _, late = student(images, no_prompts)
+    logits = student.heads["names"](cls).float()
+    loss = F.cross_entropy(logits, truth)
+    # The image has only one object, so the quadrants' class head reads the mean of all four.
+    loss = loss + 0.5 * F.cross_entropy(student.heads["parts"](late.mean(1)).float(), truth)
+    reconstruction = student.heads["drawing"](cls).float()
+    loss = loss + F.mse_loss(reconstruction, pretrain.thumbnails(images))
+    return loss, {"image class": _accuracy(logits, truth)}
 
 
-ACCURACY_NAMES = ("object location", "object class", "image class")
-"""Names of the training accuracies: target location, target class and single-image class."""
-
-Report = Callable[[int, dict[str, float], BundledViT], None]
-
-
-def train(recipe: Recipe, on_step: Report | None = None, threads: int = 2) -> BundledViT:
-    """Pretrain the `skills` ViT, starting from the `nano` ViT, and return the frozen model.
-
-    Matrix products run in bfloat16 if the CPU supports it; the weights stay float32.
-
-    Args:
-        recipe: the hyperparameters.
-        on_step: called after each step with the step, the accuracies by name and the backbone.
-        threads: the number of micro-batches computed in parallel; it does not affect the result.
-    """
-    student = Student(recipe.seed)
-    # `shapes` defines the synthetic classes, and `objects` is a pool of small images of them.
-    shapes = formula.make_shapes(recipe.seed)
-    objects = scenes.objects(shapes, recipe.seed, recipe.objects)
-    groups = _parameter_groups(student, recipe)
-    parameters = [parameter for group in groups for parameter in group["params"]]
-    optimizer = torch.optim.AdamW(groups, weight_decay=0.0, betas=(0.9, 0.98), fused=True)
-    use_bfloat16 = has_native_bfloat16()
-    level = 0.0  # the curriculum's difficulty, from 0 to 1
-    location_accuracy = 0.25  # a moving average, which starts at chance level
-
-    def run_microbatch(number: int) -> tuple[tuple[Tensor | None, ...], dict[str, float]]:
-        """Return a micro-batch's gradient of each parameter (None if unused) and its accuracies.
-
-        This function reads the current `step` and `level` from the training loop below.
-        """
-        # The streams 0 to 2 belong to the shapes, the objects and the initial tokens.
-        rng = stream(recipe.seed, "pretrain", step, client=3 + number)
-        prompt_count = PROMPTS_PER_MICROBATCH[number]
-        # Disable the autocast cache: threads would share its tensors and their autograd graphs.
-        with torch.autocast("cpu", torch.bfloat16, enabled=use_bfloat16, cache_enabled=False):
-            if prompt_count:
-                max_attributes = 1 + int(3 * level)  # The prompts of a scene name up to this many.
-                batch = scenes.compose(objects, rng, recipe.part, most=max_attributes)
-                loss, accuracies = _scene_loss(student, batch, prompt_count, level, rng)
-            else:
-                loss, accuracies = _image_loss(student, shapes, recipe.part, rng)
-        return torch.autograd.grad(loss, parameters, allow_unused=True), accuracies
-
-    microbatches = len(PROMPTS_PER_MICROBATCH)
-    with ThreadPoolExecutor(threads, initializer=torch.set_num_threads, initargs=(1,)) as pool:
-        for step in range(1, recipe.steps + 1):
-            results = list(pool.map(run_microbatch, range(microbatches)))
-            gradients, reports = zip(*results, strict=True)
-            # `grads` has one parameter's gradient from each micro-batch.
-            for parameter, *grads in zip(parameters, *gradients, strict=True):
-                parameter.grad = sum(grad for grad in grads if grad is not None) / microbatches
-            for group in optimizer.param_groups:
-                group["lr"] = recipe.rate(step) * group["lr_factor"]
-            nn.utils.clip_grad_norm_(parameters, 1.0)
-            optimizer.step()
-            means = {
-                name: float(np.mean([report[name] for report in reports if name in report]))
-                for name in ACCURACY_NAMES
-            }
-            location_accuracy = 0.95 * location_accuracy + 0.05 * means["object location"]
-            if location_accuracy > 0.7:  # The task gets harder while the model finds most targets.
-                level = min(1.0, level + 0.01)
-            if on_step:
-                on_step(step, means, student.body)
-    return student.body.eval().requires_grad_(requires_grad=False)
+def _accuracy(logits: Tensor, truth: Tensor) -> float:
+    return float((logits.argmax(1) == truth).float().mean())
 
 
 def provenance(recipe: Recipe, step: int, began: tuple[float, float], told: str) -> dict[str, str]:

@@ -40,27 +40,6 @@ RESOLVERS: list[Callable[[Any], type[Part] | None]] = []
 """
 
 
-def _scaled(width: int, ratio: float) -> int:
-    """Return `width` × `ratio`, rounded up."""
-    # In floating point, 100 × 0.07 is 7.000000000000001, which without `round` would become 8.
-    return max(1, math.ceil(round(width * ratio, 6)))
-
-
-def _plain_reason(run: RunSettings) -> str:
-    """Return why every model of a run must take the plain path, or "" if it need not.
-
-    The plain path runs one client at a time on an ordinary module. Fast paths are optimized
-    equivalents, which would not call PyTorch's global module hooks in the same way.
-    """
-    if not getattr(run, "fast_paths", True):
-        return "fast_paths=false"
-    if "torch" not in sys.modules:  # then no hook can have been registered
-        return ""
-    from fedscale.models._plain import has_global_hooks
-
-    return "global hooks are registered" if has_global_hooks() else ""
-
-
 class Backbone(Part):
     """The model that clients train, or keep frozen while they tune prompts.
 
@@ -415,6 +394,14 @@ class BackboneWithWeights(Backbone):
             )
 
 
+def _is_special_file(path: str) -> bool:
+    """Return whether a path is a special file, such as a device or a pipe."""
+    try:
+        return os.path.exists(path) and not (os.path.isfile(path) or os.path.isdir(path))
+    except ValueError:  # not a valid path
+        return False
+
+
 class Frozen(BackboneWithWeights):
     """A frozen vision transformer for which clients train prompts and a linear head."""
 
@@ -564,17 +551,6 @@ ClipB16 = register_frozen(
 )
 
 
-def _cnn_image_size(dataset: Dataset) -> int:
-    """Return the side of the training images if all are squares of one size, and otherwise 32."""
-    # `images` has one array (samples, height, width, 3) per source dataset.
-    shapes = {images.shape[1:3] for images in dataset.train.images}
-    if len(shapes) != 1:
-        return 32
-    shape = shapes.pop()
-    side: int = shape[0] if shape[0] == shape[1] else 32
-    return side
-
-
 class CNN(Backbone):
     """A small convolutional network that clients train from scratch; see `models.full.cnn`."""
 
@@ -598,6 +574,7 @@ class CNN(Backbone):
 
     @property
     def _has_plain_path(self) -> bool:
+        """Always True: with `fast_paths=false`, clients train the CNN as an ordinary module."""
         return True
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
@@ -641,9 +618,33 @@ class CNN(Backbone):
         )
 
 
-def _is_special_file(path: str) -> bool:
-    """Return whether a path is a special file, such as a device or a pipe."""
-    try:
-        return os.path.exists(path) and not (os.path.isfile(path) or os.path.isdir(path))
-    except ValueError:  # not a valid path
-        return False
+def _cnn_image_size(dataset: Dataset) -> int:
+    """Return the side of the training images if all are squares of one size, and otherwise 32."""
+    # `images` has one array (samples, height, width, 3) per source dataset.
+    shapes = {images.shape[1:3] for images in dataset.train.images}
+    if len(shapes) != 1:
+        return 32
+    shape = shapes.pop()
+    side: int = shape[0] if shape[0] == shape[1] else 32
+    return side
+
+
+def _scaled(width: int, ratio: float) -> int:
+    """Return `width` × `ratio`, rounded up."""
+    # In floating point, 100 × 0.07 is 7.000000000000001, which without `round` would become 8.
+    return max(1, math.ceil(round(width * ratio, 6)))
+
+
+def _plain_reason(run: RunSettings) -> str:
+    """Return why every model of a run must take the plain path, or "" if it need not.
+
+    The plain path runs one client at a time on an ordinary module. Fast paths are optimized
+    equivalents, which would not call PyTorch's global module hooks in the same way.
+    """
+    if not getattr(run, "fast_paths", True):
+        return "fast_paths=false"
+    if "torch" not in sys.modules:  # then no hook can have been registered
+        return ""
+    from fedscale.models._plain import has_global_hooks
+
+    return "global hooks are registered" if has_global_hooks() else ""

@@ -80,7 +80,7 @@ class Tracer:
         self.layers = {id(layer): LayerStandIn(self, layer) for layer in root.modules()}
         tensors = *root.parameters(), *root.buffers()
         self.storages = {_address(tensor) for tensor in tensors}
-        self.batch_size = BatchSizeStandIn(self, "the batch size")
+        self.batch_size: BatchSizeStandIn = BatchSizeStandIn(self, "the batch size")
         self.calls: list[tuple[nn.Module, Any]] = []
         self.function_name = "the model"
         self.applies_dropout = False

@@ -22,11 +22,7 @@ from torch.overrides import TorchFunctionMode
 from fedscale.models import passes
 from fedscale.models.full.dropout import ClientDropout, preserve_rng_state
 from fedscale.models.full.network import Network
-from fedscale.models.passes import (
-    BatchSlice,
-    gather_padded,
-    to_device,
-)
+from fedscale.models.passes import BatchSlice, gather_padded, to_device
 from fedscale.payload import DRAWS, Outputs, Payload
 
 

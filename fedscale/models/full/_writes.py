@@ -7,7 +7,7 @@ For example, `self.count += 1`, `self.mean.mul_(0.9)` and `self.queue[i] = x` wr
 `mean` and `queue`. The search goes by attribute name, and has three levels:
 
 1. `_written_names` finds the functions that training can reach.
-2. `_writes` finds the attributes that one such function assigns or loads.
+2. `_written_attributes` finds the attributes that one such function assigns or loads.
 3. `_is_modified` decides whether the function goes on to change a loaded attribute in place.
 """
 
@@ -42,8 +42,8 @@ def written_tensors(root: nn.Module) -> Iterator[str]:
     for path, layer in root.named_modules():
         # A write on `self` applies only to layers of that class. Other writes may be to any layer.
         written = set(written_anywhere)
-        for kind in type(layer).__mro__:
-            written |= written_by_class[kind]
+        for cls in type(layer).__mro__:
+            written |= written_by_class[cls]
         written = _correct_weight_and_bias(layer, written)
         frozen = {
             name: value
@@ -53,36 +53,6 @@ def written_tensors(root: nn.Module) -> Iterator[str]:
         for name, value in (layer._buffers | frozen).items():
             if name in written and value is not None:
                 yield f"{path}.{name}".lstrip(".")
-
-
-def _correct_weight_and_bias(layer: nn.Module, written: set[str]) -> set[str]:
-    """Return the names in `written`, with special rules for the layer's "weight" and "bias".
-
-    Most layers have these two attributes, so a single write such as `self.fc.weight.mul_(2)` would
-    mark the weights of all layers. The two names are therefore ignored.
-
-    The exception is a layer with the attribute `max_norm`, such as `nn.Embedding(…, max_norm=1)`.
-    Such a layer limits the norm of its weight by rescaling it in place, so the names are kept.
-    """
-    if not getattr(layer, "max_norm", None):
-        return written - {"weight", "bias"}
-    if isinstance(layer, nn.Embedding | nn.EmbeddingBag):
-        # PyTorch's own code rescales this weight, and the search does not cover that code.
-        return written | {"weight"}
-    return written
-
-
-def _custom_methods(root: nn.Module) -> dict[str, list[tuple[type, FunctionType]]]:
-    """Return (class, function) for the methods of a model's custom classes, by method name."""
-    kinds = {kind for layer in root.modules() for kind in type(layer).__mro__ if _is_custom(kind)}
-    methods = defaultdict(list)
-    for kind in kinds:
-        for name, value in vars(kind).items():
-            # Unwrap static methods, class methods and properties.
-            function = getattr(value, "__func__", None) or getattr(value, "fget", value)
-            if isinstance(function, FunctionType) and name != "__init__":
-                methods[name].append((kind, function))
-    return methods
 
 
 def _written_names(root: nn.Module) -> tuple[dict[type, set[str]], set[str]]:
@@ -110,7 +80,7 @@ def _written_names(root: nn.Module) -> tuple[dict[type, set[str]], set[str]]:
         if not isinstance(function, FunctionType) or not _is_custom(function):
             continue
         seen.add(function)
-        for name, on_self in _writes(function.__code__):
+        for name, on_self in _written_attributes(function.__code__):
             if owner and on_self:
                 by_class[owner].add(name)
             else:
@@ -124,14 +94,44 @@ def _written_names(root: nn.Module) -> tuple[dict[type, set[str]], set[str]]:
     return by_class, anywhere
 
 
+def _custom_methods(root: nn.Module) -> dict[str, list[tuple[type, FunctionType]]]:
+    """Return (class, function) for the methods of a model's custom classes, by method name."""
+    classes = {cls for layer in root.modules() for cls in type(layer).__mro__ if _is_custom(cls)}
+    methods = defaultdict(list)
+    for cls in classes:
+        for name, value in vars(cls).items():
+            # Unwrap static methods, class methods and properties.
+            function = getattr(value, "__func__", None) or getattr(value, "fget", value)
+            if isinstance(function, FunctionType) and name != "__init__":
+                methods[name].append((cls, function))
+    return methods
+
+
 def _is_custom(code: type | FunctionType) -> bool:
     """Return whether a class or function is defined outside `builtins`, fedscale and PyTorch."""
     package = (code.__module__ or "").partition(".")[0]
     return package not in ("builtins", "fedscale", "torch")
 
 
+def _correct_weight_and_bias(layer: nn.Module, written: set[str]) -> set[str]:
+    """Return the names in `written`, with special rules for the layer's "weight" and "bias".
+
+    Most layers have these two attributes, so a single write such as `self.fc.weight.mul_(2)` would
+    mark the weights of all layers. The two names are therefore ignored.
+
+    The exception is a layer with the attribute `max_norm`, such as `nn.Embedding(…, max_norm=1)`.
+    Such a layer limits the norm of its weight by rescaling it in place, so the names are kept.
+    """
+    if not getattr(layer, "max_norm", None):
+        return written - {"weight", "bias"}
+    if isinstance(layer, nn.Embedding | nn.EmbeddingBag):
+        # PyTorch's own code rescales this weight, and the search does not cover that code.
+        return written | {"weight"}
+    return written
+
+
 @lru_cache(maxsize=1024)
-def _writes(code: CodeType) -> frozenset[tuple[str, bool]]:
+def _written_attributes(code: CodeType) -> frozenset[tuple[str, bool]]:
     """Return (name, on_self) for each attribute that `code` assigns or changes in place.
 
     For example, `self.count += 1` gives ("count", True), and `layer.count = 0` ("count", False).
@@ -154,15 +154,15 @@ def _writes(code: CodeType) -> frozenset[tuple[str, bool]]:
             is_written = instruction.opname == "STORE_ATTR"
         if is_written:
             # The previous instruction loads the object that has the attribute.
-            on_self = _loaded(instructions[index - 1]) == "self"
+            on_self = _loaded_variable(instructions[index - 1]) == "self"
             found.add((instruction.argval, on_self))
     for constant in code.co_consts:
         if isinstance(constant, CodeType):  # A nested function
-            found |= _writes(constant)
+            found |= _written_attributes(constant)
     return frozenset(found)
 
 
-def _loaded(instruction: dis.Instruction) -> str | None:
+def _loaded_variable(instruction: dis.Instruction) -> str | None:
     """Return the local variable that an instruction leaves on top of the stack, if any."""
     if "LOAD_FAST" not in instruction.opname and instruction.opname != "LOAD_DEREF":
         return None
@@ -171,10 +171,38 @@ def _loaded(instruction: dis.Instruction) -> str | None:
     return instruction.argval
 
 
-def _is_in_place(method: str) -> bool:
-    """Return whether a tensor method, such as `add_`, changes the tensor's values."""
-    has_one_trailing_underscore = method.endswith("_") and method[-2] != "_"  # unlike `__len__`
-    return has_one_trailing_underscore and method not in _READS
+def _is_modified(instructions: list[dis.Instruction], start: int) -> bool:
+    """Return whether the value that instruction `start` loads is changed in place.
+
+    The first instruction that matches one of five cases decides the answer.
+    """
+    for index, above in _follow_on_stack(instructions, start):
+        instruction = instructions[index]
+        opname = instruction.opname
+        is_on_top = above == 0
+
+        # 1. A method or attribute is loaded: `value.add_(x)` writes, but `value.sum()` does not. A
+        # view, such as `value.data`, decides nothing, because it is followed further.
+        if is_on_top and opname in _ATTRIBUTE_LOADS and instruction.argval not in _VIEWS:
+            return _is_in_place(instruction.argval)
+
+        # 2. After `alias = value`, the value is changed if the local variable `alias` is.
+        if is_on_top and opname.startswith("STORE_FAST"):
+            return _alias_is_modified(instructions, index)
+
+        # 3. In `value += x`, only `x` lies above the value.
+        if above == 1 and _is_augmented_assignment(instruction):
+            return True
+
+        # 4. In `value[i] = x`, only the index lies above the value. In `table[i] = value`, both
+        # `table` and the index do, and the value is merely read.
+        if opname in _INDICES_OF_STORE:
+            return _entries_above_at_store(instructions, index, above) == _INDICES_OF_STORE[opname]
+
+        # 5. An attribute of the value is assigned. Only `value.data = x` changes its contents.
+        if opname == "STORE_ATTR" and _entries_above_at_store(instructions, index, above) == 0:
+            return bool(instruction.argval == "data")
+    return False
 
 
 def _follow_on_stack(instructions: list[dis.Instruction], start: int) -> Iterator[tuple[int, int]]:
@@ -224,38 +252,34 @@ def _may_keep_memory(opname: str) -> bool:
     return is_indexing or is_call or opname == "LOAD_ATTR"
 
 
-def _is_modified(instructions: list[dis.Instruction], start: int) -> bool:
-    """Return whether the value that instruction `start` loads is changed in place.
+def _is_in_place(method: str) -> bool:
+    """Return whether a tensor method, such as `add_`, changes the tensor's values."""
+    has_one_trailing_underscore = method.endswith("_") and method[-2] != "_"  # unlike `__len__`
+    return has_one_trailing_underscore and method not in _READS
 
-    The first instruction that matches one of five cases decides the answer.
+
+def _alias_is_modified(instructions: list[dis.Instruction], store: int) -> bool:
+    """Return whether the local variable that instruction `store` assigns is changed in place.
+
+    For example, `queue = self.queue` may be followed by `queue.zero_()`. Each later load of the
+    variable is therefore passed to `_is_modified`, until the variable is assigned again.
     """
-    for index, above in _follow_on_stack(instructions, start):
-        instruction = instructions[index]
-        opname = instruction.opname
-        is_on_top = above == 0
-
-        # 1. A method or attribute is loaded: `value.add_(x)` writes, but `value.sum()` does not. A
-        # view, such as `value.data`, decides nothing, because it is followed further.
-        if is_on_top and opname in _ATTRIBUTE_LOADS and instruction.argval not in _VIEWS:
-            return _is_in_place(instruction.argval)
-
-        # 2. After `alias = value`, the value is changed if the local variable `alias` is.
-        if is_on_top and opname.startswith("STORE_FAST"):
-            return _alias_is_modified(instructions, index)
-
-        # 3. In `value += x`, only `x` lies above the value.
-        if above == 1 and _is_augmented_assignment(instruction):
+    if instructions[store - 1].opname != "LOAD_ATTR":  # Only `alias = object.attribute` counts.
+        return False
+    alias = instructions[store].argval
+    for index in range(store + 1, len(instructions)):
+        if _loaded_variable(instructions[index]) == alias and _is_modified(instructions, index):
             return True
-
-        # 4. In `value[i] = x`, only the index lies above the value. In `table[i] = value`, both
-        # `table` and the index do, and the value is merely read.
-        if opname in _INDICES_OF_STORE:
-            return _entries_above_at_store(instructions, index, above) == _INDICES_OF_STORE[opname]
-
-        # 5. An attribute of the value is assigned. Only `value.data = x` changes its contents.
-        if opname == "STORE_ATTR" and _entries_above_at_store(instructions, index, above) == 0:
-            return bool(instruction.argval == "data")
+        if instructions[index].opname == "STORE_FAST" and instructions[index].argval == alias:
+            break
     return False
+
+
+def _is_augmented_assignment(instruction: dis.Instruction) -> bool:
+    """Return whether an instruction applies an operator such as `+=`."""
+    if instruction.opname == "BINARY_OP":  # From Python 3.11; `argrepr` is the operator.
+        return "=" in instruction.argrepr
+    return instruction.opname.startswith("INPLACE_")
 
 
 def _entries_above_at_store(instructions: list[dis.Instruction], store: int, counted: int) -> int:
@@ -272,27 +296,3 @@ def _entries_above_at_store(instructions: list[dis.Instruction], store: int, cou
     # The move consists of SWAP instructions, or of one ROT instruction in Python 3.10.
     follows_move = instructions[store - 1].opname.startswith(("SWAP", "ROT_"))
     return counted - 1 if follows_move else counted
-
-
-def _is_augmented_assignment(instruction: dis.Instruction) -> bool:
-    """Return whether an instruction applies an operator such as `+=`."""
-    if instruction.opname == "BINARY_OP":  # From Python 3.11; `argrepr` is the operator.
-        return "=" in instruction.argrepr
-    return instruction.opname.startswith("INPLACE_")
-
-
-def _alias_is_modified(instructions: list[dis.Instruction], store: int) -> bool:
-    """Return whether the local variable that instruction `store` assigns is changed in place.
-
-    For example, `queue = self.queue` may be followed by `queue.zero_()`. Each later load of the
-    variable is therefore passed to `_is_modified`, until the variable is assigned again.
-    """
-    if instructions[store - 1].opname != "LOAD_ATTR":  # Only `alias = object.attribute` counts.
-        return False
-    alias = instructions[store].argval
-    for index in range(store + 1, len(instructions)):
-        if _loaded(instructions[index]) == alias and _is_modified(instructions, index):
-            return True
-        if instructions[index].opname == "STORE_FAST" and instructions[index].argval == alias:
-            break
-    return False

@@ -53,11 +53,7 @@ from fedscale.models.full.unwrapping import check_shapes_match, copy_module
 from fedscale.models.language.full import Encoder
 from fedscale.models.learner import Batch, Learner
 from fedscale.models.lora import LoRA
-from fedscale.models.passes import (
-    CLIENTS_PER_PASS,
-    UNLIMITED_AHEAD,
-    BatchSlice,
-)
+from fedscale.models.passes import CLIENTS_PER_PASS, UNLIMITED_AHEAD, BatchSlice
 from fedscale.models.side_effects import find_unregistered_weights
 from fedscale.part import RunSettings, overrides_hook
 from fedscale.payload import DRAWS, Outputs, Payload
