@@ -164,6 +164,10 @@ class Plan:
         remaining_runs = [*search_examples, *grid_runs]
         return remaining_runs or [self.base]
 
+    def _trained_or_reused(self) -> list[RunConfig]:
+        """Return the configurations in `every`, followed by those of the whole grid."""
+        return [*self.every, *(config for config, _label in self.full_grid)]
+
     def _check_serializable(self) -> None:
         """Raise ConfigError if a custom component cannot be serialized for the workers."""
         may_use_other_machines = self.address != "local"

@@ -313,6 +313,8 @@ class TuningPlan(Plan):
     """
 
     searches: list[Search] = field(default_factory=list)
+    _has_reached_tests = False
+    """Whether the searches have ended with winners, and the sweep has gone on to test them."""
 
     @staticmethod
     def of(final: Plan) -> TuningPlan:

@@ -1,14 +1,13 @@
-"""Run the validation stage of `--tune`, then plan test runs with the best hyperparameters.
+"""Run the two phases of `--tune`: searches on validation data, and test runs with the best values.
 
-`tune` is the entry point. It calls `_validate`, which runs one hyperparameter search per method and
-grid point on validation data. It then calls `_plan_tests`, which schedules the best hyperparameters
-of each search for testing. Throughout the file, `plan` holds the searches and `final` holds the
-test runs.
+`_tune_and_test` is the entry point. `_validate` runs one hyperparameter search per method and grid
+point, `_plan_tests` schedules the best hyperparameters of each search for testing, and `_test`
+trains those runs. Throughout the file, `plan` holds the searches and `final` holds the test runs.
 
 A trial tries one combination of hyperparameters, with one run per seed. A `Stage` is a group of
-trials that Ray Tune runs together. `_validate` is a generator: it yields its stage, stays paused
-while Ray Tune runs the trials, and continues when they have ended. This lets the test runs be
-planned while Ray Tune is still running, so that they can reuse the worker processes of the trials.
+trials that Ray Tune runs together. `_validate` and `_test` are generators: each yields its stage,
+stays paused while Ray Tune runs the trials, and continues when they have ended. This lets the test
+runs be planned while Ray Tune is still running, so that they can reuse the trials' processes.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from rich.console import Console
 from fedscale.compat.decorators import backward_compatible
 from fedscale.config import RunConfig
 from fedscale.records import tuning
-from fedscale.sweep import _no_effect, downloads
+from fedscale.sweep import _no_effect, _unfinished, downloads
 from fedscale.sweep._shared_searches import copy_searches
 from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.plan import ABORTED, Plan
@@ -32,6 +31,202 @@ from fedscale.sweep.tuning_plan import Search, TuningPlan
 
 if TYPE_CHECKING:
     from fedscale.sweep._experiment import Stage, Stages
+
+
+def _tune_and_test(
+    plan: TuningPlan, final: Plan, console: Console, stop: StopHandler, stack: ExitStack
+) -> None:
+    """Run the remaining tuning trials, and then train the test runs of their winners."""
+    tune(plan, final, console, stop, stack, _test)
+
+
+# The decorator first prints a warning if the sweep may reuse stored validation runs whose results a
+# later release has corrected.
+@backward_compatible("suspect_runs.warn_before_tuning")
+def tune(
+    plan: TuningPlan,
+    final: Plan,
+    console: Console,
+    stop: StopHandler,
+    stack: ExitStack,
+    test: Callable[[TuneRunner], Stages] | None = None,
+) -> bool:
+    """Run the remaining tuning trials, then plan test runs with the best hyperparameters.
+
+    Return False if tuning was interrupted or every trial failed, so that nothing can be tested.
+
+    Args:
+        plan: The hyperparameter searches on validation data.
+        final: The plan of the test runs, which receives the best hyperparameters.
+        console: Receives progress and failures.
+        stop: Handles interruptions.
+        stack: Keeps the Ray session open for the test runs.
+        test: A generator function, such as `_test`, that receives a runner for `final` and yields
+            its stages. If it is None, the test runs are only planned.
+    """
+    # `stages` sets this flag, because `_run_all` does not pass on a generator's return value.
+    has_winners = False
+
+    def stages() -> Stages:
+        """Yield the stage of the validation trials, and then the stages of the test runs."""
+        nonlocal has_winners
+        # 1. This line pauses until Ray Tune has run all validation trials.
+        validation_runner = yield from _validate(plan, final, console, stop, stack)
+        # 2. The trials' scores are now known, so the test runs can be planned.
+        has_winners = _plan_tests(plan, final, console, stop)
+        # 3. This block pauses until Ray Tune has trained the test runs.
+        if has_winners and test:
+            test_runner = _test_runner(final, validation_runner)
+            plan._has_reached_tests = True
+            yield from test(test_runner)
+
+    # `_run_all` takes a stage from the generator, runs its trials with Ray Tune, and only then
+    # takes the next. After an error, it closes the generator, whose `finally` blocks then run.
+    _run_all(stages(), stop)
+    return has_winners
+
+
+def _test_runner(final: Plan, validation_runner: ValidationRunner) -> TuneRunner:
+    """Return the runner of the test runs in `final`, which reuse the workers of the trials."""
+    runner = TuneRunner(final, validation_runner.console, validation_runner.stop)
+    # The free memory was measured before the trials. A new measurement would be too low, because
+    # the workers that the test runs will reuse already occupy memory.
+    runner.free_memory = validation_runner.free_memory
+    return runner
+
+
+def _validate(
+    plan: TuningPlan, final: Plan, console: Console, stop: StopHandler, stack: ExitStack
+) -> Generator[Stage, None, ValidationRunner]:
+    """Yield the stage of the remaining trials, if there are any, and return their runner."""
+    _print_searches(plan, console)
+    import_tune()
+    # `only_writer` locks the results folder. The lock stays held while this generator is paused.
+    with plan.only_writer():
+        # The ledger manages the saved results; `pack` combines their many small files.
+        plan.ledger.pack(console)
+        _resume_searches(plan, console)
+        runner = ValidationRunner(plan, console, stop, stack)
+        _check_test_data(plan, final, runner.remaining_samples, stop)
+        total_trials = plan.samples
+        if reused_trials := total_trials - runner.remaining_samples:
+            console.print(f"{reused_trials} of {total_trials} trials are complete and are reused")
+        try:
+            # `_stages` yields nothing if no trial remains, or if the user has passed `--no-train`.
+            yield from runner._stages()
+        finally:
+            plan.ledger.pack(console)
+    return runner
+
+
+def _print_searches(plan: TuningPlan, console: Console) -> None:
+    """Print the searches, and the datasets and weights that must be downloaded for them."""
+    # `every` lists runs that represent a plan's remaining work. The trials are not known yet, so
+    # these are the searches' runs with untuned hyperparameters.
+    for line in (*plan.describe(), *downloads.pending(plan.every)):
+        console.print(line, highlight=False)
+
+
+def _resume_searches(plan: TuningPlan, console: Console) -> None:
+    """Add the results of earlier invocations to `plan`, unless `--fresh` discards them."""
+    if not plan.request.fresh:
+        plan.done = plan.ledger._completed()  # the IDs of the completed runs
+        # Another sweep in the results folder may have finished more trials of the same search.
+        copy_searches(plan, console)
+    # `recorded` reads the table of saved runs. `restore_search_runs` finds the runs of a search's
+    # finished trials in it, and adds their IDs to `plan.run_ids`, the runs that the sweep covers.
+    saved_runs = plan.recorded()
+    for search in plan.searches:
+        plan.restore_search_runs(search.study, search.runs, saved_runs)
+
+
+def _check_test_data(
+    plan: TuningPlan, final: Plan, remaining_trials: int, stop: StopHandler
+) -> None:
+    """Raise an error for unusable test data now, rather than after hours of trials."""
+    will_train = remaining_trials and plan.request.train  # `--no-train` only reports results.
+    if will_train:
+        # The test runs are still untuned here. `load_problems` loads and checks their data.
+        untuned_test_runs = final.every
+        load_problems(untuned_test_runs, stop)
+
+
+def _plan_tests(plan: TuningPlan, final: Plan, console: Console, stop: StopHandler) -> bool:
+    """Give `final` the test runs of the finished searches; return whether there are any."""
+    if not _is_finished(plan, console, stop):
+        return False
+    adopt_winners(plan, final)
+    # `findings` holds lines for the sweep's final summary. These warnings name the settings whose
+    # values made no difference to the trials.
+    final.findings += _no_effect.warnings(plan.folder, plan.run_ids)
+    has_test_runs = bool(final.grid)  # `adopt_winners` has stored the test runs in this list.
+    if has_test_runs:
+        seeds = ", ".join(map(str, final.request.seeds))
+        console.print(f"testing the best values with seeds {seeds}")
+    return has_test_runs
+
+
+def _is_finished(plan: TuningPlan, console: Console, stop: StopHandler) -> bool:
+    """Print the failures of the searches, and return whether all of their trials have ended."""
+    # `plan.reasons` maps the IDs of failed runs to their errors. It has an error that ended the
+    # whole sweep under the key `ABORTED`.
+    for name, reason in plan.reasons.items():
+        console.print(f"{name}: {reason}")
+    if stop.requested or ABORTED in plan.reasons:
+        return False
+    return not any(search.remaining for search in plan.searches)
+
+
+def adopt_winners(plan: TuningPlan, final: Plan) -> None:
+    """Save the best hyperparameters of each search in `plan`, and schedule test runs with them.
+
+    The test runs, one per seed, replace the untuned runs in the sweep plan `final`.
+    """
+    selections = []
+    test_runs = {}  # The keys are run IDs, so that equal runs are planned only once.
+    for search in plan.searches:
+        selected = search.select()
+        if selected is None:
+            final.untested.append(
+                f"{search.title}: not tested, because every trial failed or diverged, or recorded "
+                f"no {plan.metric}; change the ranges, settings or objective"
+            )
+            continue
+        winner, selection = selected  # the best configuration, and the record of its choice
+        selections.append(selection)
+        for seed in final.request.seeds:
+            run = winner.replace({"seed": seed})
+            # `search.point` is the grid point that was tuned. Its label is the display name of a
+            # baseline, and "" for any other method.
+            test_runs[run.run_id] = (run, search.point.label)
+        for key in selection.at_edge:  # These settings' best values lie at an end of their range.
+            search_range = search.space.axes[key].text(search=True)
+            final.findings.append(
+                f"warning: {search.title}: {key}={selection.chosen[key]:.4g} is at the edge of its "
+                f"range ({search_range}); a wider range may score better"
+            )
+    if selections:
+        tuning.write(final.folder, selections)  # Reports read the chosen values from this file.
+    final.set_grid(list(test_runs.values()))
+
+
+def _test_runner(final: Plan, validation_runner: ValidationRunner) -> TuneRunner:
+    """Return the runner of the test runs in `final`, which reuse the workers of the trials."""
+    runner = TuneRunner(final, validation_runner.console, validation_runner.stop)
+    # The free memory was measured before the trials. A new measurement would be too low, because
+    # the workers that the test runs will reuse already occupy memory.
+    runner.free_memory = validation_runner.free_memory
+    return runner
+
+
+def _test(runner: TuneRunner) -> Stages:
+    """Yield the stage of the unfinished test runs, if there are any."""
+    final = runner.plan
+    _unfinished.select(final, runner.console)
+    try:
+        yield from runner._stages()
+    finally:
+        final.ledger.pack(runner.console)
 
 
 class ValidationRunner(TuneRunner):
@@ -125,171 +320,3 @@ class ValidationRunner(TuneRunner):
         # Only the run of the first seed has started. `_record_pruned` saves it with the status
         # "pruned", and removes the runs of the other seeds from the plan.
         self._record_pruned(runs, search.study.pruning_reason(number), result)
-
-
-# The decorator first prints a warning if the sweep may reuse stored validation runs whose results a
-# later release has corrected.
-@backward_compatible("suspect_runs.warn_before_tuning")
-def tune(
-    plan: TuningPlan,
-    final: Plan,
-    console: Console,
-    stop: StopHandler,
-    stack: ExitStack,
-    test: Callable[[TuneRunner], Stages] | None = None,
-) -> bool:
-    """Run the remaining tuning trials, then plan test runs with the best hyperparameters.
-
-    Return False if tuning was interrupted or every trial failed, so that nothing can be tested.
-
-    Args:
-        plan: The hyperparameter searches on validation data.
-        final: The plan of the test runs, which receives the best hyperparameters.
-        console: Receives progress and failures.
-        stop: Handles interruptions.
-        stack: Keeps the Ray session open for the test runs.
-        test: A generator function that trains the test runs. It receives a runner for `final`, and
-            yields that runner's stages. If it is None, the test runs are only planned.
-    """
-    # `stages` sets this flag, because `_run_all` does not pass on a generator's return value.
-    has_winners = False
-
-    def stages() -> Stages:
-        """Yield the stage of the validation trials, and then the stages of the test runs."""
-        nonlocal has_winners
-        # 1. This line pauses until Ray Tune has run all validation trials.
-        validation_runner = yield from _validate(plan, final, console, stop, stack)
-        # 2. The trials' scores are now known, so the test runs can be planned.
-        has_winners = _plan_tests(plan, final, console, stop)
-        # 3. The caller's function `test` yields the stages in which the test runs are trained.
-        if has_winners and test:
-            yield from test(_test_runner(final, validation_runner))
-
-    # `_run_all` takes a stage from the generator, runs its trials with Ray Tune, and only then
-    # takes the next. After an error, it closes the generator, whose `finally` blocks then run.
-    _run_all(stages(), stop)
-    return has_winners
-
-
-def _test_runner(final: Plan, validation_runner: ValidationRunner) -> TuneRunner:
-    """Return the runner of the test runs in `final`, which reuse the workers of the trials."""
-    runner = TuneRunner(final, validation_runner.console, validation_runner.stop)
-    # The free memory was measured before the trials. A new measurement would be too low, because
-    # the workers that the test runs will reuse already occupy memory.
-    runner.free_memory = validation_runner.free_memory
-    return runner
-
-
-def _validate(
-    plan: TuningPlan, final: Plan, console: Console, stop: StopHandler, stack: ExitStack
-) -> Generator[Stage, None, ValidationRunner]:
-    """Yield the stage of the remaining trials, if there are any, and return their runner."""
-    _print_searches(plan, console)
-    import_tune()
-    # `only_writer` locks the results folder. The lock stays held while this generator is paused.
-    with plan.only_writer():
-        # The ledger manages the saved results; `pack` combines their many small files.
-        plan.ledger.pack(console)
-        _resume_searches(plan, console)
-        runner = ValidationRunner(plan, console, stop, stack)
-        _check_test_data(plan, final, runner.remaining_samples, stop)
-        total_trials = plan.samples
-        if reused_trials := total_trials - runner.remaining_samples:
-            console.print(f"{reused_trials} of {total_trials} trials are complete and are reused")
-        try:
-            # `_stages` yields nothing if no trial remains, or if the user has passed `--no-train`.
-            yield from runner._stages()
-        finally:
-            plan.ledger.pack(console)
-    return runner
-
-
-def _print_searches(plan: TuningPlan, console: Console) -> None:
-    """Print the searches, and the datasets and weights that must be downloaded for them."""
-    # `every` lists runs that represent a plan's remaining work. The trials are not known yet, so
-    # these are the searches' runs with untuned hyperparameters.
-    for line in (*plan.describe(), *downloads.pending(plan.every)):
-        console.print(line, highlight=False)
-
-
-def _check_test_data(
-    plan: TuningPlan, final: Plan, remaining_trials: int, stop: StopHandler
-) -> None:
-    """Raise an error for unusable test data now, rather than after hours of trials."""
-    will_train = remaining_trials and plan.request.train  # `--no-train` only reports results.
-    if will_train:
-        # The test runs are still untuned here. `load_problems` loads and checks their data.
-        untuned_test_runs = final.every
-        load_problems(untuned_test_runs, stop)
-
-
-def _resume_searches(plan: TuningPlan, console: Console) -> None:
-    """Add the results of earlier invocations to `plan`, unless `--fresh` discards them."""
-    if not plan.request.fresh:
-        plan.done = plan.ledger._completed()  # the IDs of the completed runs
-        # Another sweep in the results folder may have finished more trials of the same search.
-        copy_searches(plan, console)
-    # `recorded` reads the table of saved runs. `restore_search_runs` finds the runs of a search's
-    # finished trials in it, and adds their IDs to `plan.run_ids`, the runs that the sweep covers.
-    saved_runs = plan.recorded()
-    for search in plan.searches:
-        plan.restore_search_runs(search.study, search.runs, saved_runs)
-
-
-def _is_finished(plan: TuningPlan, console: Console, stop: StopHandler) -> bool:
-    """Print the failures of the searches, and return whether all of their trials have ended."""
-    # `plan.reasons` maps the IDs of failed runs to their errors. It has an error that ended the
-    # whole sweep under the key `ABORTED`.
-    for name, reason in plan.reasons.items():
-        console.print(f"{name}: {reason}")
-    if stop.requested or ABORTED in plan.reasons:
-        return False
-    return not any(search.remaining for search in plan.searches)
-
-
-def _plan_tests(plan: TuningPlan, final: Plan, console: Console, stop: StopHandler) -> bool:
-    """Give `final` the test runs of the finished searches; return whether there are any."""
-    if not _is_finished(plan, console, stop):
-        return False
-    adopt_winners(plan, final)
-    # `findings` holds lines for the sweep's final summary. These warnings name the settings whose
-    # values made no difference to the trials.
-    final.findings += _no_effect.warnings(plan.folder, plan.run_ids)
-    has_test_runs = bool(final.grid)  # `adopt_winners` has stored the test runs in this list.
-    if has_test_runs:
-        seeds = ", ".join(map(str, final.request.seeds))
-        console.print(f"testing the best values with seeds {seeds}")
-    return has_test_runs
-
-
-def adopt_winners(plan: TuningPlan, final: Plan) -> None:
-    """Save the best hyperparameters of each search in `plan`, and schedule test runs with them.
-
-    The test runs, one per seed, replace the untuned runs in the sweep plan `final`.
-    """
-    selections = []
-    test_runs = {}  # The keys are run IDs, so that equal runs are planned only once.
-    for search in plan.searches:
-        selected = search.select()
-        if selected is None:
-            final.untested.append(
-                f"{search.title}: not tested, because every trial failed or diverged, or recorded "
-                f"no {plan.metric}; change the ranges, settings or objective"
-            )
-            continue
-        winner, selection = selected  # the best configuration, and the record of its choice
-        selections.append(selection)
-        for seed in final.request.seeds:
-            run = winner.replace({"seed": seed})
-            # `search.point` is the grid point that was tuned. Its label is the display name of a
-            # baseline, and "" for any other method.
-            test_runs[run.run_id] = (run, search.point.label)
-        for key in selection.at_edge:  # These settings' best values lie at an end of their range.
-            search_range = search.space.axes[key].text(search=True)
-            final.findings.append(
-                f"warning: {search.title}: {key}={selection.chosen[key]:.4g} is at the edge of its "
-                f"range ({search_range}); a wider range may score better"
-            )
-    if selections:
-        tuning.write(final.folder, selections)  # Reports read the chosen values from this file.
-    final.set_grid(list(test_runs.values()))

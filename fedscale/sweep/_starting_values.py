@@ -1,0 +1,58 @@
+"""List the tuned values from which a sweep's methods start.
+
+With `--from`, they are the winners of an earlier, tuned sweep. A winner is the best configuration
+that one search has found. Without that option, a benchmark may supply the values that were tuned
+for its stored baselines. This module only describes them, for the user and for later reports.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from fedscale.records import _inherited
+from fedscale.records.tuning import Selection
+from fedscale.sweep.plan import Plan
+
+if TYPE_CHECKING:
+    pass
+
+
+def notes(plan: Plan) -> tuple[str, ...]:
+    """Return lines that list the tuned values which `--from` takes from an earlier sweep."""
+    winners = plan.request.winners
+    if winners is None:
+        return ()
+    return winners.describe({*plan.sweep.methods, *plan.sweep.references})
+
+
+def inherited(plan: Plan) -> Iterator[_inherited.Inherited]:
+    """Yield the results of earlier tuning from which the sweep's methods start.
+
+    They come from the sweep that `--from` names, or else from the benchmark's stored baselines.
+    Each item has a row's name, its source in words, and the `Selection` that describes the search.
+    """
+    sweep = plan.sweep
+    winners = plan.request.winners  # This is None without `--from`.
+    benchmark = plan.request.benchmark
+    baselines = None
+    # On some benchmarks, each method starts from the values that were tuned for its baseline.
+    if benchmark and benchmark._starts_tuned:
+        baselines = benchmark._stored()  # This loads the baselines that come with the benchmark.
+
+    # Besides its methods, a sweep may have references, which are extra rows for comparison.
+    # `references` maps the label of each to (method, overrides). Ordinary methods have no label.
+    labelled_methods = [(method, "") for method in sweep.methods]
+    labelled_methods += [(method, label) for label, (method, _) in sweep.references.items()]
+    for method, label in labelled_methods:
+        row_name = label or method
+        if winners:
+            source = f"the sweep {winners.name}"
+            # `_algorithms` maps the name of a custom method to its definition.
+            definition = sweep._algorithms.get(method, method)
+            # A method has several winners if it was tuned under several conditions.
+            for winner in winners.candidates(definition, label):
+                yield _inherited.Inherited(row_name, source, winner.selection)
+        elif baselines and method in baselines.selections:
+            selection = Selection(**baselines.selections[method])
+            yield _inherited.Inherited(row_name, "the benchmark", selection)

@@ -1,0 +1,114 @@
+"""Print the end of a sweep: its results or, if it was cut short, how to resume it."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from typing import TYPE_CHECKING
+
+from rich.console import Console
+
+from fedscale.merge.ot import OT
+from fedscale.placement.output import in_notebook
+from fedscale.records import files, reading
+from fedscale.sweep import _failures, _no_effect
+from fedscale.sweep.interrupt import build_resume_command, qualify_commands
+from fedscale.sweep.plan import Plan
+
+if TYPE_CHECKING:
+    pass
+
+
+def report_results(plan: Plan, console: Console, resume_command: str) -> int:
+    """Print a finished sweep's results table, failures and file paths; return the exit status."""
+    sweep = plan.sweep
+    written: list[str] = []
+    try:
+        runs = reading.load(plan.folder, "runs")
+        if _is_from_command_line(plan):
+            from fedscale.report.dispatch import report_of
+
+            # `report` prints the sweep's table, saves its files and returns their paths.
+            report = report_of(sweep.name, sweep.report)
+            written += report(plan.request.results, sweep.name)
+    except files.StoreError as error:  # for example, a full disk
+        console.print(f"the table and figure could not be created: {error}")
+        runs = plan.recorded()  # This reads the same table, but returns an empty one on failure.
+    status = _failures.report(plan, runs, console, resume_command)
+    for line in _remarks_on_results(plan):
+        console.print(line, highlight=False)
+    if tables := ", ".join(reading.tables(plan.folder)):
+        console.print(f"results: {files.display_path(plan.folder)} ({tables}: Parquet)")
+    for path in written:
+        console.print(f"wrote:   {files.display_path(path)}")
+    if _is_from_command_line(plan):
+        console.print(f"next:    {qualify_commands(_next_command(plan))}")
+    return status
+
+
+def _remarks_on_results(plan: Plan) -> list[str]:
+    """Return the distinct lines on what the searches have found, and on suspicious results."""
+    # These warnings name the settings that made no difference to the results.
+    no_effect = _no_effect.warnings(plan.folder, plan.run_ids)
+    return list(dict.fromkeys([*plan.findings, *no_effect, *_transport_notes(plan)]))
+
+
+def _transport_notes(plan: Plan) -> list[str]:
+    """Return a note on runs in which optimal transport only averaged the prompts or collapsed."""
+    from fedscale.report import _transport
+
+    if not any(isinstance(config.merge, OT) for config in plan._trained_or_reused()):
+        return []
+    try:
+        rounds = reading.load(plan.folder, "rounds", {"status": "completed"})
+    except files.StoreError:  # The sweep's summary reports unreadable results.
+        return []
+    return _transport.notes(rounds[rounds["run_id"].isin(plan.run_ids)])
+
+
+def _next_command(plan: Plan) -> str:
+    """Return the command to suggest after the sweep, for the same results folder and scale.
+
+    This is the follow-up that the sweep declares as `advice`, or else its report command.
+    """
+    results = files.display_path(plan.request.results)
+    scale = plan.request.scale
+    if not plan.sweep.advice:
+        return shlex.join(["fedscale", "report", results, "--sweep", plan.sweep.name])
+    flags = ""
+    if results != "results":
+        flags += f" --results {shlex.quote(results)}"
+    if scale != "offline" and not plan.request.benchmark:
+        flags += f" --scale {scale}"
+    # The advice may offer several commands, as in "fedscale sweep a, or fedscale sweep b". The
+    # flags are inserted after the sweep's name in each of them.
+    command_start = r"fedscale sweep \w+(?= |, or |$)"
+    return re.sub(command_start, lambda match: match[0] + flags, plan.sweep.advice)
+
+
+def describe_progress(plan: Plan, noun: str) -> str:
+    """Return a text such as "3 of 12 runs are complete", where `noun` is "runs"."""
+    completed = reading.completed_run_ids(plan.request.results, plan.sweep.name)
+    num_completed = len(completed & plan.run_ids)
+    return f"{num_completed} of {plan.count} {noun} are complete"
+
+
+def report_stop(plan: Plan, progress: str, console: Console, resume_command: str) -> None:
+    """Print the errors so far, how far the sweep has come, and how to resume it."""
+    for error in plan.reasons.values():
+        console.print(error)
+    console.print(f"stopped; {progress}")
+    console.print(f"resume with: {resume_command}")
+
+
+def how_to_resume(plan: Plan, has_started: bool) -> str:
+    """Return what the user must type or call to resume the sweep."""
+    if _is_from_command_line(plan):
+        # Once runs have started, `--fresh` has discarded the old results and must not be repeated.
+        return build_resume_command(fresh=plan.request.fresh and not has_started)
+    return "run()" if in_notebook() else "run the script again"
+
+
+def _is_from_command_line(plan: Plan) -> bool:
+    """Return whether the sweep was started by a typed command, and not by a call in Python."""
+    return bool(plan.request.typed)

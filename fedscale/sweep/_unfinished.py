@@ -1,0 +1,32 @@
+"""Find out which runs of a sweep still need training, and tell the user what they will cost."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rich.console import Console
+
+from fedscale.config import gpu_share
+from fedscale.placement import sessions
+from fedscale.sweep import downloads, duration
+from fedscale.sweep.plan import Plan
+
+if TYPE_CHECKING:
+    pass
+
+
+def select(plan: Plan, console: Console) -> None:
+    """Remove the completed runs from a plan, and print the others' downloads and duration.
+
+    The caller must hold the lock on the results folder.
+    """
+    plan.ledger.pack(console)  # This combines the small result files that a killed sweep has left.
+    plan.skip_completed(console)
+    if not plan.request.train:  # With `--no-train`, the sweep only reports completed runs.
+        return
+    # With GPUs, the duration is estimated later, when it is known how many runs share a GPU.
+    uses_gpus = gpu_share(plan.base.gpus_per_worker) and sessions.local_gpus()
+    duration_lines = [] if uses_gpus else duration.expected(plan)
+    download_lines = downloads.pending(config for config, _label in plan.grid)
+    for line in (*download_lines, *duration_lines):
+        console.print(line)
