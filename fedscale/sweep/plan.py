@@ -5,8 +5,8 @@ A `SweepSpec` defines an experiment, a `Request` holds the options of one invoca
 search, in which Optuna chooses the hyperparameters of one trial after another. Both kinds of sweep
 can also have reference runs, which are baselines with a label of their own.
 
-The members of `Plan` come in four groups: building and validating the plan, choosing the metric
-that ranks the runs, reusing or deleting saved results, and resuming a search.
+The members of `Plan` come in four groups: building and validating the plan, describing it, reusing
+or deleting saved results, and resuming a search.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
 
@@ -26,17 +26,16 @@ from fedscale.compat.decorators import backward_compatible
 from fedscale.config import ConfigError, RunConfig
 from fedscale.identity import fingerprint, serialization
 from fedscale.placement import sessions
-from fedscale.records import files, loading, lock, reading, schemas, store, tuning
+from fedscale.records import files, lock, reading, schemas, store, tuning
 from fedscale.records.reuse import rename
-from fedscale.sweep import reuse
-from fedscale.sweep._counting import counted
+from fedscale.sweep import _earlier_results, reuse
+from fedscale.sweep._metric_choice import MetricChoice
 from fedscale.sweep._requeue import Attempt
 from fedscale.sweep.axes import Space
 from fedscale.sweep.ledger import Ledger
 from fedscale.sweep.request import Request
 from fedscale.sweep.resolving import resolve_runs
 from fedscale.sweep.spec import SweepSpec
-from fedscale.tasks import measures
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -48,21 +47,22 @@ ABORTED = "the sweep ended early"
 """Key in `Plan.reasons` for an error that aborted the whole sweep."""
 
 
-class _Objective(NamedTuple):
-    """The two parts of `--objective COLUMN:MODE`, as in "loss:min"."""
-
-    column: str
-    mode: str
-
-
 @dataclass
 class Plan:
     """The list of training runs in a sweep, with a record of which have started or completed.
 
-    Suppose that a grid has the runs A, B and C, and that an earlier invocation has completed A.
-    `make` puts all three into `grid`. `skip_completed` then adds A to `done` and removes it from
-    `grid`, and `clear` adds B and C to `started`. Throughout, `full_grid` and `run_ids` keep all
-    three runs, and `planned` stays 3.
+    Suppose that a grid has the runs A, B and C, and that an earlier invocation has completed A:
+
+        after the call of    full_grid, run_ids    grid, every    done    started
+        make                 A B C                 A B C
+        skip_completed       A B C                 B C            A
+        clear                A B C                 B C            A       B C
+
+    The plan also collects the messages that the sweep prints:
+
+        notes, split_notes    before the runs start
+        untested              after tuning
+        reasons, findings     after the runs have ended
     """
 
     sweep: SweepSpec
@@ -132,8 +132,8 @@ class Plan:
             base, grid, notes, space = resolve_runs(sweep, request, variants)
             address = sessions.resolve(request.address)
             plan = Plan(sweep, request, base=base, space=space, address=address, grid=grid)
-            plan._check_metric()
-            plan.notes = (*notes, *plan._metric_notes())
+            plan._metric_choice.check()
+            plan.notes = (*notes, *plan._metric_choice.notes())
             if _must_fit_this_machine(request):
                 plan._preflight()
             plan._check_serializable()
@@ -150,6 +150,29 @@ class Plan:
         self.run_ids = {config.run_id for config, _ in grid}
         self.planned = len(self.run_ids)
         self.labels = {config.run_id: label for config, label in grid if label}
+
+    def _preflight(self) -> None:
+        """Raise ConfigError if a run needs more CPUs or GPUs than this machine has."""
+        # One run is checked for each distinct layout of clients, workers and resources.
+        layouts: dict[tuple[Any, ...], RunConfig] = {}
+        for run in self.every:
+            layout = (
+                run.data.clients,
+                run.workers,
+                run.clients_per_worker,
+                run.cpus,
+                run.gpus_per_worker,
+            )
+            layouts.setdefault(layout, run)
+        for run in layouts.values():
+            sessions.preflight(run, self.address)
+
+    def _check_serializable(self) -> None:
+        """Raise ConfigError if a custom component cannot be serialized for the workers."""
+        may_use_other_machines = self.address != "local"
+        # A run's `parts` are its components. Runs with equal components are checked only once.
+        for parts in dict.fromkeys(config.parts for config in self.every):
+            serialization.check_serializable(parts, far=may_use_other_machines)
 
     @property
     def every(self) -> list[RunConfig]:
@@ -168,173 +191,32 @@ class Plan:
         """Return the configurations in `every`, followed by those of the whole grid."""
         return [*self.every, *(config for config, _label in self.full_grid)]
 
-    def _check_serializable(self) -> None:
-        """Raise ConfigError if a custom component cannot be serialized for the workers."""
-        may_use_other_machines = self.address != "local"
-        # A run's `parts` are its components. Runs with equal components are checked only once.
-        for parts in dict.fromkeys(config.parts for config in self.every):
-            serialization.check_serializable(parts, far=may_use_other_machines)
-
-    def _preflight(self) -> None:
-        """Raise ConfigError if a run needs more CPUs or GPUs than this machine has."""
-        # One run is checked for each distinct layout of clients, workers and resources.
-        layouts: dict[tuple[Any, ...], RunConfig] = {}
-        for run in self.every:
-            layout = (
-                run.data.clients,
-                run.workers,
-                run.clients_per_worker,
-                run.cpus,
-                run.gpus_per_worker,
-            )
-            layouts.setdefault(layout, run)
-        for run in layouts.values():
-            sessions.preflight(run, self.address)
-
-    # The next members choose the metric. Every task has a score, such as the accuracy. Its mean
-    # over the clients is a column of the results, such as "accuracy_mean". By default, tables rank
-    # the runs by that column, and tuning and searches maximize it. There are three exceptions, of
-    # which the first that applies is used:
-    #
-    # 1. With `--objective COLUMN`, tables, tuning and searches all use that column.
-    # 2. If the sweep's definition has `metric=COLUMN`, tuning and searches use that column, but
-    #    tables keep the default.
-    # 3. If a method is personalized, tables, tuning and searches all use the local score, such as
-    #    "accuracy_own_mean", which is measured on each client's own test data.
-    #
-    # The property `objective` gives the column for tables, and `metric` the column for tuning and
-    # searches.
-
     @cached_property
-    def _requested_objective(self) -> _Objective:
-        """The column and the mode of `--objective`; each is "" unless the user gave it."""
-        from fedscale.report._objective import parse
+    def _metric_choice(self) -> MetricChoice:
+        return MetricChoice(self)
 
-        # `parse` needs the name of the task's score to expand "accuracy" to "accuracy_mean".
-        score_name = self.base.task.main_measure.name
-        return _Objective(*parse(self.request.objective, score_name))
-
-    @cached_property
+    @property
     def objective(self) -> str:
         """The result column by which tables rank the runs, or "" for the task's score."""
-        if self.request.objective:  # The user has given `--objective`.
-            return self._requested_objective.column
-        if self.sweep.metric:  # The metric in the sweep's definition does not apply to tables.
-            return ""
-        if self._ranks_by_local_score():
-            score_name = self.every[0].task.main_measure.name  # All runs have the same score.
-            return f"{score_name}_own_mean"
-        return ""
+        return self._metric_choice.objective
 
-    def _ranks_by_local_score(self) -> bool:
-        """Return whether a personalized method makes the local score the default objective."""
-        runs = self.every
-        score_names = {run.task.main_measure.name for run in runs}
-        if len(score_names) > 1:  # The runs have different tasks, and thus no common column.
-            return False
-        if any(run.data.client_splits.local_test for run in runs):
-            return False  # With `data.local_test`, the task's score is already local.
-        return any(run.personalized for run in runs)
-
-    @cached_property
+    @property
     def metric(self) -> str:
-        """The result column that tuning and searches optimize.
+        """The result column that tuning and searches optimize, such as "accuracy_mean".
 
         It is "" if the user chose none and the runs' tasks have different primary metrics.
         """
-        if self.objective:  # The user has given `--objective`, or a method is personalized.
-            return self.objective
-        if self.sweep.metric:
-            return self.sweep.metric
-        # `mean` names the column of the score's mean over clients, such as "accuracy_mean".
-        columns = {run.task.main_measure.mean for run in self.every}
-        have_same_score = len(columns) == 1
-        return columns.pop() if have_same_score else ""
-
-    @cached_property
-    def _implied_mode(self) -> str | None:
-        """The mode that the metric itself implies, such as "max" for the accuracy.
-
-        The value is None if that mode is unknown or differs between runs.
-        """
-        uses_task_score = not (self.objective or self.sweep.metric)
-        if uses_task_score:
-            return "max"  # Every task's score is higher for better models.
-        # The method SSD-FL can run without training rounds (`total_steps` is 0), in order to only
-        # cluster its clients. Its column "score" then holds a convergence bound, to be minimized.
-        if self.metric == "score" and not any(run.total_steps for run in self.every):
-            return "min"
-        # `measures.direction` returns a column's mode, or None if it is unknown. It needs a run's
-        # components, because a custom metric declares its own mode.
-        components = dict.fromkeys(run.parts for run in self.every)
-        modes = {measures.direction(self.metric, parts) for parts in components}
-        return modes.pop() if len(modes) == 1 else None
+        return self._metric_choice.metric
 
     @property
     def mode(self) -> str:
         """Whether the sweep looks for the highest ("max") or lowest ("min") value of its metric."""
-        if self._requested_objective.mode:  # The user has given it, as in `--objective loss:min`.
-            return self._requested_objective.mode
-        # The mode in the sweep's definition belongs to the metric in that definition, so it is
-        # ignored if `--objective` has replaced that metric.
-        is_sweep_metric_replaced = self.sweep.metric and self.objective
-        if self.sweep.mode and not is_sweep_metric_replaced:
-            return self.sweep.mode
-        return self._implied_mode or "max"
+        return self._metric_choice.mode
 
     @property
     def ranking(self) -> str:
         """`objective` and `mode` in the form that reports take, such as "loss:min", or else ""."""
         return f"{self.objective}:{self.mode}" if self.objective else ""
-
-    @property
-    def _metric_setting(self) -> str:
-        """The metric with the argument that chose it, for messages, as in `objective='loss'`."""
-        argument = "objective" if self.request.objective else "metric"
-        return f"{argument}={self.metric!r}"
-
-    def _check_metric(self) -> None:
-        """Raise ConfigError unless every run records the metric by which the sweep ranks runs."""
-        have_different_scores = not self.metric  # `metric` is empty only if the tasks differ.
-        if have_different_scores and (self.space or self.request.tune):
-            task_settings = " and ".join(dict.fromkeys(run.task.as_setting for run in self.every))
-            raise ConfigError(
-                f"{task_settings}: a search cannot compare different tasks, because their metrics "
-                "differ; run a separate sweep for each task"
-            )
-        runs = self.every
-        optional_columns = _optional_columns(runs)
-        # Most runs record the same columns, so each distinct kind of run is checked only once.
-        for sources in dict.fromkeys(map(_column_sources, runs)):
-            allowed = _recorded_columns(sources, optional_columns)
-            if self.metric and self.metric not in allowed:
-                raise ConfigError(
-                    f"{self._metric_setting}: the runs do not record this metric; choose from "
-                    f"{', '.join(allowed)}, or list a value that you log in your class's `columns`"
-                )
-
-    def _metric_notes(self) -> Iterator[str]:
-        """Yield the notes that the user should see about the metric that ranks the runs."""
-        is_mode_known = self._requested_objective.mode or self.sweep.mode or self._implied_mode
-        if not is_mode_known:
-            yield (
-                f"{self._metric_setting}: its direction is unknown, so it is maximized; use the "
-                f"objective {self.metric}:min or :max, or set greater_is_better on the metric"
-            )
-        score = self.base.task.main_measure.mean
-        # Without `--objective`, only a personalized method gives the plan an objective.
-        uses_local_score = self.objective and not self.request.objective
-        if uses_local_score:
-            yield (
-                f"a method is personalized, so runs are tuned and ranked by their local score, "
-                f"{self.objective}; for the global one, add --objective {score} (in Python: "
-                f"objective={score!r})"
-            )
-        # `--until` adds seeds until the table's results are conclusive. The table ranks by the
-        # objective or the task's score, even if the sweep defines another metric.
-        differs_from_table = self.metric not in ("", self.objective, score)
-        if self.request.until is not None and differs_from_table:
-            yield f"--until adds seeds according to the table's score, {score}, not {self.metric}"
 
     @property
     def folder(self) -> str:
@@ -346,14 +228,6 @@ class Plan:
         """The configuration of the planned run that needs the most worker processes."""
         # Each worker has one block of clients.
         return max(self.every, key=lambda run: len(run.blocks()) if run.uses_ray else 0)
-
-    @cached_property
-    def ledger(self) -> Ledger:
-        """The `Ledger` that prepares this sweep's saved results and checkpoints for resuming."""
-        request = self.request
-        return Ledger(
-            request.results, self.sweep.name, fresh=request.fresh, fresh_since=request.fresh_since
-        )
 
     # Suppose that a sweep with 3 seeds has a search of 20 trials and one baseline. Then `samples`
     # is 20, `searched` is 60, the field `planned` is 3, and `count` is 63.
@@ -373,6 +247,19 @@ class Plan:
         """The total number of runs in the sweep, including those whose saved results are reused."""
         return self.planned + self.searched
 
+    @property
+    def split_notes(self) -> list[str]:
+        """Warnings to print if the search selects hyperparameters on the test set."""
+        if not self.space:  # A grid selects nothing.
+            return []
+        if self.base.data.validation or "data.validation" in self.sweep.axes:
+            return []
+        note = (
+            "this search selects on the test set, so its best score is optimistic; use --tune N "
+            "(in Python: tune=N) to select on validation data"
+        )
+        return [note] if self.base.total_steps else []  # Without rounds, nothing is tested.
+
     def check_storage(self) -> None:
         """Raise ConfigError if the sweep cannot save its results in its folder.
 
@@ -391,26 +278,6 @@ class Plan:
                 f"sweep={self.sweep.name!r}: this folder holds a tuned comparison (results of a "
                 "sweep run with --tune); add --tune or choose another name for this sweep"
             )
-
-    @property
-    def split_notes(self) -> list[str]:
-        """Warnings to print if the search selects hyperparameters on the test set."""
-        if not self.space:  # A grid selects nothing.
-            return []
-        if self.base.data.validation or "data.validation" in self.sweep.axes:
-            return []
-        note = (
-            "this search selects on the test set, so its best score is optimistic; use --tune N "
-            "(in Python: tune=N) to select on validation data"
-        )
-        return [note] if self.base.total_steps else []  # Without rounds, nothing is tested.
-
-    def recorded(self) -> pd.DataFrame:
-        """Return a table with one row per saved run of this sweep; it is empty if reading fails."""
-        try:
-            return reading.load(self.folder, "runs")
-        except files.StoreError:
-            return schemas.SCHEMAS["runs"].empty_table().to_pandas()
 
     @contextmanager
     def only_writer(self) -> Iterator[None]:
@@ -441,6 +308,21 @@ class Plan:
         if main_thread is not None:
             signal.pthread_kill(main_thread, signal.SIGINT)
 
+    @cached_property
+    def ledger(self) -> Ledger:
+        """The `Ledger` that prepares this sweep's saved results and checkpoints for resuming."""
+        request = self.request
+        return Ledger(
+            request.results, self.sweep.name, fresh=request.fresh, fresh_since=request.fresh_since
+        )
+
+    def recorded(self) -> pd.DataFrame:
+        """Return a table with one row per saved run of this sweep; it is empty if reading fails."""
+        try:
+            return reading.load(self.folder, "runs")
+        except files.StoreError:
+            return schemas.SCHEMAS["runs"].empty_table().to_pandas()
+
     # The decorator first copies the runs that older releases stored under other IDs to their
     # current IDs, so that they are reused too.
     @backward_compatible("records.skip_completed")
@@ -451,11 +333,17 @@ class Plan:
         """
         if not self.request.fresh:
             self.done = self.ledger._completed()
-            self._copy_from_other_sweeps(console)
+            missing = [config for config, _ in self.grid if config.run_id not in self.done]
+            self.done |= _earlier_results.copy_from_other_sweeps(
+                self.ledger, missing, self.labels, self.request, console
+            )
         planned_runs = self.every  # The completed runs are removed from `grid` only below.
         recorded = self.recorded()
-        self._prefer_planned_versions(planned_runs, recorded)
-        self._report_reused_runs(recorded, console)
+        _earlier_results.prefer_planned_versions(self.folder, planned_runs, recorded)
+        reused_ids = self.done & self.run_ids
+        _earlier_results.report_reused(
+            reused_ids, len(self.run_ids), self.folder, self.request, recorded, console
+        )
 
         # A reused run may have been saved with another label or case (the name of its scenario).
         complete = [(config, label) for config, label in self.grid if config.run_id in self.done]
@@ -474,60 +362,6 @@ class Plan:
             for line in reuse.describe_other_settings(planned_runs, self.sweep.axes, recorded):
                 console.print(line)
 
-    def _prefer_planned_versions(self, runs: list[RunConfig], recorded: pd.DataFrame) -> None:
-        """Make tables show the planned `runs` if the folder has several versions of them.
-
-        The folder gains another version of a run when the user edits a custom component or changes
-        how often, or on how many samples, the run is evaluated. `fedscale.load` shows only one.
-        """
-        evaluation_settings = recorded.filter(["eval_every", "data.eval_size"])
-        has_mixed_evaluation = (evaluation_settings.nunique() > 1).any()
-        # Only these runs can have several versions. `own_parts` are a run's custom components.
-        versioned = [run for run in runs if has_mixed_evaluation or run.own_parts]
-        # `counted` yields the same runs, and shows the progress.
-        configs = (run.json_text() for run in counted(versioned, "recording versions"))
-        # This saves the runs' code hashes and evaluation settings as the version to show.
-        loading.prefer_code(self.folder, configs)
-
-    def _report_reused_runs(self, recorded: pd.DataFrame, console: Console) -> None:
-        reused = self.done & self.run_ids
-        if not reused:
-            return
-        # `typed` means that the sweep was started from the command line.
-        fresh_option = "--fresh" if self.request.typed else "run(fresh=True)"
-        console.print(
-            f"{len(reused)} of {len(self.run_ids)} runs are complete in "
-            f"{files.display_path(self.folder)} and are reused ({fresh_option} reruns them)"
-        )
-        for line in reuse.describe_other_versions(recorded[recorded["run_id"].isin(reused)]):
-            console.print(line)
-
-    def _copy_from_other_sweeps(self, console: Console) -> None:
-        """Copy the results and checkpoints that other sweeps have of the planned runs."""
-        place = files.display_path(self.request.results)
-        only_reports = not self.request.train  # `--no-train` only reports saved results.
-        missing = [config for config, _ in self.grid if config.run_id not in self.done]
-        # `ledger.copy` copies the completed runs and returns their IDs. It normally skips a run
-        # that this sweep has started, because that run will resume. Without training, the run
-        # cannot resume, so `replace` lets the completed copy take its place.
-        if copied := self.ledger.copy(missing, self.labels, replace=only_reports):
-            console.print(f"{len(copied)} runs were copied from other sweeps in {place}")
-        self.done |= copied
-
-        still_missing = [config for config in missing if config.run_id not in copied]
-        if only_reports:
-            self._copy_diverged_runs(still_missing)
-        elif count := self._copy_resumable_runs(still_missing):
-            console.print(f"{count} runs resume from the checkpoints of other sweeps in {place}")
-
-    def _copy_diverged_runs(self, runs: list[RunConfig]) -> None:
-        """Copy those of `runs` that have diverged in another sweep, so that reports show them."""
-        self.ledger._copy_incomplete(runs, self.labels, ended=["diverged"])
-
-    def _copy_resumable_runs(self, runs: list[RunConfig]) -> int:
-        """Copy those of `runs` that have a checkpoint in another sweep, and return their number."""
-        return self.ledger._copy_incomplete(runs, self.labels)
-
     def clear(self, console: Console) -> None:
         """Delete the saved results that the planned runs will replace, before those runs start.
 
@@ -542,7 +376,7 @@ class Plan:
         # of the other runs. It also lets a run of, say, 100 rounds continue a completed run of 50
         # rounds with the same settings, and returns the number of runs that do so.
         num_extended = self.ledger.ready(runs, self.done)
-        self._report_extended_runs(num_extended, console)
+        _earlier_results.report_extended(num_extended, self.ledger.restarts, console)
         self.started |= {run.run_id for run in runs}
 
     def _discard_saved_search(self) -> list[RunConfig]:
@@ -552,18 +386,6 @@ class Plan:
         runs = [run for values in self.study.replaced for run in self.runs(values)]
         self.study.forget()  # This deletes the log.
         return runs
-
-    def _report_extended_runs(self, num_extended: int, console: Console) -> None:
-        """Print how many runs continue a shorter run, and why others with a shorter run cannot."""
-        if num_extended:
-            console.print(f"{num_extended} runs resume from the checkpoints of shorter runs")
-        for reason, count in self.ledger.restarts.items():
-            console.print(
-                f"{count} runs start from round 1 instead of continuing shorter runs, because "
-                f"{reason}; the shorter runs stay stored",
-                highlight=False,
-                markup=False,
-            )
 
     # The remaining methods serve a search. In them, a point is a dict with the hyperparameter
     # values of one trial, such as {"local.lr": 0.03}.
@@ -650,19 +472,6 @@ class Plan:
             identity["chosen"] = new_hashes
         return identity
 
-    def failed_points(self) -> set[int]:
-        """Return the indices of the search trials that have a failed or diverged run."""
-        runs = self.recorded()
-        failed = set(runs.loc[runs["status"].isin(["failed", "diverged"]), "run_id"])
-        if not failed:  # Building the runs of every trial takes time.
-            return set()
-        study = self.study
-        return {
-            number
-            for number in study.told
-            if any(run.run_id in failed for run in self.runs(study.points[number]))
-        }
-
     def restore_search_runs(
         self,
         study: Study,
@@ -692,6 +501,19 @@ class Plan:
             # Another search in the same folder may have deleted some of the trial's runs.
             self.run_ids |= set(trial_run_ids) & saved_ids
 
+    def failed_points(self) -> set[int]:
+        """Return the indices of the search trials that have a failed or diverged run."""
+        runs = self.recorded()
+        failed = set(runs.loc[runs["status"].isin(["failed", "diverged"]), "run_id"])
+        if not failed:  # Building the runs of every trial takes time.
+            return set()
+        study = self.study
+        return {
+            number
+            for number in study.told
+            if any(run.run_id in failed for run in self.runs(study.points[number]))
+        }
+
 
 def _with_absolute_results(request: Request) -> Request:
     """Return the request with its results folder as an absolute path or a URI."""
@@ -710,46 +532,3 @@ def _must_fit_this_machine(request: Request) -> bool:
         return False
     may_plan_for_cluster = request.dry_run and request.address == "auto"
     return not may_plan_for_cluster
-
-
-def _optional_columns(runs: list[RunConfig]) -> list[str]:
-    """Return the columns that exist only with local test sets or with the dataset's own clients."""
-    if any(run.data.client_splits.local_test for run in runs):
-        return ["accuracy_worst_tenth", "accuracy_unseen"]
-    if any(run.data._keeps_natural_clients for run in runs):
-        return ["accuracy_own_weighted"]
-    return []
-
-
-class _ColumnSources(NamedTuple):
-    """What determines the result columns of a run."""
-
-    table: str
-    """The name of the result table that has the run's metrics."""
-    custom_columns: tuple[str, ...]
-    """The columns that the run's components declare."""
-    measure_names: str
-    """The names of the task's metrics, joined by spaces. The first is its score."""
-
-
-def _column_sources(run: RunConfig) -> _ColumnSources:
-    # A run without rounds only clusters its clients.
-    table = "rounds" if run.total_steps else "clusters"
-    custom_columns = tuple(name for part in run.parts for name in part.columns)
-    return _ColumnSources(table, custom_columns, run.task.measures)
-
-
-def _recorded_columns(sources: _ColumnSources, optional_columns: list[str]) -> list[str]:
-    """Return the numeric result columns of a run, any of which can rank it."""
-    score, *other_measures = sources.measure_names.split()
-    built_in = [*_numeric_columns(sources.table), *optional_columns]
-    # These names call every task's score "accuracy". If the score is "r2", for example, the run
-    # records "r2_mean" instead of "accuracy_mean".
-    renamed = [name.replace("accuracy", score) for name in built_in]
-    return [*renamed, *other_measures, *sources.custom_columns]
-
-
-def _numeric_columns(table: str) -> list[str]:
-    return [
-        column.name for column in schemas.SCHEMAS[table] if str(column.type) in ("double", "int64")
-    ]
