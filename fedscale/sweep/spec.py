@@ -24,6 +24,8 @@ class SweepSpec(Protocol):
     """The settings of all runs."""
     references: dict[str, tuple[str, Mapping[str, Any]]]
     """The method and overrides of each baseline, by its label."""
+    search: int
+    """The number of trials of a search that replaces the grid; 0 runs the grid."""
     tune: int
     """The number of validation trials per method and grid point; 0 disables tuning."""
     tune_seeds: int

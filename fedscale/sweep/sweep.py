@@ -14,36 +14,27 @@ from __future__ import annotations
 
 import copy
 import hashlib
-import math
 import os
 import re
 import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from fedscale.benchmarks._base import Benchmark
 from fedscale.compat.decorators import backward_compatible, renamed_attributes
-from fedscale.config import ConfigError, RunConfig, _benchmarks, parse_overrides, preset
+from fedscale.config import ConfigError, RunConfig, preset
 from fedscale.config._benchmarks import find as find_benchmark
 from fedscale.config._custom_methods import custom_method
 from fedscale.part import Part
 from fedscale.records import reading, schemas
 from fedscale.records.tuning import read as read_selections
-from fedscale.sweep import _stored
+from fedscale.sweep import _definition_checks, _request_fields, _stored
 from fedscale.sweep._winners import Winners
-from fedscale.sweep.axes import Axis, check_name, parse_axis
-from fedscale.sweep.options import DEFAULT_SAMPLES, run_command, sweep_options
-from fedscale.sweep.request import (
-    MAX_RUNS,
-    MAX_SEARCH_RUNS,
-    MAX_SEEDS,
-    PRUNING_RULES,
-    Point,
-    Request,
-    half_width,
-)
+from fedscale.sweep.axes import Axis
+from fedscale.sweep.options import run_command, sweep_options
+from fedscale.sweep.request import MAX_SEEDS, PRUNING_RULES, Point, Request, half_width
 from fedscale.sweep.spec import Report
 
 if TYPE_CHECKING:
@@ -54,41 +45,6 @@ _DEFAULT_SEEDS = 3
 """The number of seeds if the user gives none, as on the command line."""
 _MAX_NAME_LENGTH = 60
 """A longer default name is cut and ends with a hash, so that it stays a valid folder name."""
-
-
-def _is_grid(request: Request) -> bool:
-    """Return whether an invocation runs the full grid, with or without tuning at each point.
-
-    Otherwise, `request.search` is "optuna", and a single search chooses the configurations.
-    """
-    return request.search == "grid"
-
-
-class _Scale(NamedTuple):
-    """The source of the runs' default dataset, model and budget.
-
-    An ordinary scale is, for example, ("paper", None). A benchmark can take the place of such a
-    scale, and `name` is then the benchmark's name.
-    """
-
-    name: str
-    benchmark: Benchmark | None
-
-
-def _resolve_scale(name: str, benchmark: str | Benchmark | None) -> _Scale:
-    """Return the scale that the options `--scale` and `--benchmark` select together."""
-    # `choose` finds the benchmark that either option names, and returns None if neither names one.
-    if chosen := _benchmarks.choose(name, benchmark):
-        return _Scale(chosen.name, chosen)
-    return _Scale(name, None)
-
-
-def _scale_of_winners(winners: Winners, requested: _Scale) -> _Scale:
-    """Return the scale on which a tuned sweep found its best configurations, the `winners`."""
-    # `winners.scale` returns the saved name, and raises an error if the user has requested another.
-    saved_name = winners.scale(requested=requested.name)
-    # Results do not store the code of a custom benchmark, so it has to come from the request.
-    return _resolve_scale(saved_name, requested.benchmark)
 
 
 # The decorator keeps two former attribute names working.
@@ -252,293 +208,6 @@ class Sweep:
         found = find_benchmark(benchmark) if benchmark else None
         return tuple(_stored.load(found).seeds)
 
-    def _inheritable_fields(self, flags: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the fields of `Request` that a benchmark or an earlier, tuned sweep can supply.
-
-        `flags` holds the options of this invocation, which take priority over the sweep's own.
-        """
-        scale = _resolve_scale(flags["scale"], flags.get("benchmark") or self.benchmark)
-        winners = None
-        if tuned_folder := flags.get("start_from") or self.start_from:
-            winners = Winners.load(tuned_folder)
-            scale = _scale_of_winners(winners, requested=scale)
-        objective = self._choose_objective(flags, scale.benchmark, winners)
-        baselines = flags.get("baselines") or self.baselines
-        if baselines not in ("", "stored"):
-            raise ConfigError(
-                f"baselines={baselines!r}: the only value is 'stored'; to train baselines, list "
-                "them among the methods or in references="
-            )
-        return {
-            "scale": scale.name,
-            "benchmark": scale.benchmark,
-            "baselines": baselines,
-            "objective": objective,
-            "winners": winners,
-        }
-
-    def _choose_objective(
-        self, flags: Mapping[str, Any], benchmark: Benchmark | None, winners: Winners | None
-    ) -> str:
-        """Return the user's objective, or else that of the tuned sweep or of the benchmark."""
-        objective: str = flags.get("objective") or self.objective
-        # An inherited objective would replace `metric` as the column that tuning optimizes, so a
-        # sweep with its own metric inherits none.
-        if objective or self.metric:
-            return objective
-        if winners:
-            objective = winners.objective
-        if benchmark and not objective:
-            objective = benchmark.objective
-        return objective
-
-    def _named_for(self, request: Request) -> Sweep:
-        """Return this sweep, or a copy whose name ends with the name of the request's benchmark.
-
-        The name is that of the results folder, and each benchmark needs a folder of its own. For
-        example, the sweep "main" becomes "main-mnist" if it is run with `--benchmark mnist`.
-        """
-        defined_benchmark = find_benchmark(self.benchmark).name if self.benchmark else ""
-        if self._keeps_name or request.benchmark is None:
-            return self
-        requested_benchmark = request.scale  # With a benchmark, this field holds its name.
-        if requested_benchmark == defined_benchmark:
-            return self
-        renamed = copy.copy(self)
-        renamed.name += f"-{requested_benchmark}"
-        return renamed
-
-    def _at_scale(self, scale: str) -> Sweep:
-        """Return this sweep, or a copy whose `axes` have the values of `paper_grid`.
-
-        `Plan.make` calls this first, so `check` and `config` see the axes of the requested scale.
-        """
-        if scale != "paper" or not self._paper_axes:
-            return self
-        scaled = copy.copy(self)
-        scaled.axes = self.axes | self._paper_axes
-        return scaled
-
-    def check(self, request: Request) -> None:
-        """Raise ConfigError if the sweep is invalid or conflicts with the options in `request`."""
-        check_name(self.name)
-        for key in ("seed", "workers"):
-            if key in self.overrides:
-                raise ConfigError(
-                    f"{key}={self.overrides[key]}: this is not a setting of a sweep; pass seeds as "
-                    "Sweep(seeds=(0, 1)) and the number of workers as sweep.run(workers=2)"
-                )
-        if request.colors:
-            from fedscale.report import legends
-
-            legends.check(request.colors)
-        if request.track:
-            from fedscale.sweep import tracking
-
-            tracking.check(request.track, request.results)
-        if type(self.search) is not int or self.search < 0:
-            raise ConfigError(
-                f"search={self.search!r}: must be the number of hyperparameter combinations to "
-                "try; use an integer such as 20, or 0 to run the full grid"
-            )
-        if not request.seeds:
-            raise ConfigError(
-                "seeds=(): the sweep has no random seeds; give at least one seed, such as seeds=[0]"
-            )
-        self._check_tuning(request)
-        # Only a search or tuning can use a range, such as 0.001..1. `request.ranges` has the ranges
-        # that the command line has added for tuning.
-        allows_ranges = not _is_grid(request) or bool(request.tune)
-        for key, axis in {**self.axes, **request.ranges}.items():
-            axis.check(key, search=allows_ranges)
-        self._check_size(request)
-        if self.mode not in ("", "max", "min"):
-            raise ConfigError(
-                f"mode={self.mode!r}: must be 'max' or 'min', to maximize or minimize the metric"
-            )
-        self._check_search_options(request)
-
-    def _check_search_options(self, request: Request) -> None:
-        """Raise ConfigError if an option or the axes do not suit a grid or a search."""
-        # `typed` is true if the user has typed the options on the command line. The messages then
-        # name flags instead of Python arguments.
-        is_command_line = request.typed
-        if request.prune not in ("", *PRUNING_RULES):
-            raise ConfigError(
-                f"prune={request.prune}: unknown rule for stopping trials early; choose from "
-                f"{', '.join(PRUNING_RULES)}"
-            )
-        if request.prune and _is_grid(request) and not request.tune:
-            option = "--prune" if is_command_line else "prune=True"
-            raise ConfigError(
-                f"{option}: pruning applies only to searches, but this sweep is a grid; remove the "
-                "option, or add --tune 16 or --search optuna (in Python: tune=16 or search=20)"
-            )
-        if _is_grid(request):
-            return
-        if request.until is not None:
-            option = "--until" if is_command_line else "until"
-            raise ConfigError(
-                f"{option}: seeds can be added automatically only to grids, not to hyperparameter "
-                "searches; remove this option, or use --search grid (in Python: search=0)"
-            )
-        if not self.axes:
-            raise ConfigError(
-                "search=optuna: this sweep has no hyperparameter to search; add a range, such as "
-                "local.lr=0.001..1:log"
-            )
-
-    def _check_tuning(self, request: Request) -> None:
-        """Raise ConfigError if the number of `--tune` trials is invalid or an option conflicts."""
-        if type(request.tune) is not int or request.tune < 0:
-            raise ConfigError(
-                f"tune={request.tune!r}: must be the number of tuning trials per method; use an "
-                "integer such as 16, or 0 to disable tuning"
-            )
-        if type(self.tune_seeds) is not int or self.tune_seeds < 1:
-            raise ConfigError(
-                f"tune_seeds={self.tune_seeds!r}: must be an integer of at least 1; "
-                "give the number of seeds to average in each tuning trial, such as 2"
-            )
-        if request.tune and not _is_grid(request):
-            raise ConfigError(
-                f"tune={request.tune}: tuning already runs a hyperparameter search for each "
-                "method, so it cannot be combined with --search (in Python: search=); remove one "
-                "of the two"
-            )
-        if request.tune and "data.validation" in self.axes:
-            raise ConfigError(
-                "data.validation: the validation fraction cannot be swept with --tune, because "
-                "all trials must use the same split; give one value, such as data.validation=0.2"
-            )
-
-    def _check_size(self, request: Request) -> None:
-        """Raise ConfigError if the sweep has too many seeds, trials or runs."""
-        num_seeds = len(request.seeds)
-        if num_seeds > MAX_SEEDS:
-            raise ConfigError(f"seeds: too many seeds; use at most {MAX_SEEDS:,} seeds")
-        if _is_grid(request):
-            num_configs = self._count_grid_points(request.scale)
-            max_runs = MAX_RUNS
-        else:
-            num_configs = request.num_samples  # Each trial of the search is one configuration.
-            if num_configs > MAX_RUNS:
-                raise ConfigError(
-                    f"search={num_configs}: the search has too many trials; use at most "
-                    f"{MAX_RUNS:,}"
-                )
-            max_runs = MAX_SEARCH_RUNS
-        num_configs += len(self.references)
-        tuning_runs = num_configs * request.tune * self.tune_seeds
-        if tuning_runs > MAX_SEARCH_RUNS:
-            raise ConfigError(
-                f"tune={request.tune}: tuning would need {tuning_runs:,} validation runs, above "
-                f"the limit of {MAX_SEARCH_RUNS:,}; use fewer trials or grid values"
-            )
-        num_runs = num_configs * num_seeds
-        if num_runs > max_runs:
-            raise ConfigError(
-                f"this sweep has {num_runs:,} runs ({num_configs:,} configurations × {num_seeds:,} "
-                f"seeds), above the limit of {max_runs:,}; use fewer values or seeds, or try only "
-                "some configurations with --search optuna --num-samples 100 (in Python: "
-                "search=100)"
-            )
-
-    def _count_grid_points(self, scale: str) -> int:
-        """Return the number of combinations of a method, a case and a value of each axis."""
-        num_cases = max(1, len(self.cases_at(scale)))
-        # An axis without values is a range to tune, which adds no grid points.
-        num_combinations = math.prod(len(axis.values) or 1 for axis in self.axes.values())
-        return len(self.methods) * num_cases * num_combinations
-
-    def config(self, request: Request, point: Point, spare: list[str] | None = None) -> RunConfig:
-        """Return the run configuration for `point`, a method with one combination of settings.
-
-        Args:
-            request: The options of this invocation.
-            point: A method and its overrides.
-            spare: A list that receives the names of settings that the method does not have. If it
-                is None, such settings raise ConfigError.
-        """
-        changes = self.changes(request, point)
-        # In a tuned sweep, only the tuning trials hold out validation data. The runs that are
-        # scored on the test set train on all the data.
-        if request.tune:
-            changes["data.validation"] = 0.0
-        method = self._algorithms.get(point.method, point.method)
-        # `preset` applies the changes to the method's default configuration at this scale. A grid
-        # may vary a setting that only some methods have. If `spare` is a list, `preset` skips such
-        # a setting for the other methods, and appends its key to that list for the caller.
-        return preset(method, request.scale, changes, spare, benchmark=request.benchmark)
-
-    def changes(self, request: Request, point: Point) -> dict[str, Any]:
-        """Return all settings that override the method's defaults at the grid point `point`.
-
-        Later sources take priority: the winner of `--from`, the sweep's fixed settings, its
-        settings for the chosen `--scale`, the command line (`request`), and the values in `point`.
-        """
-        changes: dict[str, Any] = {"workers": request.workers, **self.overrides}
-        by_scale = {"offline": self.offline, "paper": self.paper, "pretrained": self.pretrained}
-        changes |= by_scale.get(request.scale, {})
-        changes |= {**request.overrides, **point.overrides}
-        if request.winners is None:
-            return changes
-        return self._settings_of_winner(request.winners, request, point, changes) | changes
-
-    def _settings_of_winner(
-        self, winners: Winners, request: Request, point: Point, changes: Mapping[str, Any]
-    ) -> dict[str, Any]:
-        """Return the overrides that turn the default configuration of a method into its winner.
-
-        The tuned sweep may have several winners for the method, such as one for each value of
-        `data.alpha`. The value of that setting in `changes` then selects one of them.
-        """
-        # Besides its runs, a `Plan` builds a base configuration from a point without any values,
-        # to read the settings that all runs share. That point cannot select a winner. Listing the
-        # grid's keys in `swept` lets it take the first one instead of failing as ambiguous.
-        is_base_point = not point.overrides and not point.label
-        swept = self._varied_keys(request.scale) if is_base_point and _is_grid(request) else []
-        method = self._algorithms.get(point.method, point.method)
-        # `inherited` calls this function to compare the winner with the method's defaults.
-        build_default = partial(preset, method, request.scale, benchmark=request.benchmark)
-        return winners.inherited(
-            method, label=point.label, changes=changes, swept=swept, build=build_default
-        )
-
-    def _varied_keys(self, scale: str) -> list[str]:
-        """Return the keys of all settings that the axes or the cases vary."""
-        keys = list(self.axes)
-        for case_overrides in self.cases_at(scale).values():
-            keys += ["case", *case_overrides]
-        return keys
-
-    def cases_at(self, scale: str) -> Mapping[str, Mapping[str, Any]]:
-        """Return the sweep's scenarios (cases), each a name with a group of setting overrides.
-
-        `scale` names the experiment size preset; at "paper", `paper_cases` is used if given.
-        """
-        return self.paper_cases if scale == "paper" and self.paper_cases else self.cases
-
-    def points(self, scale: str) -> list[Point]:
-        """Return every combination of method, case and grid values at the given `scale`."""
-        # Start with one combination per case, and extend each one by every value of each axis.
-        combinations: list[dict[str, Any]] = [{}]
-        if cases := self.cases_at(scale):
-            combinations = [{"case": name, **overrides} for name, overrides in cases.items()]
-        for key, axis in self._at_scale(scale).axes.items():
-            if axis.values:  # An axis without values is a range to tune.
-                combinations = [
-                    {**settings, key: value} for settings in combinations for value in axis.values
-                ]
-        return [Point(method, settings) for method in self.methods for settings in combinations]
-
-    def reference_points(self) -> list[Point]:
-        """Return the method, overrides and label of each baseline that the sweep compares with."""
-        return [
-            Point(method, overrides, label)
-            for label, (method, overrides) in self.references.items()
-        ]
-
     # The decorator also accepts the call `run(Request(...))` of older releases.
     @backward_compatible("calls.run_sweep")
     def run(
@@ -579,7 +248,7 @@ class Sweep:
         if prune is True:
             prune = PRUNING_RULES[0]  # The first rule is the default.
         request = Request(
-            **self._inheritable_fields({"scale": scale}),
+            **_request_fields.inheritable_fields(self, {"scale": scale}),
             search="optuna" if self.search else "grid",
             num_samples=self.search,
             seeds=self.seeds,
@@ -670,13 +339,7 @@ class Sweep:
         rounds = tuning.as_grid(self._plan.folder, rounds)
         varying = varying_keys(runs)  # These are the settings that differ between the runs.
         if not key and not y:
-            # An axis over whole components, such as `merge`, varies keys such as `merge.name`.
-            swept = [
-                name
-                for axis in self.axes
-                for name in varying
-                if name == axis or name.startswith(f"{axis}.")
-            ]
+            swept = self._swept_among(varying)
             # `axis_of` chooses the default x-axis, and returns "" if nothing varies.
             key = axis_of(runs, swept or varying)
         key = key or "round"
@@ -690,6 +353,12 @@ class Sweep:
             if key == "round":
                 return rounds_curve(rounds, varying, runs=runs, y=y)
             return sweep_curve(rounds, key, runs=runs, y=y)
+
+    def _swept_among(self, keys: Sequence[str]) -> list[str]:
+        """Return those of `keys` that an axis varies, as the axis "merge" does "merge.name"."""
+        return [
+            key for axis in self.axes for key in keys if key == axis or key.startswith(f"{axis}.")
+        ]
 
     def _rounds_with(self, column: str) -> pd.DataFrame:
         """Return the table `rounds`, and make sure that it has the numeric result `column`.
@@ -772,72 +441,129 @@ class Sweep:
         Raises:
             ConfigError: Options or overrides conflict with each other or with the sweep.
         """
-        # `flags` has one item per option of `fedscale sweep`, such as {"scale": "paper",
-        # "search": "grid", "seeds": (0, 1), "dry_run": False, …}.
-        settings = parse_overrides(overrides)
-        inheritable = self._inheritable_fields(flags)
-        is_grid = flags["search"] == "grid"
-        cases = self.cases_at(inheritable["scale"]) if is_grid else {}
-        self._check_command_line_settings(settings, cases)
-        if is_grid and flags["num_samples"] is not None:
-            raise ConfigError(
-                f"--num-samples {flags['num_samples']}: applies only to searches, but this sweep "
-                "is a grid; add --search optuna or remove --num-samples"
-            )
+        return _request_fields.from_command_line(self, overrides, flags)
 
-        # Each flag is the field of `Request` with the same name, except for these three. They
-        # supply the fields `winners`, `labels` and `colors`.
-        converted = ("start_from", "label", "color")
-        same_name = {name: value for name, value in flags.items() if name not in converted}
-        fields = same_name | inheritable | self._fields_with_defaults(flags)
+    def _named_for(self, request: Request) -> Sweep:
+        """Return this sweep, or a copy whose name ends with the name of the request's benchmark.
 
-        # With tuning, an argument such as local.lr=0.001..1 is a range to search and not a value.
-        ranges = _parse_ranges(settings) if fields["tune"] else {}
-        fixed = {key: value for key, value in settings.items() if key not in ranges}
-        return Request(overrides=fixed, ranges=ranges, **fields)
+        The name is that of the results folder, and each benchmark needs a folder of its own. For
+        example, the sweep "main" becomes "main-mnist" if it is run with `--benchmark mnist`.
+        """
+        defined_benchmark = find_benchmark(self.benchmark).name if self.benchmark else ""
+        if self._keeps_name or request.benchmark is None:
+            return self
+        requested_benchmark = request.scale  # With a benchmark, this field holds its name.
+        if requested_benchmark == defined_benchmark:
+            return self
+        renamed = copy.copy(self)
+        renamed.name += f"-{requested_benchmark}"
+        return renamed
 
-    def _fields_with_defaults(self, flags: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the fields of `Request` that take the sweep's value unless a flag gives one."""
-        until = flags.get("until")
-        tune = flags.get("tune")
-        return {
-            "num_samples": flags["num_samples"] or self.search or DEFAULT_SAMPLES,
-            # `half_width` parses `until` into the target half-width of the confidence intervals.
-            "until": half_width(self.until if until is None else until),
-            # `--label` and `--color` may be repeated, so each gives a sequence of pairs.
-            "labels": {**self.labels, **dict(flags.get("label", ()))},
-            "colors": {**self.colors, **dict(flags.get("color", ()))},
-            "tune": self.tune if tune is None else tune,
-        }
+    # `Plan.make` builds the runs with the remaining methods, which `SweepSpec` lists.
 
-    def _check_command_line_settings(
-        self, settings: Mapping[str, str], cases: Mapping[str, Mapping[str, Any]]
-    ) -> None:
-        """Raise ConfigError if a KEY=VALUE argument fixes a varied setting or needs an option."""
-        varied = {*self.axes, *(key for case in cases.values() for key in case), "case"}
-        for key, value in settings.items():
-            if key in varied:
-                raise ConfigError(
-                    f"{key}={value}: this sweep already varies this setting, so it cannot be "
-                    "fixed to one value; remove the argument from the command line"
-                )
-        for key, flag in (("seed", "--seeds"), ("workers", "--workers")):
-            if key in settings:
-                raise ConfigError(
-                    f"{key}={settings[key]}: a sweep takes this setting as an option, not as "
-                    f"KEY=VALUE; use {flag} {settings[key]}"
-                )
+    def _at_scale(self, scale: str) -> Sweep:
+        """Return this sweep, or a copy whose `axes` have the values of `paper_grid`.
 
+        `Plan.make` calls this first, so `check` and `config` see the axes of the requested scale.
+        """
+        if scale != "paper" or not self._paper_axes:
+            return self
+        scaled = copy.copy(self)
+        scaled.axes = self.axes | self._paper_axes
+        return scaled
 
-def _parse_ranges(settings: Mapping[str, str]) -> dict[str, Axis]:
-    """Return the search range of each KEY=LOW..HIGH argument."""
-    ranges = {}
-    for key, value in settings.items():
-        axis = parse_axis(key, value) if ".." in value else None
-        # A value may contain ".." without being a range, so `searched` confirms that it is one.
-        if axis and axis.searched:
-            ranges[key] = axis
-    return ranges
+    def check(self, request: Request) -> None:
+        """Raise ConfigError if the sweep is invalid or conflicts with the options in `request`."""
+        _definition_checks.check(self, request)
+
+    def points(self, scale: str) -> list[Point]:
+        """Return every combination of method, case and grid values at the given `scale`."""
+        # Start with one combination per case, and extend each one by every value of each axis.
+        combinations: list[dict[str, Any]] = [{}]
+        if cases := self.cases_at(scale):
+            combinations = [{"case": name, **overrides} for name, overrides in cases.items()]
+        for key, axis in self._at_scale(scale).axes.items():
+            if axis.values:  # An axis without values is a range to tune.
+                combinations = [
+                    {**settings, key: value} for settings in combinations for value in axis.values
+                ]
+        return [Point(method, settings) for method in self.methods for settings in combinations]
+
+    def reference_points(self) -> list[Point]:
+        """Return the method, overrides and label of each baseline that the sweep compares with."""
+        return [
+            Point(method, overrides, label)
+            for label, (method, overrides) in self.references.items()
+        ]
+
+    def cases_at(self, scale: str) -> Mapping[str, Mapping[str, Any]]:
+        """Return the sweep's scenarios (cases), each a name with a group of setting overrides.
+
+        `scale` names the experiment size preset; at "paper", `paper_cases` is used if given.
+        """
+        return self.paper_cases if scale == "paper" and self.paper_cases else self.cases
+
+    def config(self, request: Request, point: Point, spare: list[str] | None = None) -> RunConfig:
+        """Return the run configuration for `point`, a method with one combination of settings.
+
+        Args:
+            request: The options of this invocation.
+            point: A method and its overrides.
+            spare: A list that receives the names of settings that the method does not have. If it
+                is None, such settings raise ConfigError.
+        """
+        changes = self.changes(request, point)
+        # In a tuned sweep, only the tuning trials hold out validation data. The runs that are
+        # scored on the test set train on all the data.
+        if request.tune:
+            changes["data.validation"] = 0.0
+        method = self._algorithms.get(point.method, point.method)
+        # `preset` applies the changes to the method's default configuration at this scale. A grid
+        # may vary a setting that only some methods have. If `spare` is a list, `preset` skips such
+        # a setting for the other methods, and appends its key to that list for the caller.
+        return preset(method, request.scale, changes, spare, benchmark=request.benchmark)
+
+    def changes(self, request: Request, point: Point) -> dict[str, Any]:
+        """Return all settings that override the method's defaults at the grid point `point`.
+
+        Later sources take priority: the winner of `--from`, the sweep's fixed settings, its
+        settings for the chosen `--scale`, the command line (`request`), and the values in `point`.
+        """
+        changes: dict[str, Any] = {"workers": request.workers, **self.overrides}
+        by_scale = {"offline": self.offline, "paper": self.paper, "pretrained": self.pretrained}
+        changes |= by_scale.get(request.scale, {})
+        changes |= {**request.overrides, **point.overrides}
+        if request.winners is None:
+            return changes
+        return self._settings_of_winner(request.winners, request, point, changes) | changes
+
+    def _settings_of_winner(
+        self, winners: Winners, request: Request, point: Point, changes: Mapping[str, Any]
+    ) -> dict[str, Any]:
+        """Return the overrides that turn the default configuration of a method into its winner.
+
+        The tuned sweep may have several winners for the method, such as one for each value of
+        `data.alpha`. The value of that setting in `changes` then selects one of them.
+        """
+        # Besides its runs, a `Plan` builds a base configuration from a point without any values,
+        # to read the settings that all runs share. That point cannot select a winner. Listing the
+        # grid's keys in `swept` lets it take the first one instead of failing as ambiguous.
+        is_base_point = not point.overrides and not point.label
+        is_grid = request.search == "grid"
+        swept = self._varied_keys(request.scale) if is_base_point and is_grid else []
+        method = self._algorithms.get(point.method, point.method)
+        # `inherited` calls this function to compare the winner with the method's defaults.
+        build_default = partial(preset, method, request.scale, benchmark=request.benchmark)
+        return winners.inherited(
+            method, label=point.label, changes=changes, swept=swept, build=build_default
+        )
+
+    def _varied_keys(self, scale: str) -> list[str]:
+        """Return the keys of all settings that the axes or the cases vary."""
+        keys = list(self.axes)
+        for case_overrides in self.cases_at(scale).values():
+            keys += ["case", *case_overrides]
+        return keys
 
 
 def _named_methods(methods: Any) -> tuple[tuple[str, ...], dict[str, Any]]:

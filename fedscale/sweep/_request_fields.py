@@ -1,0 +1,173 @@
+"""Combine a sweep's definition with the options of one invocation into the fields of a `Request`.
+
+An option takes priority over the definition. Where both are silent, an earlier, tuned sweep
+(`--from`) or a benchmark may supply the value.
+
+An argument `flags` has one item per option of `fedscale sweep`, such as {"scale": "paper",
+"search": "grid", "seeds": (0, 1), "dry_run": False, …}.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple, Protocol
+
+from fedscale.benchmarks._base import Benchmark
+from fedscale.config import ConfigError, _benchmarks, parse_overrides
+from fedscale.sweep._winners import Winners
+from fedscale.sweep.axes import Axis, parse_axis
+from fedscale.sweep.options import DEFAULT_SAMPLES
+from fedscale.sweep.request import Request, half_width
+from fedscale.sweep.spec import SweepSpec
+
+
+class _Sweep(SweepSpec, Protocol):
+    """A `Sweep`, with the arguments that options can replace. Its docstring describes them."""
+
+    benchmark: str | Benchmark | None
+    baselines: str
+    start_from: str | os.PathLike[str]
+    objective: str
+    until: float | str | None
+    labels: Mapping[str, str]
+    colors: Mapping[str, str]
+
+
+def from_command_line(sweep: _Sweep, overrides: Sequence[str], flags: Mapping[str, Any]) -> Request:
+    """Return the request for a command's `flags` and its KEY=VALUE arguments, the `overrides`."""
+    settings = parse_overrides(overrides)
+    inheritable = inheritable_fields(sweep, flags)
+    is_grid = flags["search"] == "grid"
+    cases = sweep.cases_at(inheritable["scale"]) if is_grid else {}
+    _check_command_line_settings(sweep, settings, cases)
+    if is_grid and flags["num_samples"] is not None:
+        raise ConfigError(
+            f"--num-samples {flags['num_samples']}: applies only to searches, but this sweep "
+            "is a grid; add --search optuna or remove --num-samples"
+        )
+
+    # Each flag is the field of `Request` with the same name, except for these three. They
+    # supply the fields `winners`, `labels` and `colors`.
+    converted = ("start_from", "label", "color")
+    same_name = {name: value for name, value in flags.items() if name not in converted}
+    fields = same_name | inheritable | _fields_with_defaults(sweep, flags)
+
+    # With tuning, an argument such as local.lr=0.001..1 is a range to search and not a value.
+    ranges = _parse_ranges(settings) if fields["tune"] else {}
+    fixed = {key: value for key, value in settings.items() if key not in ranges}
+    return Request(overrides=fixed, ranges=ranges, **fields)
+
+
+def inheritable_fields(sweep: _Sweep, flags: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of `Request` that a benchmark or an earlier, tuned sweep can supply.
+
+    `flags` holds the options of this invocation, which take priority over the sweep's own.
+    """
+    scale = _resolve_scale(flags["scale"], flags.get("benchmark") or sweep.benchmark)
+    winners = None
+    if tuned_folder := flags.get("start_from") or sweep.start_from:
+        winners = Winners.load(tuned_folder)
+        scale = _scale_of_winners(winners, requested=scale)
+    objective = _choose_objective(sweep, flags, scale.benchmark, winners)
+    baselines = flags.get("baselines") or sweep.baselines
+    if baselines not in ("", "stored"):
+        raise ConfigError(
+            f"baselines={baselines!r}: the only value is 'stored'; to train baselines, list "
+            "them among the methods or in references="
+        )
+    return {
+        "scale": scale.name,
+        "benchmark": scale.benchmark,
+        "baselines": baselines,
+        "objective": objective,
+        "winners": winners,
+    }
+
+
+def _choose_objective(
+    sweep: _Sweep, flags: Mapping[str, Any], benchmark: Benchmark | None, winners: Winners | None
+) -> str:
+    """Return the user's objective, or else that of the tuned sweep or of the benchmark."""
+    objective: str = flags.get("objective") or sweep.objective
+    # An inherited objective would replace `metric` as the column that tuning optimizes, so a
+    # sweep with its own metric inherits none.
+    if objective or sweep.metric:
+        return objective
+    if winners:
+        objective = winners.objective
+    if benchmark and not objective:
+        objective = benchmark.objective
+    return objective
+
+
+class _Scale(NamedTuple):
+    """The source of the runs' default dataset, model and budget.
+
+    An ordinary scale is, for example, ("paper", None). A benchmark can take the place of such a
+    scale, and `name` is then the benchmark's name.
+    """
+
+    name: str
+    benchmark: Benchmark | None
+
+
+def _resolve_scale(name: str, benchmark: str | Benchmark | None) -> _Scale:
+    """Return the scale that the options `--scale` and `--benchmark` select together."""
+    # `choose` finds the benchmark that either option names, and returns None if neither names one.
+    if chosen := _benchmarks.choose(name, benchmark):
+        return _Scale(chosen.name, chosen)
+    return _Scale(name, None)
+
+
+def _scale_of_winners(winners: Winners, requested: _Scale) -> _Scale:
+    """Return the scale on which a tuned sweep found its best configurations, the `winners`."""
+    # `winners.scale` returns the saved name, and raises an error if the user has requested another.
+    saved_name = winners.scale(requested=requested.name)
+    # Results do not store the code of a custom benchmark, so it has to come from the request.
+    return _resolve_scale(saved_name, requested.benchmark)
+
+
+def _check_command_line_settings(
+    sweep: _Sweep, settings: Mapping[str, str], cases: Mapping[str, Mapping[str, Any]]
+) -> None:
+    """Raise ConfigError if a KEY=VALUE argument fixes a varied setting or needs an option."""
+    varied = {*sweep.axes, *(key for case in cases.values() for key in case), "case"}
+    for key, value in settings.items():
+        if key in varied:
+            raise ConfigError(
+                f"{key}={value}: this sweep already varies this setting, so it cannot be "
+                "fixed to one value; remove the argument from the command line"
+            )
+    for key, flag in (("seed", "--seeds"), ("workers", "--workers")):
+        if key in settings:
+            raise ConfigError(
+                f"{key}={settings[key]}: a sweep takes this setting as an option, not as "
+                f"KEY=VALUE; use {flag} {settings[key]}"
+            )
+
+
+def _fields_with_defaults(sweep: _Sweep, flags: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of `Request` that take the sweep's value unless a flag gives one."""
+    until = flags.get("until")
+    tune = flags.get("tune")
+    return {
+        "num_samples": flags["num_samples"] or sweep.search or DEFAULT_SAMPLES,
+        # `half_width` parses `until` into the target half-width of the confidence intervals.
+        "until": half_width(sweep.until if until is None else until),
+        # `--label` and `--color` may be repeated, so each gives a sequence of pairs.
+        "labels": {**sweep.labels, **dict(flags.get("label", ()))},
+        "colors": {**sweep.colors, **dict(flags.get("color", ()))},
+        "tune": sweep.tune if tune is None else tune,
+    }
+
+
+def _parse_ranges(settings: Mapping[str, str]) -> dict[str, Axis]:
+    """Return the search range of each KEY=LOW..HIGH argument."""
+    ranges = {}
+    for key, value in settings.items():
+        axis = parse_axis(key, value) if ".." in value else None
+        # A value may contain ".." without being a range, so `searched` confirms that it is one.
+        if axis and axis.searched:
+            ranges[key] = axis
+    return ranges
