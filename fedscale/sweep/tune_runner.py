@@ -26,15 +26,14 @@ from typing import TYPE_CHECKING, Any
 from rich.console import Console
 
 from fedscale import machine
-from fedscale.config import ConfigError, RunConfig, gpu_share
+from fedscale.config import RunConfig
 from fedscale.data.custom import loading
 from fedscale.lazy import quick_imports
 from fedscale.placement import capacity, local, sessions
 from fedscale.records import files, packs, provenance, store
 from fedscale.report.sequential import save_precision
-from fedscale.sweep import _backlog, duration
+from fedscale.sweep import _admission, _backlog
 from fedscale.sweep._counting import counted
-from fedscale.sweep._gpu_sharing import plan_gpus
 from fedscale.sweep.adaptive_seeds import AdaptiveSeeds
 from fedscale.sweep.interrupt import StopHandler, _keeping_sigterm
 from fedscale.sweep.memory_budget import MemoryBudget
@@ -149,6 +148,17 @@ class TuneRunner:
         if not plan.grid:  # No unfinished run is left.
             plan.grid = adaptive_seeds.next()
 
+    def _leave_unfinished(self) -> None:
+        """Note the runs and trials that `--no-train` does not start, for the final report."""
+        plan = self.plan
+        reason = "not complete, and training is turned off"
+        # `recorded` returns the table of stored runs. `plan.reasons` maps a run's ID to the reason
+        # why it has no result. The special key `ABORTED` stands for the whole sweep.
+        missing = {run.run_id for run, _ in plan.grid} - set(plan.recorded()["run_id"])
+        plan.reasons |= dict.fromkeys(missing, reason)
+        if self.remaining_samples:
+            plan.reasons[ABORTED] = f"{self.remaining_samples} trials are {reason}"
+
     def _load_and_estimate_memory(
         self,
     ) -> tuple[dict[tuple[Any, ...], Problem], MemoryBudget | None]:
@@ -163,119 +173,23 @@ class TuneRunner:
         # search space, besides the unfinished grid runs.
         representative_runs = self.plan.every
         problems = load_problems(representative_runs, self.stop)
-        budget = self._estimate_memory(problems)
-        self._print_machine_notes()
+        budget = _admission.estimate_memory(self.plan, problems, self.console)
+        _admission.print_machine_notes(self.plan.address, self.console)
         importing.join()
         import_tune()  # If the import failed in the thread, this call raises the error again.
         return problems, budget
-
-    def _delete_replaced_results(self) -> None:
-        """Delete the planned runs' results that cannot resume; with `--fresh`, delete them all."""
-        plan = self.plan
-        plan.clear(self.console)  # This deletes the stored results, and keeps the plan itself.
-        if plan.request.fresh:
-            # Slurm may restart this job with the same `--fresh`, which must not delete the new
-            # results too. `plan.attempt` is the state that survives such a restart, and this call
-            # records in it that the old results have now been discarded.
-            plan.attempt.discarded()
-
-    def _print_machine_notes(self) -> None:
-        """Mention a cluster that the sweep does not use, and a lack of disk space."""
-        address = self.plan.address
-        disk_warning = local.disk_space_warning() if address == "local" else ""
-        for note in (sessions.unused_cluster_hint(address), disk_warning):
-            if note:
-                self.console.print(note, highlight=False)
-
-    def _leave_unfinished(self) -> None:
-        """Note the runs and trials that `--no-train` does not start, for the final report."""
-        plan = self.plan
-        reason = "not complete, and training is turned off"
-        # `recorded` returns the table of stored runs. `plan.reasons` maps a run's ID to the reason
-        # why it has no result. The special key `ABORTED` stands for the whole sweep.
-        missing = {run.run_id for run, _ in plan.grid} - set(plan.recorded()["run_id"])
-        plan.reasons |= dict.fromkeys(missing, reason)
-        if self.remaining_samples:
-            plan.reasons[ABORTED] = f"{self.remaining_samples} trials are {reason}"
 
     def _session(self) -> AbstractContextManager[None]:
         """Return the context in which Ray is connected. `ValidationRunner` overrides this."""
         return _tune_session(self.plan.address)
 
-    def _search_work(self) -> tuple[int, int]:
-        """Return how many runs and training rounds remain in the hyperparameter search."""
-        plan = self.plan
-        if plan.space:
-            # A small search space may allow fewer trials than the user has requested. With 20
-            # requested trials and only 6 distinct points, `plan.samples` is 6.
-            possible_trials = plan.samples
-            finished_trials = len(plan.study.told)
-            trials = max(0, possible_trials - finished_trials)
-        else:
-            trials = 0
-        runs = trials * len(plan.request.seeds)
-        # The estimate uses `plan.base`, the first method's configuration without any swept values.
-        rounds_per_run = plan.base.total_steps
-        return runs, runs * rounds_per_run
-
-    def _estimate_memory(self, problems: dict[tuple[Any, ...], Problem]) -> MemoryBudget | None:
-        """Estimate the RAM that the sweep's runs need; return None if the estimate fails.
-
-        Without a cluster, raise ConfigError if a run needs more RAM than this machine has.
-        """
-        from fedscale.engine.problems import problem_key
-
-        try:
-            budget = MemoryBudget.estimate(self.plan.every, lambda run: problems[problem_key(run)])
-        except ConfigError:
-            raise
-        except Exception as error:  # one broken run must not keep the others from starting
-            self.console.print(f"memory could not be estimated: {files.describe_error(error)}")
-            return None
-        if self.plan.address == "local":
-            budget.check_local()
-        return budget
+    # The next methods decide what each worker reserves, and how many runs execute at once.
 
     def _admit(self, budget: MemoryBudget | None) -> None:
-        """Wait until the cluster has room for the run with the most workers.
-
-        Then decide how much GPU and memory to reserve for each worker.
-        """
-        plan = self.plan
-        _check_shared(plan, capacity.max_node_count(plan.address))
-        largest_run = plan.widest  # This is the run with the most workers.
-        # `admit` waits until that run fits, and prints its progress to the console. It returns the
-        # GPUs per worker with which the run fits, or 0 if the run uses none.
-        self.gpus_per_worker = capacity.admit(largest_run, plan.address, self.console.print)
-        self._print_gpu_rounding()
-        if self.gpus_per_worker:
-            self._share_gpus(budget)
+        """Wait until the cluster has room for a run, and set each worker's GPUs and memory."""
+        self.gpus_per_worker = _admission.admit(self.plan, budget, self.console)
         if budget:
             self._limit_by_memory(budget)
-
-    def _print_gpu_rounding(self) -> None:
-        """Tell the user if the requested `gpus_per_worker` is not a share that can be reserved."""
-        requested = self.plan.base.gpus_per_worker
-        rounded = gpu_share(requested)
-        is_automatic = rounded < 0  # The setting "auto" gives -1.
-        if not is_automatic and rounded != float(requested):
-            self.console.print(
-                f"gpus_per_worker={requested}: rounded to {rounded:g}, so that a "
-                "whole number of workers fills each GPU"
-            )
-
-    def _share_gpus(self, budget: MemoryBudget | None) -> None:
-        """Set the final GPUs per worker, which may be fewer for a small model, and print them."""
-        plan = self.plan
-        # The possible nodes are the running ones and those that the autoscaler may add.
-        gpus = plan_gpus(plan, capacity.possible_nodes(plan.address), budget)
-        self.gpus_per_worker = gpus.share
-        self.console.print(gpus.description, highlight=False)
-        # If this machine has GPUs, the expected duration depends on how they are shared, so it is
-        # printed only now. On other machines, it has been printed earlier.
-        if plan.grid and sessions.local_gpus():
-            for line in duration.expected(plan, gpus.parallel_runs):
-                self.console.print(line)
 
     def _limit_by_memory(self, budget: MemoryBudget) -> None:
         """Keep parallel runs from exhausting memory.
@@ -328,6 +242,18 @@ class TuneRunner:
         workers_per_run = len(run.blocks())  # Each worker has one block of clients.
         # `memory_limit` is set only if it is lower than the number that the CPUs and GPUs allow.
         return self.memory_limit or max(1, workers // workers_per_run)
+
+    # The next methods prepare the trials, and build the stages.
+
+    def _delete_replaced_results(self) -> None:
+        """Delete the planned runs' results that cannot resume; with `--fresh`, delete them all."""
+        plan = self.plan
+        plan.clear(self.console)  # This deletes the stored results, and keeps the plan itself.
+        if plan.request.fresh:
+            # Slurm may restart this job with the same `--fresh`, which must not delete the new
+            # results too. `plan.attempt` is the state that survives such a restart, and this call
+            # records in it that the old results have now been discarded.
+            plan.attempt.discarded()
 
     def _broadcast(self, problems: dict[tuple[Any, ...], Problem]) -> TrialContext:
         """Put datasets and model weights into Ray's object store, where all trials can read them.
@@ -409,6 +335,22 @@ class TuneRunner:
         # This one has the experiment trackers send the run's new rows.
         self.progress.track = lambda result: self.tracking.changed([result["run_id"]])
 
+    def _search_work(self) -> tuple[int, int]:
+        """Return how many runs and training rounds remain in the hyperparameter search."""
+        plan = self.plan
+        if plan.space:
+            # A small search space may allow fewer trials than the user has requested. With 20
+            # requested trials and only 6 distinct points, `plan.samples` is 6.
+            possible_trials = plan.samples
+            finished_trials = len(plan.study.told)
+            trials = max(0, possible_trials - finished_trials)
+        else:
+            trials = 0
+        runs = trials * len(plan.request.seeds)
+        # The estimate uses `plan.base`, the first method's configuration without any swept values.
+        rounds_per_run = plan.base.total_steps
+        return runs, runs * rounds_per_run
+
     def _grid_stage(self) -> Stage:
         """Return the stage that trains every configuration in the sweep's grid, and its baselines.
 
@@ -469,6 +411,9 @@ class TuneRunner:
             parallel=parallel,
             on_abort=self._on_abort,
         )
+
+    # Ray Tune calls the remaining methods while a stage runs, through its searcher, its scheduler
+    # or the progress display.
 
     def _on_abort(self, reason: str) -> None:
         self.plan.reasons[ABORTED] = reason
@@ -557,9 +502,8 @@ def load_problems(runs: list[RunConfig], stop: StopHandler) -> dict[tuple[Any, .
 
     Raise ConfigError if a run cannot partition its data, or its model or metric rejects the data.
     """
-    from fedscale.engine._preflight import check_model
-    from fedscale.engine.pools import import_worker
-    from fedscale.engine.problems import check_partition, load_problem, problem_key
+    from fedscale.engine.problems import load_problem, problem_key
+    from fedscale.sweep import _run_checks
 
     problems: dict[tuple[Any, ...], Problem] = {}
     for config in counted(runs, "loading data"):  # `counted` shows the loop's progress.
@@ -568,66 +512,9 @@ def load_problems(runs: list[RunConfig], stop: StopHandler) -> dict[tuple[Any, .
             problems[key] = load_problem(config)
         stop.check()
 
-    # The keys of the following dicts hold all the settings on which a check depends, so only one
-    # run is checked for each combination of them.
-    partitions = {_partition_check_key(run): run for run in runs}
-    for config in counted(partitions.values(), "checking", "partitions"):
-        check_partition(config, problems[problem_key(config)].dataset)
-
-    models = {_model_check_key(run): run for run in runs}
-    # The checks need PyTorch. `import_worker` imports it faster, with garbage collection paused.
-    import_worker()
-    warm_starts = {_warm_start_check_key(run): run for run in runs if run.warm_start}
-    for config in counted([*models.values(), *warm_starts.values()], "checking", "models"):
-        check_model(config, problems[problem_key(config)])
+    _run_checks.check(runs, problems)
     stop.check()
     return problems
-
-
-def _partition_check_key(run: RunConfig) -> tuple[object, ...]:
-    """Return the settings that decide whether a run accepts the partition of its data."""
-    return (
-        run.data,
-        run.seed,
-        type(run.head),  # A kind of classifier head may reject the clients' label counts.
-        run.early_stopping,  # Early stopping needs clients with validation samples.
-    )
-
-
-def _model_check_key(run: RunConfig) -> tuple[object, ...]:
-    """Return the settings that decide whether a run's model and metric accept its data."""
-    return (
-        run.data,
-        run.backbone,
-        run.merge.head,
-        run.head.from_statistics,
-        run.metric,
-        type(run.algorithm),
-    )
-
-
-def _warm_start_check_key(run: RunConfig) -> tuple[object, ...]:
-    """Return the settings that decide whether a run's saved weights fit its model."""
-    return (
-        run.warm_start,
-        run.data,
-        run.seed,
-        run.backbone,
-        run.prompts,
-        run.lora,
-        run.head,
-        not run.privacy,  # Privacy forbids weights that were trained on the same data.
-    )
-
-
-def _check_shared(plan: Plan, nodes: int) -> None:
-    """Raise ConfigError if other cluster nodes may be unable to write to the results folder."""
-    if nodes > 1 and "://" not in plan.request.results and not plan.request.shared_path:
-        raise ConfigError(
-            f"results={files.display_path(plan.request.results)}: this folder is local to one "
-            f"machine, but the cluster may have {nodes} nodes; use a URI (s3://…, gs://…) that all "
-            "nodes can write to, or add --shared-path if they share the disk"
-        )
 
 
 def import_tune() -> None:

@@ -11,7 +11,7 @@ from fedscale.cli import cli
 from fedscale.engine.footprint import MemoryEstimate
 from fedscale.placement import capacity, sessions
 from fedscale.placement.capacity import Machine
-from fedscale.sweep import Request, Sweep, duration
+from fedscale.sweep import Request, Sweep, _admission, duration
 from fedscale.sweep._gpu_sharing import plan_gpus
 from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.memory_budget import MemoryBudget
@@ -78,7 +78,7 @@ def test_dry_run_agrees_with_the_sweep(server, monkeypatch, capsys):
 
     plan, stop = make_plan(20, **small), StopHandler(Console())
     runner = TuneRunner(plan, Console(soft_wrap=True), stop)
-    runner._admit(runner._estimate_memory(load_problems(plan.every, stop)))
+    runner._admit(_admission.estimate_memory(plan, load_problems(plan.every, stop), runner.console))
     assert (runner.gpus_per_worker, runner.parallel_runs()) == (0.125, 8)
     announced = capsys.readouterr().out
     assert "8 workers share each GPU" in announced and announced in predicted
