@@ -8,14 +8,10 @@ for its stored baselines. This module only describes them, for the user and for 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from fedscale.records import _inherited
 from fedscale.records.tuning import Selection
 from fedscale.sweep.plan import Plan
-
-if TYPE_CHECKING:
-    pass
 
 
 def notes(plan: Plan) -> tuple[str, ...]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-from typing import TYPE_CHECKING
 
 from rich.console import Console
 
@@ -14,9 +13,6 @@ from fedscale.records import files, reading
 from fedscale.sweep import _failures, _no_effect
 from fedscale.sweep.interrupt import build_resume_command, qualify_commands
 from fedscale.sweep.plan import Plan
-
-if TYPE_CHECKING:
-    pass
 
 
 def report_results(plan: Plan, console: Console, resume_command: str) -> int:

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from rich.console import Console
 
 from fedscale.config import gpu_share
 from fedscale.placement import sessions
 from fedscale.sweep import downloads, duration
 from fedscale.sweep.plan import Plan
-
-if TYPE_CHECKING:
-    pass
 
 
 def select(plan: Plan, console: Console) -> None:

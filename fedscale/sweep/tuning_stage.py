@@ -86,15 +86,6 @@ def tune(
     return has_winners
 
 
-def _test_runner(final: Plan, validation_runner: ValidationRunner) -> TuneRunner:
-    """Return the runner of the test runs in `final`, which reuse the workers of the trials."""
-    runner = TuneRunner(final, validation_runner.console, validation_runner.stop)
-    # The free memory was measured before the trials. A new measurement would be too low, because
-    # the workers that the test runs will reuse already occupy memory.
-    runner.free_memory = validation_runner.free_memory
-    return runner
-
-
 def _validate(
     plan: TuningPlan, final: Plan, console: Console, stop: StopHandler, stack: ExitStack
 ) -> Generator[Stage, None, ValidationRunner]:
