@@ -204,17 +204,215 @@ def label(value: Any) -> Any:
     return f"{value.display_name}({settings})" if settings else value.display_name
 
 
-def _slot(key: str) -> str:
-    """Return the slot to which a setting belongs, such as "merge" for "merge.epsilon"."""
-    return key.partition(".")[0]
+@dataclass(frozen=True)
+class Space:
+    """A hyperparameter search space in which a setting is sampled only for runs that use it.
 
+    For example, `merge.epsilon` is sampled only if the trial's aggregation rule has that setting.
 
-def _is_selector(key: str) -> bool:
-    """Return whether the setting `key` chooses a method or component, as `optimizer.name` does."""
-    slot, _, name = key.partition(".")
-    # A base class's `selector` is the setting that chooses the component, and is usually "name".
-    # A slot alone, such as "optimizer", also chooses the component.
-    return key == "method" or (slot in BASES and name in ("", BASES[slot].selector))
+    A point holds the values of one trial by key, such as {"method": "fedavg", "local.lr": 0.1}.
+    Its key "method" is not an axis: it chooses among `bases`, and is omitted if there is only one.
+    """
+
+    bases: Mapping[str, RunConfig]
+    """The base configuration of each method, to which sampled values are applied."""
+    axes: Mapping[str, Axis]
+
+    def run(self, point: Mapping[str, Any], seed: int | None = None) -> RunConfig:
+        """Return the run configuration with the sampled hyperparameter values in `point`.
+
+        Raises:
+            ConfigError: The values are incompatible.
+        """
+        first_method = next(iter(self.bases))
+        base = self.bases[point.get("method", first_method)]
+        changes = {}
+        for key, value in point.items():
+            if key != "method":
+                axis = self.axes[key]
+                # For a list of values, the point holds a label, which `choices` maps to its value.
+                changes[key] = value if axis.searched else axis.choices[value]
+        if seed is not None:
+            changes["seed"] = seed
+        return _replace_if_used(base, changes)
+
+    def error(self, point: Mapping[str, Any]) -> str:
+        """Return why the hyperparameter values in `point` are invalid, or "" if they are valid."""
+        try:
+            self.run(point)
+        except ConfigError as error:
+            return str(error)
+        return ""
+
+    def applies(self, point: Mapping[str, Any], key: str) -> bool:
+        """Return whether a trial uses the hyperparameter `key`, given its values so far (`point`).
+
+        For example, `optimizer.rho` is used only if the trial has sampled the SAM optimizer.
+        """
+        if key == "method":
+            return True
+        # Only the method and the components that were selected so far decide which settings exist.
+        selectors = {name: value for name, value in point.items() if _is_selector(name)}
+        run = self.run(selectors)
+        is_component_chosen = any(_slot(name) == _slot(key) for name in selectors if name != key)
+        if is_component_chosen:
+            # The trial's choice for this slot is final. For example, once it has sampled
+            # server.name=none, `server.lr` must not add a server optimizer.
+            return has_setting(run, key)
+        return self._can_assign(run, key)
+
+    def _can_assign(self, run: RunConfig, key: str) -> bool:
+        """Return whether `run` has the setting `key`, or would gain it by being given a value."""
+        slot = _slot(key)
+        axis = self.axes[key]
+        # The slots in `OPTIONAL_SLOTS`, such as `lora`, stay empty until a setting fills them.
+        is_slot_empty = slot in OPTIONAL_SLOTS and getattr(run, slot) is None
+        if is_slot_empty:
+            return _adds_component(run, key, axis)
+        return has_setting(run, key)
+
+    def distributions(self) -> dict[str, Any]:
+        """Return the Optuna distribution of each searched setting, in sampling order.
+
+        Methods and components come first because they determine which other settings exist.
+        """
+        from optuna import distributions
+
+        by_key: dict[str, Any] = {}
+        if len(self.bases) > 1:
+            by_key["method"] = distributions.CategoricalDistribution(list(self.bases))
+        selectors_first = sorted(self.axes, key=lambda name: not _is_selector(name))
+        for key in selectors_first:
+            axis = self.axes[key]
+            if not axis.searched:
+                by_key[key] = distributions.CategoricalDistribution(list(axis.choices))
+            elif self._is_integer(key):
+                if not isinstance(axis.low, int) or not isinstance(axis.high, int):
+                    raise ConfigError(
+                        f"{key}={axis.text(search=True)}: the bounds must be whole numbers because "
+                        "this setting is an integer; use a range such as 1..10"
+                    )
+                if axis.high > 2**53:  # Optuna represents integers as floats
+                    raise ConfigError(
+                        f"{key}={axis.text(search=True)}: the range is too large for Optuna; use "
+                        "an upper bound of at most 2^53"
+                    )
+                by_key[key] = distributions.IntDistribution(axis.low, axis.high, log=axis.log)
+            else:
+                by_key[key] = distributions.FloatDistribution(axis.low, axis.high, log=axis.log)
+        return by_key
+
+    def _is_integer(self, key: str) -> bool:
+        """Return whether the hyperparameter named `key` takes integer values."""
+        runs = self._candidate_runs(_slot(key))
+        return any(type(setting_value(run, key)) is int for run in runs)
+
+    def _candidate_runs(self, slot: str) -> Iterator[RunConfig]:
+        """Yield a run configuration for each component that a trial can have in `slot`.
+
+        For the slot `merge`, these are each method's base configuration and one variant of it for
+        each value of the axis `merge.name`.
+        """
+        for base in self.bases.values():
+            yield base
+            for name, axis in self.axes.items():
+                selects_component = _is_selector(name) and _slot(name) == slot
+                if selects_component and self._can_assign(base, name):
+                    for value in axis.values:
+                        yield base.replace({name: value})
+
+    def size(self, most: int) -> int:
+        """Return the number of distinct hyperparameter combinations, capped at `most`."""
+        from fedscale.sweep.suggestions import combinations
+
+        if most > MAX_COUNTED_POINTS:
+            return most  # Counting is skipped, and the space is assumed to be large enough.
+        # `combinations` enumerates the values of the integer and categorical settings. It yields
+        # (point, is_complete), where a point is incomplete if it also needs a continuous setting.
+        points = list(islice(combinations(self.distributions(), self.applies), most))
+        if all(is_complete for _, is_complete in points):
+            return len(points)
+        return most  # A continuous range has any number of values.
+
+    def examples(self) -> list[RunConfig]:
+        """Return sample run configurations for validating the search and estimating its cost.
+
+        They cover every method and every searched component. If `data.clients` is searched, they
+        use its largest value.
+        """
+        # `BASES` maps each slot to the base class of its components.
+        runs = [run for slot in BASES for run in self._candidate_runs(slot)]
+        if axis := self.axes.get("data.clients"):
+            most = axis.high if axis.searched else max(axis.values, key=int)
+            runs = [run.replace({"data.clients": most}) for run in runs]
+        distinct_runs = {run.run_id: run for run in runs}
+        return list(distinct_runs.values())
+
+    def check(self) -> None:
+        """Validate the search space before any trial starts.
+
+        Raise ConfigError if no run has one of the searched settings, or if an end of a search
+        range is invalid.
+        """
+        self._check_keys_are_used()
+        distributions = self.distributions()
+        for method in self.bases:
+            lowest = self._lowest_point(method, distributions)
+            self.run(lowest)  # raises an error if a lower bound is invalid
+            self._check_upper_bounds(lowest)
+
+    def _check_keys_are_used(self) -> None:
+        """Raise ConfigError if no run in the search has one of the searched settings."""
+        for key, axis in self.axes.items():
+            runs = self._candidate_runs(_slot(key))
+            if any(self._can_assign(run, key) for run in runs):
+                continue
+            # The key is unusable. Assigning it to a run may raise a more specific ConfigError than
+            # the one below, such as one that corrects its spelling, so that is tried first.
+            first_base = next(iter(self.bases.values()))
+            first_base.replace({key: _first_value(axis)})
+            raise ConfigError(
+                f"{key}: no run in this search has this setting; remove it from the search "
+                "space, or add a method that uses it"
+            )
+
+    def _lowest_point(self, method: str, distributions: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a method's point with each range at its lower bound and each list at its start."""
+        point: dict[str, Any] = {"method": method} if "method" in distributions else {}
+        # The keys are in sampling order, so the values so far decide whether the next one applies.
+        for key in distributions:
+            if key != "method" and self.applies(point, key):
+                point[key] = _first_value(self.axes[key])
+        return point
+
+    def _check_upper_bounds(self, lowest: Mapping[str, Any]) -> None:
+        """Raise ConfigError if a search range extends beyond the valid values of its setting.
+
+        `lowest` is the valid point with all ranges at their lower bounds.
+        """
+        highest = self._highest_values(lowest)
+        # Some upper bounds are valid only together. For example, a large `prompts.count` needs a
+        # large `prompts.pool`.
+        if not self.error({**lowest, **highest}):  # `error` returns "" for a valid point.
+            return
+        # Others may exclude each other, so it is also enough that each one is valid on its own.
+        for key, value in highest.items():
+            if self.error({**lowest, key: value}):
+                # `run` raises the ConfigError. It gets the bound as the user wrote it, so that the
+                # message quotes 2 instead of 1.9999999999999998.
+                self.run({**lowest, key: self.axes[key].high})
+
+    def _highest_values(self, point: Mapping[str, Any]) -> dict[str, float]:
+        """Return the largest value that can be sampled for each setting of `point` with a range."""
+        highest = {}
+        for key, axis in self.axes.items():
+            if not axis.searched or key not in point:
+                continue
+            if self._is_integer(key):
+                highest[key] = axis.high
+            else:  # The bound itself is never sampled, and may be invalid, as a momentum of 1 is.
+                highest[key] = math.nextafter(axis.high, axis.low)
+        return highest
 
 
 def setting_value(run: RunConfig, key: str) -> Any:
@@ -250,12 +448,6 @@ def has_setting(run: RunConfig, key: str) -> bool:
     return True
 
 
-def _replace_if_used(run: RunConfig, changes: Mapping[str, Any]) -> RunConfig:
-    """Return a validated copy of `run` with `changes`, ignoring the settings that it lacks."""
-    ignored: list[str] = []  # Given a list, `replace` collects them instead of raising an error.
-    return run.replace(changes, ignored)
-
-
 def _adds_component(run: RunConfig, key: str, axis: Axis) -> bool:
     """Return whether a value of `axis` fills an empty slot with a component that uses `key`.
 
@@ -269,217 +461,25 @@ def _adds_component(run: RunConfig, key: str, axis: Axis) -> bool:
     return False
 
 
+def _replace_if_used(run: RunConfig, changes: Mapping[str, Any]) -> RunConfig:
+    """Return a validated copy of `run` with `changes`, ignoring the settings that it lacks."""
+    ignored: list[str] = []  # Given a list, `replace` collects them instead of raising an error.
+    return run.replace(changes, ignored)
+
+
+def _slot(key: str) -> str:
+    """Return the slot to which a setting belongs, such as "merge" for "merge.epsilon"."""
+    return key.partition(".")[0]
+
+
+def _is_selector(key: str) -> bool:
+    """Return whether the setting `key` chooses a method or component, as `optimizer.name` does."""
+    slot, _, name = key.partition(".")
+    # A base class's `selector` is the setting that chooses the component, and is usually "name".
+    # A slot alone, such as "optimizer", also chooses the component.
+    return key == "method" or (slot in BASES and name in ("", BASES[slot].selector))
+
+
 def _first_value(axis: Axis) -> Any:
     """Return the lower bound of a range, or the first value of a list."""
     return axis.low if axis.searched else next(iter(axis.choices))
-
-
-@dataclass(frozen=True)
-class Space:
-    """A hyperparameter search space in which a setting is sampled only for runs that use it.
-
-    For example, `merge.epsilon` is sampled only if the trial's aggregation rule has that setting.
-
-    A point holds the values of one trial by key, such as {"method": "fedavg", "local.lr": 0.1}.
-    Its key "method" is not an axis: it chooses among `bases`, and is omitted if there is only one.
-    """
-
-    bases: Mapping[str, RunConfig]
-    """The base configuration of each method, to which sampled values are applied."""
-    axes: Mapping[str, Axis]
-
-    def check(self) -> None:
-        """Validate the search space before any trial starts.
-
-        Raise ConfigError if no run has one of the searched settings, or if an end of a search
-        range is invalid.
-        """
-        self._check_keys_are_used()
-        distributions = self.distributions()
-        for method in self.bases:
-            lowest = self._lowest_point(method, distributions)
-            self.run(lowest)  # raises an error if a lower bound is invalid
-            self._check_upper_bounds(lowest)
-
-    def _lowest_point(self, method: str, distributions: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a method's point with each range at its lower bound and each list at its start."""
-        point: dict[str, Any] = {"method": method} if "method" in distributions else {}
-        # The keys are in sampling order, so the values so far decide whether the next one applies.
-        for key in distributions:
-            if key != "method" and self.applies(point, key):
-                point[key] = _first_value(self.axes[key])
-        return point
-
-    def _check_keys_are_used(self) -> None:
-        """Raise ConfigError if no run in the search has one of the searched settings."""
-        for key, axis in self.axes.items():
-            runs = self._candidate_runs(_slot(key))
-            if any(self._can_assign(run, key) for run in runs):
-                continue
-            # The key is unusable. Assigning it to a run may raise a more specific ConfigError than
-            # the one below, such as one that corrects its spelling, so that is tried first.
-            first_base = next(iter(self.bases.values()))
-            first_base.replace({key: _first_value(axis)})
-            raise ConfigError(
-                f"{key}: no run in this search has this setting; remove it from the search "
-                "space, or add a method that uses it"
-            )
-
-    def _check_upper_bounds(self, lowest: Mapping[str, Any]) -> None:
-        """Raise ConfigError if a search range extends beyond the valid values of its setting.
-
-        `lowest` is the valid point with all ranges at their lower bounds.
-        """
-        highest = self._highest_values(lowest)
-        # Some upper bounds are valid only together. For example, a large `prompts.count` needs a
-        # large `prompts.pool`.
-        if not self.error({**lowest, **highest}):  # `error` returns "" for a valid point.
-            return
-        # Others may exclude each other, so it is also enough that each one is valid on its own.
-        for key, value in highest.items():
-            if self.error({**lowest, key: value}):
-                # `run` raises the ConfigError. It gets the bound as the user wrote it, so that the
-                # message quotes 2 instead of 1.9999999999999998.
-                self.run({**lowest, key: self.axes[key].high})
-
-    def _highest_values(self, point: Mapping[str, Any]) -> dict[str, float]:
-        """Return the largest value that can be sampled for each setting of `point` with a range."""
-        highest = {}
-        for key, axis in self.axes.items():
-            if not axis.searched or key not in point:
-                continue
-            if self._is_integer(key):
-                highest[key] = axis.high
-            else:  # The bound itself is never sampled, and may be invalid, as a momentum of 1 is.
-                highest[key] = math.nextafter(axis.high, axis.low)
-        return highest
-
-    def examples(self) -> list[RunConfig]:
-        """Return sample run configurations for validating the search and estimating its cost.
-
-        They cover every method and every searched component. If `data.clients` is searched, they
-        use its largest value.
-        """
-        # `BASES` maps each slot to the base class of its components.
-        runs = [run for slot in BASES for run in self._candidate_runs(slot)]
-        if axis := self.axes.get("data.clients"):
-            most = axis.high if axis.searched else max(axis.values, key=int)
-            runs = [run.replace({"data.clients": most}) for run in runs]
-        distinct_runs = {run.run_id: run for run in runs}
-        return list(distinct_runs.values())
-
-    def distributions(self) -> dict[str, Any]:
-        """Return the Optuna distribution of each searched setting, in sampling order.
-
-        Methods and components come first because they determine which other settings exist.
-        """
-        from optuna import distributions
-
-        by_key: dict[str, Any] = {}
-        if len(self.bases) > 1:
-            by_key["method"] = distributions.CategoricalDistribution(list(self.bases))
-        selectors_first = sorted(self.axes, key=lambda name: not _is_selector(name))
-        for key in selectors_first:
-            axis = self.axes[key]
-            if not axis.searched:
-                by_key[key] = distributions.CategoricalDistribution(list(axis.choices))
-            elif self._is_integer(key):
-                if not isinstance(axis.low, int) or not isinstance(axis.high, int):
-                    raise ConfigError(
-                        f"{key}={axis.text(search=True)}: the bounds must be whole numbers because "
-                        "this setting is an integer; use a range such as 1..10"
-                    )
-                if axis.high > 2**53:  # Optuna represents integers as floats
-                    raise ConfigError(
-                        f"{key}={axis.text(search=True)}: the range is too large for Optuna; use "
-                        "an upper bound of at most 2^53"
-                    )
-                by_key[key] = distributions.IntDistribution(axis.low, axis.high, log=axis.log)
-            else:
-                by_key[key] = distributions.FloatDistribution(axis.low, axis.high, log=axis.log)
-        return by_key
-
-    def size(self, most: int) -> int:
-        """Return the number of distinct hyperparameter combinations, capped at `most`."""
-        from fedscale.sweep.suggestions import combinations
-
-        if most > MAX_COUNTED_POINTS:
-            return most  # Counting is skipped, and the space is assumed to be large enough.
-        # `combinations` enumerates the values of the integer and categorical settings. It yields
-        # (point, is_complete), where a point is incomplete if it also needs a continuous setting.
-        points = list(islice(combinations(self.distributions(), self.applies), most))
-        if all(is_complete for _, is_complete in points):
-            return len(points)
-        return most  # A continuous range has any number of values.
-
-    def applies(self, point: Mapping[str, Any], key: str) -> bool:
-        """Return whether a trial uses the hyperparameter `key`, given its values so far (`point`).
-
-        For example, `optimizer.rho` is used only if the trial has sampled the SAM optimizer.
-        """
-        if key == "method":
-            return True
-        # Only the method and the components that were selected so far decide which settings exist.
-        selectors = {name: value for name, value in point.items() if _is_selector(name)}
-        run = self.run(selectors)
-        is_component_chosen = any(_slot(name) == _slot(key) for name in selectors if name != key)
-        if is_component_chosen:
-            # The trial's choice for this slot is final. For example, once it has sampled
-            # server.name=none, `server.lr` must not add a server optimizer.
-            return has_setting(run, key)
-        return self._can_assign(run, key)
-
-    def _can_assign(self, run: RunConfig, key: str) -> bool:
-        """Return whether `run` has the setting `key`, or would gain it by being given a value."""
-        slot = _slot(key)
-        axis = self.axes[key]
-        # The slots in `OPTIONAL_SLOTS`, such as `lora`, stay empty until a setting fills them.
-        is_slot_empty = slot in OPTIONAL_SLOTS and getattr(run, slot) is None
-        if is_slot_empty:
-            return _adds_component(run, key, axis)
-        return has_setting(run, key)
-
-    def run(self, point: Mapping[str, Any], seed: int | None = None) -> RunConfig:
-        """Return the run configuration with the sampled hyperparameter values in `point`.
-
-        Raises:
-            ConfigError: The values are incompatible.
-        """
-        first_method = next(iter(self.bases))
-        base = self.bases[point.get("method", first_method)]
-        changes = {}
-        for key, value in point.items():
-            if key != "method":
-                axis = self.axes[key]
-                # For a list of values, the point holds a label, which `choices` maps to its value.
-                changes[key] = value if axis.searched else axis.choices[value]
-        if seed is not None:
-            changes["seed"] = seed
-        return _replace_if_used(base, changes)
-
-    def error(self, point: Mapping[str, Any]) -> str:
-        """Return why the hyperparameter values in `point` are invalid, or "" if they are valid."""
-        try:
-            self.run(point)
-        except ConfigError as error:
-            return str(error)
-        return ""
-
-    def _candidate_runs(self, slot: str) -> Iterator[RunConfig]:
-        """Yield a run configuration for each component that a trial can have in `slot`.
-
-        For the slot `merge`, these are each method's base configuration and one variant of it for
-        each value of the axis `merge.name`.
-        """
-        for base in self.bases.values():
-            yield base
-            for name, axis in self.axes.items():
-                selects_component = _is_selector(name) and _slot(name) == slot
-                if selects_component and self._can_assign(base, name):
-                    for value in axis.values:
-                        yield base.replace({name: value})
-
-    def _is_integer(self, key: str) -> bool:
-        """Return whether the hyperparameter named `key` takes integer values."""
-        runs = self._candidate_runs(_slot(key))
-        return any(type(setting_value(run, key)) is int for run in runs)

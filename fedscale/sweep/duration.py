@@ -14,14 +14,11 @@ of its configuration. Its duration comes from the first of these sources that ap
 from __future__ import annotations
 
 import math
-import signal
 import statistics
-import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedscale.config import RunConfig, preset
 from fedscale.config._custom_methods import preset_source
@@ -35,6 +32,8 @@ from fedscale.records.loading import RerunKey
 from fedscale.regimes.base import cohort_size
 from fedscale.sweep import downloads
 from fedscale.sweep._counting import counted
+from fedscale.sweep._time_limit import time_limit
+from fedscale.sweep._time_text import format_range
 
 if TYPE_CHECKING:
     from fedscale.engine.problems import Problem
@@ -60,34 +59,8 @@ PARALLEL_SLOWDOWN = 1.6
 """Largest assumed slowdown of parallel runs, which compete for memory bandwidth and disk."""
 _SAVED_RUNS_SLOWDOWN = 1.2
 """Largest assumed slowdown relative to saved runs, whose durations include that competition."""
-_TIME_UNITS = ((86400, "days"), (3600, "hours"), (60, "minutes"))
-"""The seconds in each larger unit, and its name."""
-
 _Timing = tuple[float, float]
 """The estimated seconds of a run's set-up, and of all its rounds."""
-
-
-def _cost_key(config: RunConfig) -> str:
-    """Return a key that is equal for the runs of one configuration, which differ only in seed."""
-    # `settings` is the configuration's JSON without the seed and the hashes of custom code.
-    return RerunKey.of(config.json_text()).settings
-
-
-def _runs_to_estimate(plan: Plan, pending: Sequence[RunConfig]) -> list[RunConfig]:
-    """Return the `pending` runs and, for a search, the runs that stand in for its trials."""
-    runs = list(pending)
-    # `plan.space` is the search space of a hyperparameter search, and None for a plain grid. The
-    # trials are not known in advance, but `plan.every` includes a few runs from that space.
-    if plan.space:
-        runs += plan.every
-    return runs
-
-
-def _examples(plan: Plan, pending: Sequence[RunConfig]) -> dict[str, RunConfig]:
-    """Return one example run for each configuration that has yet to run, by its `_cost_key`."""
-    runs = _runs_to_estimate(plan, pending)
-    # `counted` yields the items unchanged, and prints the progress if the iteration takes long.
-    return {_cost_key(config): config for config in counted(runs, "estimating time")}
 
 
 def preview(
@@ -121,6 +94,22 @@ def preview(
     return [*lines, *_estimate_for_dry_run(plan, pending, max_parallel, load)]
 
 
+def expected(plan: Plan, max_parallel: float = math.inf) -> list[str]:
+    """Return a list with one message that estimates how long the sweep will take.
+
+    The estimate comes from saved runs or the timings per image. Without either, return [].
+    """
+    pending = [config for config, _ in plan.grid]
+    runs = _runs_to_estimate(plan, pending)
+    seconds = {}
+    # --until adds seeds until the results are precise enough, so the number of runs is unknown.
+    if runs and plan.request.until is None:
+        seconds = _saved_durations(plan)
+    if seconds and all(_cost_key(run) in seconds for run in counted(runs, "estimating time")):
+        return [_format_saved_estimate(plan, pending, seconds, max_parallel)]
+    return _from_image_timings(plan, pending, max_parallel)
+
+
 def _estimate_for_dry_run(
     plan: Plan,
     pending: Sequence[RunConfig],
@@ -141,10 +130,11 @@ def _estimate_for_dry_run(
     if plan.address == "local" and BUDGET:
         from fedscale.engine.problems import load_problem
 
-        timed, outcome = _time_examples(unknown, load or load_problem)
-        if timed:  # `outcome` is a text such as "from timing a few steps".
-            return [_format_estimate(plan, pending, saved | timed, outcome, max_parallel)]
-        failure = outcome  # Nothing was timed, and the text says why.
+        timed = _time_examples(unknown, load or load_problem)
+        if timed.seconds:
+            seconds = saved | timed.seconds
+            return [_format_estimate(plan, pending, seconds, timed.source, max_parallel)]
+        failure = timed.failure
 
     if saved:
         source = "from earlier runs of other settings"
@@ -154,20 +144,39 @@ def _estimate_for_dry_run(
     return ["the duration could not be estimated"]
 
 
-def expected(plan: Plan, max_parallel: float = math.inf) -> list[str]:
-    """Return a list with one message that estimates how long the sweep will take.
-
-    The estimate comes from saved runs or the timings per image. Without either, return [].
-    """
-    pending = [config for config, _ in plan.grid]
+def _examples(plan: Plan, pending: Sequence[RunConfig]) -> dict[str, RunConfig]:
+    """Return one example run for each configuration that has yet to run, by its `_cost_key`."""
     runs = _runs_to_estimate(plan, pending)
-    seconds = {}
-    # --until adds seeds until the results are precise enough, so the number of runs is unknown.
-    if runs and plan.request.until is None:
-        seconds = _saved_durations(plan)
-    if seconds and all(_cost_key(run) in seconds for run in counted(runs, "estimating time")):
-        return [_format_saved_estimate(plan, pending, seconds, max_parallel)]
-    return _from_image_timings(plan, pending, max_parallel)
+    # `counted` yields the items unchanged, and prints the progress if the iteration takes long.
+    return {_cost_key(config): config for config in counted(runs, "estimating time")}
+
+
+def _runs_to_estimate(plan: Plan, pending: Sequence[RunConfig]) -> list[RunConfig]:
+    """Return the `pending` runs and, for a search, the runs that stand in for its trials."""
+    runs = list(pending)
+    # `plan.space` is the search space of a hyperparameter search, and None for a plain grid. The
+    # trials are not known in advance, but `plan.every` includes a few runs from that space.
+    if plan.space:
+        runs += plan.every
+    return runs
+
+
+def _cost_key(config: RunConfig) -> str:
+    """Return a key that is equal for the runs of one configuration, which differ only in seed."""
+    # `settings` is the configuration's JSON without the seed and the hashes of custom code.
+    return RerunKey.of(config.json_text()).settings
+
+
+def _saved_durations(plan: Plan) -> dict[str, float]:
+    """Return the mean duration in seconds of a sweep's completed runs, by `_cost_key`."""
+    runs = plan.recorded()  # one row per saved run, with its configuration as JSON
+    runs = runs[runs["status"] == "completed"]
+    durations: dict[str, list[float]] = {}
+    for config, seconds in zip(counted(runs["config"], "reading"), runs["seconds"], strict=True):
+        if not math.isnan(seconds):
+            cost_key = RerunKey.of(config).settings
+            durations.setdefault(cost_key, []).append(float(seconds))
+    return {key: sum(measured) / len(measured) for key, measured in durations.items()}
 
 
 def _from_image_timings(
@@ -234,96 +243,22 @@ def _gradient_count(run: RunConfig) -> int:
     return round(rounds * samples_per_round * cohort_size(run) / run.data.clients) * passes
 
 
-def _format_saved_estimate(
-    plan: Plan, pending: Sequence[RunConfig], seconds: dict[str, float], max_parallel: float
-) -> str:
-    """Return the message for a sweep all of whose configurations have saved durations."""
-    return _format_estimate(
-        plan, pending, seconds, FROM_SAVED_RUNS, max_parallel, slowdown=_SAVED_RUNS_SLOWDOWN
-    )
+class _Timed(NamedTuple):
+    """The result of timing example runs."""
+
+    seconds: dict[str, float]
+    """The duration of each example by its key; empty if no run could be timed."""
+    source: str = ""
+    """Where the durations are from, such as "from timing a few steps", for the message."""
+    failure: str = ""
+    """Why no run could be timed."""
 
 
-def _format_estimate(
-    plan: Plan,
-    pending: Sequence[RunConfig],
-    seconds: dict[str, float],
-    source: str,
-    max_parallel: float = math.inf,
-    slowdown: float = PARALLEL_SLOWDOWN,
-) -> str:
-    """Return a message with the sweep's estimated duration and number of parallel runs.
-
-    `seconds` maps a configuration's `_cost_key` to the duration of one run, and `source` says where
-    these durations are from. The message gives a range from the best case to `slowdown` times that.
-    """
-    run_counts = _run_counts(plan, pending)
-    # A configuration that `seconds` lacks is assumed to take the average time.
-    average = sum(seconds.values()) / len(seconds)
-    durations: list[float] = []  # one element per run
-    for key, count in run_counts.items():
-        durations += [seconds.get(key, average)] * count
-
-    parallel = _parallel_runs(plan, max_parallel)
-    simultaneous = min(parallel, max(1, len(durations)))
-    longest = max(durations, default=0.0)
-    # At best, the work is divided evenly, but a sweep lasts at least as long as its longest run.
-    best_case = max(sum(durations) / simultaneous, longest)
-    # Outside a dry run, a tuned sweep is estimated for its final runs, which take over the workers
-    # that the tuning has started.
-    reuses_workers = plan.request.tune and not plan.request.dry_run
-    if not reuses_workers:
-        best_case += STARTUP_SECONDS
-    time_range = _format_range(best_case, best_case * slowdown)
-    return f"estimated duration: {time_range}, {parallel} runs at a time ({source})"
-
-
-def _run_counts(plan: Plan, pending: Sequence[RunConfig]) -> Counter[str]:
-    """Return how many runs of each configuration remain, by `_cost_key`."""
-    run_counts = Counter(_cost_key(config) for config in counted(pending, "estimating time"))
-    if not plan.space:
-        return run_counts
-    # A search adds `plan.searched` runs, whose configurations are not known yet. They are divided
-    # evenly among the examples that come from the search space rather than from `pending`. With 30
-    # such runs and three such examples, each example counts ten times.
-    search_keys = _examples(plan, pending).keys() - run_counts.keys()
-    for key in search_keys:
-        run_counts[key] = round(plan.searched / len(search_keys))
-    return run_counts
-
-
-def _parallel_runs(plan: Plan, max_parallel: float) -> int:
-    """Return how many runs fit on this machine's CPUs at once. A cluster's size is not known."""
-    if plan.address != "local":
-        return 1
-    # `plan.widest` is the run with the most workers, and its `blocks()` has one item per worker.
-    workers = max(1, len(plan.widest.blocks())) if plan.widest.uses_ray else 1
-    cpus_per_run = workers * plan.base.cpus  # `base` is the configuration without swept values.
-    return max(1, int(min(max_parallel, sessions.cpu_count() // cpus_per_run)))
-
-
-def _saved_durations(plan: Plan) -> dict[str, float]:
-    """Return the mean duration in seconds of a sweep's completed runs, by `_cost_key`."""
-    runs = plan.recorded()  # one row per saved run, with its configuration as JSON
-    runs = runs[runs["status"] == "completed"]
-    durations: dict[str, list[float]] = {}
-    for config, seconds in zip(counted(runs["config"], "reading"), runs["seconds"], strict=True):
-        if not math.isnan(seconds):
-            cost_key = RerunKey.of(config).settings
-            durations.setdefault(cost_key, []).append(float(seconds))
-    return {key: sum(measured) / len(measured) for key, measured in durations.items()}
-
-
-def _time_examples(
-    examples: dict[str, RunConfig], load: Callable[[RunConfig], Problem]
-) -> tuple[dict[str, float], str]:
+def _time_examples(examples: dict[str, RunConfig], load: Callable[[RunConfig], Problem]) -> _Timed:
     """Estimate the duration of each run in `examples` by timing a few of its steps.
 
     Timing stops when the time allowed for a dry run is used up. The durations of the remaining runs
     are extrapolated from their numbers of gradients.
-
-    Returns:
-        The seconds by key, and a text such as "from timing a few steps". If no run could be timed,
-        the dict is empty and the text gives the reason.
     """
     from fedscale.engine import pools
 
@@ -334,7 +269,7 @@ def _time_examples(
     other_keys = [key for key in examples if key not in first_keys]
 
     timed: dict[str, _Timing] = {}
-    reason = ""  # why the latest failed timing has failed
+    latest_failure = ""
     spent = 0.0  # the seconds that all timings have taken so far
     for key in [*first_keys, *other_keys]:
         # A timing is needed if it is the first of its method, or if none has succeeded yet. It may
@@ -352,19 +287,19 @@ def _time_examples(
                 started = time.perf_counter()
                 timed[key] = _time_run(examples[key], problem, FIRST_BUDGET - spent)
         except TimeoutError:
-            reason = f"a few training steps take longer than {FIRST_BUDGET:g} seconds"
+            latest_failure = f"a few training steps take longer than {FIRST_BUDGET:g} seconds"
         except Exception as error:  # One line suffices, since the real sweep reports it in full.
-            reason = " ".join(str(error).split())
+            latest_failure = " ".join(str(error).split())
         if started:  # Loading the data does not count.
             spent += time.perf_counter() - started
     if not timed:
-        return {}, reason
+        return _Timed({}, failure=latest_failure)
 
     timed_methods = dict.fromkeys(examples[key].method for key in timed)
     source = FROM_TIMING
     if len(timed_methods) < len(first_keys):
         source += f" of only {', '.join(timed_methods)}"
-    return _extrapolate(examples, timed), source
+    return _Timed(_extrapolate(examples, timed), source)
 
 
 def _first_key_of_each_method(examples: dict[str, RunConfig]) -> list[str]:
@@ -406,53 +341,68 @@ def _extrapolate(examples: dict[str, RunConfig], timed: dict[str, _Timing]) -> d
     return seconds
 
 
-class _Expired(BaseException):
-    """Ends a block at its time limit. A handler for `Exception` in the block cannot catch it."""
+def _format_saved_estimate(
+    plan: Plan, pending: Sequence[RunConfig], seconds: dict[str, float], max_parallel: float
+) -> str:
+    """Return the message for a sweep all of whose configurations have saved durations."""
+    return _format_estimate(
+        plan, pending, seconds, FROM_SAVED_RUNS, max_parallel, slowdown=_SAVED_RUNS_SLOWDOWN
+    )
 
 
-@contextmanager
-def time_limit(seconds: float) -> Iterator[None]:
-    """End the block with TimeoutError after `seconds`; does nothing outside the main thread."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
+def _format_estimate(
+    plan: Plan,
+    pending: Sequence[RunConfig],
+    seconds: dict[str, float],
+    source: str,
+    max_parallel: float = math.inf,
+    slowdown: float = PARALLEL_SLOWDOWN,
+) -> str:
+    """Return a message with the sweep's estimated duration and number of parallel runs.
 
-    def expire(*_: object) -> None:
-        raise _Expired
+    `seconds` maps a configuration's `_cost_key` to the duration of one run, and `source` says where
+    these durations are from. The message gives a range from the best case to `slowdown` times that.
+    """
+    run_counts = _run_counts(plan, pending)
+    # A configuration that `seconds` lacks is assumed to take the average time.
+    average = sum(seconds.values()) / len(seconds)
+    durations: list[float] = []  # one element per run
+    for key, count in run_counts.items():
+        durations += [seconds.get(key, average)] * count
 
-    previous_handler = signal.signal(signal.SIGALRM, expire)
-    try:
-        signal.setitimer(signal.ITIMER_REAL, max(seconds, 1e-3))  # 0 would turn the timer off.
-        try:
-            yield
-        finally:
-            signal.setitimer(signal.ITIMER_REAL, 0)
-    except _Expired:
-        raise TimeoutError(
-            f"the measurement for --dry-run took longer than {seconds:.0f} seconds and was "
-            "skipped; run the command without --dry-run to start training anyway"
-        ) from None
-    finally:
-        signal.signal(signal.SIGALRM, previous_handler)
-
-
-def _format_range(low: float, high: float) -> str:
-    """Format a range of seconds in a suitable unit, such as "3 to 5 minutes"."""
-    unit_seconds, unit = _time_unit(high)
-    # The bounds are rounded up, unless they exceed a whole number by at most a quarter. For
-    # example, 3.2 minutes become 3, and 3.3 minutes become 4.
-    first = max(1, math.ceil(low / unit_seconds - 0.25))
-    last = max(1, math.ceil(high / unit_seconds - 0.25))
-    if last == 1:
-        unit = unit.removesuffix("s")
-    if first == last:
-        return f"about {last} {unit}"
-    return f"{first} to {last} {unit}"
+    parallel = _parallel_runs(plan, max_parallel)
+    simultaneous = min(parallel, max(1, len(durations)))
+    longest = max(durations, default=0.0)
+    # At best, the work is divided evenly, but a sweep lasts at least as long as its longest run.
+    best_case = max(sum(durations) / simultaneous, longest)
+    # Outside a dry run, a tuned sweep is estimated for its final runs, which take over the workers
+    # that the tuning has started.
+    reuses_workers = plan.request.tune and not plan.request.dry_run
+    if not reuses_workers:
+        best_case += STARTUP_SECONDS
+    time_range = format_range(best_case, best_case * slowdown)
+    return f"estimated duration: {time_range}, {parallel} runs at a time ({source})"
 
 
-def _time_unit(seconds: float) -> tuple[int, str]:
-    """Return the length and name of the largest unit in which `seconds` is at least 1.5."""
-    for unit_seconds, unit in _TIME_UNITS:
-        if seconds >= 1.5 * unit_seconds:
-            return unit_seconds, unit
-    return 1, "seconds"
+def _run_counts(plan: Plan, pending: Sequence[RunConfig]) -> Counter[str]:
+    """Return how many runs of each configuration remain, by `_cost_key`."""
+    run_counts = Counter(_cost_key(config) for config in counted(pending, "estimating time"))
+    if not plan.space:
+        return run_counts
+    # A search adds `plan.searched` runs, whose configurations are not known yet. They are divided
+    # evenly among the examples that come from the search space rather than from `pending`. With 30
+    # such runs and three such examples, each example counts ten times.
+    search_keys = _examples(plan, pending).keys() - run_counts.keys()
+    for key in search_keys:
+        run_counts[key] = round(plan.searched / len(search_keys))
+    return run_counts
+
+
+def _parallel_runs(plan: Plan, max_parallel: float) -> int:
+    """Return how many runs fit on this machine's CPUs at once. A cluster's size is not known."""
+    if plan.address != "local":
+        return 1
+    # `plan.widest` is the run with the most workers, and its `blocks()` has one item per worker.
+    workers = max(1, len(plan.widest.blocks())) if plan.widest.uses_ray else 1
+    cpus_per_run = workers * plan.base.cpus  # `base` is the configuration without swept values.
+    return max(1, int(min(max_parallel, sessions.cpu_count() // cpus_per_run)))

@@ -24,6 +24,8 @@ from ray.tune.search import Searcher
 from fedscale.records import files, journal
 from fedscale.records.journal import SearchJournalError
 from fedscale.report import importance
+from fedscale.sweep import _saved_searches
+from fedscale.sweep._saved_searches import DEFAULT_STARTUP
 from fedscale.sweep.suggestions import Point, combinations, points_equal, suggest_value
 
 if TYPE_CHECKING:
@@ -33,121 +35,8 @@ ATTEMPTS = 10
 """Number of attempts to get a point from Optuna that has not been tried yet."""
 MAX_UNTRIED = 200
 """The last attempt picks a point at random from at most this many untried ones."""
-DEFAULT_STARTUP = 10
-"""Optuna's number of random start-up trials; assumed for journals that do not store one."""
 _STORED_MEDIAN_RULE = True
 """The value with which the journal stores the pruning rule "median"; it stores others by name."""
-
-
-def startup_trials(samples: int) -> int:
-    """Return how many of `samples` trials are random before Optuna's TPE sampler takes over."""
-    return min(DEFAULT_STARTUP, max(2, samples // 2))
-
-
-def pruner(rule: str, rounds: int) -> optuna.pruners.BasePruner:
-    """Return the Optuna pruner named `rule` ("" for none) for runs of `rounds` rounds."""
-    if rule == "median":
-        return optuna.pruners.MedianPruner(n_min_trials=5)
-    if rule == "halving":
-        return optuna.pruners.SuccessiveHalvingPruner(min_resource=1, reduction_factor=3)
-    if rule == "hyperband":
-        return optuna.pruners.HyperbandPruner(
-            min_resource=1, max_resource=max(rounds, 1), reduction_factor=3
-        )
-    return optuna.pruners.NopPruner()
-
-
-def optuna_study(
-    mode: str, seed: int, rule: str, rounds: int, startup: int = DEFAULT_STARTUP
-) -> optuna.Study:
-    """Create an empty in-memory study with a seeded TPE sampler and the pruner named `rule`."""
-    optuna.logging.set_verbosity(optuna.logging.ERROR)
-    return optuna.create_study(
-        study_name="search",  # fixed, because Hyperband hashes it to assign brackets
-        sampler=optuna.samplers.TPESampler(seed=seed, n_startup_trials=startup),
-        pruner=pruner(rule, rounds),
-        direction="maximize" if mode == "max" else "minimize",
-    )
-
-
-def _search_settings(
-    other_settings: Mapping[str, Any],
-    space: Mapping[str, optuna.distributions.BaseDistribution],
-    mode: str,
-    seed: int,
-    prune: str,
-) -> dict[str, Any]:
-    """Return the settings that identify a search, in the form in which the journal stores them."""
-    to_json = optuna.distributions.distribution_to_json
-    axes = {key: json.loads(to_json(axis)) for key, axis in space.items()}
-    settings = {**other_settings, "mode": mode, "seed": seed, "space": axes}
-    # The round trip gives the same types as a saved search has, such as lists for tuples.
-    stored: dict[str, Any] = json.loads(json.dumps(settings))
-    if prune == "median":
-        stored["prune"] = _STORED_MEDIAN_RULE
-    elif prune:
-        stored["prune"] = prune
-    return stored
-
-
-_SavedSearch = dict[str, Any]
-"""One search in the journal, which is the dict {"about": its settings, "events": its log}.
-
-Each event is a list [kind, trial number, value], such as ["ask", 0, {"local.lr": 0.1}] for the
-suggestion of the first trial, or ["tell", 0, 0.85] for its final score.
-"""
-
-
-def _identity(search: _SavedSearch) -> dict[str, Any]:
-    """Return the settings by which a saved search is recognized when resuming.
-
-    These are all of its settings except "startup", the number of random start-up trials. Several
-    saved searches may therefore have the same identity.
-    """
-    return {key: value for key, value in search["about"].items() if key != "startup"}
-
-
-def _suggested_points(searches: Sequence[_SavedSearch]) -> list[Point]:
-    """Return the hyperparameter values of all trials that the saved searches have suggested."""
-    events = [event for search in searches for event in search["events"]]
-    return [point for kind, _, point in events if kind == "ask"]
-
-
-def _new_search(settings: dict[str, Any], startup: int) -> _SavedSearch:
-    """Return a search that has no events yet, and will begin with `startup` random trials."""
-    if startup == DEFAULT_STARTUP:  # The journal omits the default number.
-        return {"about": settings, "events": []}
-    return {"about": {**settings, "startup": startup}, "events": []}
-
-
-def _by_startup(searches: Sequence[_SavedSearch]) -> dict[int, _SavedSearch]:
-    """Return saved searches by their number of random start-up trials."""
-    return {search["about"].get("startup", DEFAULT_STARTUP): search for search in searches}
-
-
-def _search_with_startup(matching: Sequence[_SavedSearch], startup: int) -> _SavedSearch:
-    """Return the saved search that has `startup` random trials, or else derive one that has.
-
-    The `matching` searches differ only in their number of random trials. A random trial depends on
-    the seed but not on earlier scores, so all of these searches begin with the same trials. For
-    example, a new search with 8 random trials takes over the first 5 trials of a saved search with
-    5 random trials. It cannot take over the sixth, which was chosen from the scores.
-    """
-    by_startup = _by_startup(matching)
-    if startup in by_startup:
-        return by_startup[startup]
-    largest_startup = max(by_startup)  # This search has the most random trials to offer.
-    num_shared = min(startup, largest_startup)
-    events = by_startup[largest_startup]["events"]
-    shared_events = [[kind, number, value] for kind, number, value in events if number < num_shared]
-    return {"about": {**matching[-1]["about"], "startup": startup}, "events": shared_events}
-
-
-def _searches_with_other_startup(
-    matching: Sequence[_SavedSearch], startup: int
-) -> list[_SavedSearch]:
-    """Return the searches whose number of random trials is not `startup`."""
-    return [search for count, search in _by_startup(matching).items() if count != startup]
 
 
 class Study:
@@ -201,24 +90,17 @@ class Study:
         self.place = place
         self.applies = applies
 
-        # The journal may hold several searches. Only those with the same settings can be resumed.
         settings = _search_settings(about, space, mode, seed, prune)
-        searches = self._read_journal(fresh)
-        matching = [search for search in searches if _identity(search) == settings]
-        self.others = [search for search in searches if _identity(search) != settings]
+        choice = _saved_searches.choose(
+            place, settings, startup, fresh=fresh, exact_startup=reproducible
+        )
+        self.others = choice.others
         """Saved searches with other settings, which stay in the journal."""
-
-        # Choose the search that this object continues.
-        if fresh or not matching:
-            current = _new_search(settings, startup)
-        elif reproducible:  # The search must have exactly `startup` random trials.
-            current = _search_with_startup(matching, startup)
-            self.others += _searches_with_other_startup(matching, startup)
-        else:  # The last saved search continues, whatever its number of random trials.
-            current = matching[-1]
-        self.about: dict[str, Any] = current["about"]
+        self.replaced: list[Point] = choice.replaced_points
+        """Points of the saved search that `fresh` discards. The caller deletes their results."""
+        self.about: dict[str, Any] = choice.current["about"]
         """The settings of this search, which the journal stores together with its events."""
-        saved_events: list[list[Any]] = list(current["events"])
+        saved_events: list[list[Any]] = list(choice.current["events"])
         # The sampler must draw the hyperparameters in the order in which the journal lists them.
         self.space = {key: space[key] for key in self.about["space"]}
 
@@ -238,8 +120,6 @@ class Study:
         self.pruned: set[int] = set()
         self.reported: set[tuple[int, int]] = set()
         """The (trial number, round) of each intermediate score."""
-        self.replaced: list[Point] = _suggested_points(matching) if fresh else []
-        """Points of the saved search that `fresh` discards. The caller deletes their results."""
 
         # Bring the study to the state in which the saved search stopped.
         self._replay(saved_events)
@@ -249,105 +129,6 @@ class Study:
         """The numbers of the suggested trials that have no result and are not running."""
         self.is_exhausted = False
         """Whether every point of a finite space has been suggested."""
-
-    def _read_journal(self, fresh: bool) -> list[_SavedSearch]:
-        """Return all saved searches. With `fresh`, a damaged journal counts as empty."""
-        try:
-            return journal.read(self.place)
-        except SearchJournalError:
-            if fresh:
-                return []
-            raise
-
-    def forget(self) -> None:
-        """Delete this search's saved history, as `--fresh` requires, keeping other searches."""
-        journal.write(self.place, self.others)
-
-    def _replay(self, events: Sequence[Any]) -> None:
-        """Repeat the saved events, which restores the state of the sampler and the pruner."""
-        for kind, number, value in events:
-            if kind == "ask":
-                self._ask_again(saved_point=value)
-                # The redrawn point may differ by rounding, so the saved values replace it.
-                self.points[number] = value
-            else:
-                self._apply(kind, number, value)
-
-    def _ask(self) -> bool:
-        """Append a point that has not been tried to `self.points`; return False if none is left."""
-        for trial, point in self._candidates():
-            if point not in self.points:
-                self.trials.append(trial)
-                self.points.append(point)
-                return True
-            self._discard(trial)
-        return False
-
-    def _ask_again(self, saved_point: Point) -> None:
-        """Repeat the call of `_ask` that gave `saved_point` in the saved search.
-
-        The sampler has the same seed, so it suggests the same candidates as it did then. Any that
-        repeat an earlier point are discarded again, and the first new one must be `saved_point`.
-
-        Raises:
-            StoreError: The installed Optuna does not reproduce the saved point.
-        """
-        for trial, point in self._candidates():
-            if points_equal(point, saved_point):  # This comparison tolerates rounding errors.
-                self.trials.append(trial)
-                self.points.append(point)
-                return
-            if point not in self.points:  # `_ask` would have chosen this point instead.
-                raise SearchJournalError(
-                    f"{files.display_path(self.place)}: cannot resume the search, because another "
-                    f"version of Optuna suggested {saved_point} where the installed version "
-                    f"({optuna.__version__}) suggests {point}; remove {journal.NAME} from this "
-                    "folder to restart the search (completed runs are kept)"
-                )
-            self._discard(trial)
-
-    def _candidates(self) -> Iterator[tuple[optuna.Trial, Point]]:
-        """Yield up to `ATTEMPTS` new Optuna trials, each with its point.
-
-        Optuna's sampler may keep suggesting points that were already tried. The last trial
-        therefore gets a random untried point instead, if one is left.
-        """
-        for _ in range(ATTEMPTS - 1):
-            trial = self.study.ask()
-            yield trial, self._sample_point(trial)
-
-        untried = list(islice(self._untried(), MAX_UNTRIED))
-        if not untried:
-            return
-        generator = random.Random(len(self.points))  # A replay makes the same choice.
-        self.study.enqueue_trial(generator.choice(untried))  # Optuna's next trial gets this point.
-        trial = self.study.ask()
-        yield trial, self._sample_point(trial)
-
-    def _discard(self, trial: optuna.Trial) -> None:
-        """End a trial that repeats a point. It is marked as failed, so the sampler ignores it."""
-        self.study.tell(trial, state=optuna.trial.TrialState.FAIL)
-
-    def _sample_point(self, trial: optuna.Trial) -> Point:
-        """Draw a trial's value of each hyperparameter that applies, given the earlier values."""
-        point = Point()
-        for key, distribution in self.space.items():
-            if self.applies(point, key):
-                point[key] = suggest_value(trial, key, distribution)
-        return point
-
-    def _untried(self) -> Iterator[Point]:
-        """Yield combinations of integer and categorical hyperparameters not yet tried.
-
-        Continuous hyperparameters are left for Optuna to sample.
-        """
-        # A combination is incomplete if it still lacks a continuous hyperparameter. Sampling that
-        # value gives a new point, so an incomplete combination always counts as untried.
-        return (
-            point
-            for point, is_complete in combinations(self.space, self.applies)
-            if not is_complete or point not in self.points
-        )
 
     def next(self, busy: Collection[int] = ()) -> int | None:
         """Return the index in `self.points` of the next hyperparameter combination to evaluate.
@@ -411,6 +192,46 @@ class Study:
         verdict = "worse than the median" if uses_median_rule else "not among the best"
         return f"round {self.reached(number)}: {metric} {value:.4f} is {verdict}"
 
+    def findings(self, failed: Collection[int] = ()) -> list[str]:
+        """Return summary lines with the best hyperparameter values and their importances.
+
+        Args:
+            failed: Indices of trials with a failed run. They cannot be the best, even if they were
+                scored with a finite penalty.
+        """
+        metric = self.about["metric"]
+        unscored = [number for number, score in self.told.items() if not math.isfinite(score)]
+        all_failed = {*failed, *unscored}
+        completed = sorted(self.told.keys() - self.pruned - all_failed)
+        if not completed:
+            return [f"the search found nothing: no trial completed with a finite {metric}"]
+        sign = 1 if self.about["mode"] == "max" else -1
+        best = max(completed, key=lambda number: sign * self.told[number])
+        point = ", ".join(
+            f"{key}={value:.4g}" if isinstance(value, float) else f"{key}={value}"
+            for key, value in self.points[best].items()
+        )
+        lines = [f"best of the search: {point} ({metric} {self.told[best]:.4f})"]
+        if all_failed:
+            lines.append(f"failed and ranked last: {len(all_failed)} of {len(self.told)}")
+        if self.is_exhausted:
+            lines.append(f"all {len(self.points)} points were tried")
+        if self.pruned:
+            lines.append(f"pruned early: {len(self.pruned)} of {len(self.told)}")
+        lines += importance.format_importances(self.study, metric)
+        return lines
+
+    def forget(self) -> None:
+        """Delete this search's saved history, as `--fresh` requires, keeping other searches."""
+        journal.write(self.place, self.others)
+
+    # The remaining methods pass events to Optuna and to the journal, and replay saved ones.
+
+    def _write(self, kind: str, number: int, value: Any) -> None:
+        """Append an event to this search's log, and rewrite the journal."""
+        self.events.append([kind, number, value])
+        journal.write(self.place, [*self.others, {"about": self.about, "events": self.events}])
+
     def _apply(self, kind: str, number: int, value: Any) -> bool:
         """Pass an event other than "ask" to Optuna, and return whether to prune the trial.
 
@@ -452,39 +273,142 @@ class Study:
             )
         )
 
-    def findings(self, failed: Collection[int] = ()) -> list[str]:
-        """Return summary lines with the best hyperparameter values and their importances.
+    def _ask(self) -> bool:
+        """Append a point that has not been tried to `self.points`; return False if none is left."""
+        for trial, point in self._candidates():
+            if point not in self.points:
+                self.trials.append(trial)
+                self.points.append(point)
+                return True
+            self._discard(trial)
+        return False
 
-        Args:
-            failed: Indices of trials with a failed run. They cannot be the best, even if they were
-                scored with a finite penalty.
+    def _candidates(self) -> Iterator[tuple[optuna.Trial, Point]]:
+        """Yield up to `ATTEMPTS` new Optuna trials, each with its point.
+
+        Optuna's sampler may keep suggesting points that were already tried. The last trial
+        therefore gets a random untried point instead, if one is left.
         """
-        metric = self.about["metric"]
-        unscored = [number for number, score in self.told.items() if not math.isfinite(score)]
-        all_failed = {*failed, *unscored}
-        completed = sorted(self.told.keys() - self.pruned - all_failed)
-        if not completed:
-            return [f"the search found nothing: no trial completed with a finite {metric}"]
-        sign = 1 if self.about["mode"] == "max" else -1
-        best = max(completed, key=lambda number: sign * self.told[number])
-        point = ", ".join(
-            f"{key}={value:.4g}" if isinstance(value, float) else f"{key}={value}"
-            for key, value in self.points[best].items()
-        )
-        lines = [f"best of the search: {point} ({metric} {self.told[best]:.4f})"]
-        if all_failed:
-            lines.append(f"failed and ranked last: {len(all_failed)} of {len(self.told)}")
-        if self.is_exhausted:
-            lines.append(f"all {len(self.points)} points were tried")
-        if self.pruned:
-            lines.append(f"pruned early: {len(self.pruned)} of {len(self.told)}")
-        lines += importance.format_importances(self.study, metric)
-        return lines
+        for _ in range(ATTEMPTS - 1):
+            trial = self.study.ask()
+            yield trial, self._sample_point(trial)
 
-    def _write(self, kind: str, number: int, value: Any) -> None:
-        """Append an event to this search's log, and rewrite the journal."""
-        self.events.append([kind, number, value])
-        journal.write(self.place, [*self.others, {"about": self.about, "events": self.events}])
+        untried = list(islice(self._untried(), MAX_UNTRIED))
+        if not untried:
+            return
+        generator = random.Random(len(self.points))  # A replay makes the same choice.
+        self.study.enqueue_trial(generator.choice(untried))  # Optuna's next trial gets this point.
+        trial = self.study.ask()
+        yield trial, self._sample_point(trial)
+
+    def _sample_point(self, trial: optuna.Trial) -> Point:
+        """Draw a trial's value of each hyperparameter that applies, given the earlier values."""
+        point = Point()
+        for key, distribution in self.space.items():
+            if self.applies(point, key):
+                point[key] = suggest_value(trial, key, distribution)
+        return point
+
+    def _untried(self) -> Iterator[Point]:
+        """Yield combinations of integer and categorical hyperparameters not yet tried.
+
+        Continuous hyperparameters are left for Optuna to sample.
+        """
+        # A combination is incomplete if it still lacks a continuous hyperparameter. Sampling that
+        # value gives a new point, so an incomplete combination always counts as untried.
+        return (
+            point
+            for point, is_complete in combinations(self.space, self.applies)
+            if not is_complete or point not in self.points
+        )
+
+    def _discard(self, trial: optuna.Trial) -> None:
+        """End a trial that repeats a point. It is marked as failed, so the sampler ignores it."""
+        self.study.tell(trial, state=optuna.trial.TrialState.FAIL)
+
+    def _replay(self, events: Sequence[Any]) -> None:
+        """Repeat the saved events, which restores the state of the sampler and the pruner."""
+        for kind, number, value in events:
+            if kind == "ask":
+                self._ask_again(saved_point=value)
+                # The redrawn point may differ by rounding, so the saved values replace it.
+                self.points[number] = value
+            else:
+                self._apply(kind, number, value)
+
+    def _ask_again(self, saved_point: Point) -> None:
+        """Repeat the call of `_ask` that gave `saved_point` in the saved search.
+
+        The sampler has the same seed, so it suggests the same candidates as it did then. Any that
+        repeat an earlier point are discarded again, and the first new one must be `saved_point`.
+
+        Raises:
+            StoreError: The installed Optuna does not reproduce the saved point.
+        """
+        for trial, point in self._candidates():
+            if points_equal(point, saved_point):  # This comparison tolerates rounding errors.
+                self.trials.append(trial)
+                self.points.append(point)
+                return
+            if point not in self.points:  # `_ask` would have chosen this point instead.
+                raise SearchJournalError(
+                    f"{files.display_path(self.place)}: cannot resume the search, because another "
+                    f"version of Optuna suggested {saved_point} where the installed version "
+                    f"({optuna.__version__}) suggests {point}; remove {journal.NAME} from this "
+                    "folder to restart the search (completed runs are kept)"
+                )
+            self._discard(trial)
+
+
+def _search_settings(
+    other_settings: Mapping[str, Any],
+    space: Mapping[str, optuna.distributions.BaseDistribution],
+    mode: str,
+    seed: int,
+    prune: str,
+) -> dict[str, Any]:
+    """Return the settings that identify a search, in the form in which the journal stores them."""
+    to_json = optuna.distributions.distribution_to_json
+    axes = {key: json.loads(to_json(axis)) for key, axis in space.items()}
+    settings = {**other_settings, "mode": mode, "seed": seed, "space": axes}
+    # The round trip gives the same types as a saved search has, such as lists for tuples.
+    stored: dict[str, Any] = json.loads(json.dumps(settings))
+    if prune == "median":
+        stored["prune"] = _STORED_MEDIAN_RULE
+    elif prune:
+        stored["prune"] = prune
+    return stored
+
+
+def startup_trials(samples: int) -> int:
+    """Return how many of `samples` trials are random before Optuna's TPE sampler takes over."""
+    return min(DEFAULT_STARTUP, max(2, samples // 2))
+
+
+def optuna_study(
+    mode: str, seed: int, rule: str, rounds: int, startup: int = DEFAULT_STARTUP
+) -> optuna.Study:
+    """Create an empty in-memory study with a seeded TPE sampler and the pruner named `rule`."""
+    optuna.logging.set_verbosity(optuna.logging.ERROR)
+    return optuna.create_study(
+        study_name="search",  # fixed, because Hyperband hashes it to assign brackets
+        sampler=optuna.samplers.TPESampler(seed=seed, n_startup_trials=startup),
+        pruner=pruner(rule, rounds),
+        direction="maximize" if mode == "max" else "minimize",
+    )
+
+
+def pruner(rule: str, rounds: int) -> optuna.pruners.BasePruner:
+    """Return the Optuna pruner named `rule` ("" for none) for runs of `rounds` rounds."""
+    if rule == "median":
+        return optuna.pruners.MedianPruner(n_min_trials=5)
+    if rule == "halving":
+        return optuna.pruners.SuccessiveHalvingPruner(min_resource=1, reduction_factor=3)
+    if rule == "hyperband":
+        return optuna.pruners.HyperbandPruner(
+            min_resource=1, max_resource=max(rounds, 1), reduction_factor=3
+        )
+    return optuna.pruners.NopPruner()
 
 
 class StudySearcher(Searcher):

@@ -1,8 +1,8 @@
 """Plan the hyperparameter searches of `--tune`, which are scored on held-out validation data.
 
-Each method gets a separate `Search` at each point of the sweep's grid. A search tries
-hyperparameter values in validation runs, and `Search.select` then picks the best values for the
-final runs on the test set. `TuningPlan` holds all searches of a sweep.
+`TuningPlan.of` gives each method a separate `Search` at each point of the sweep's grid. A search
+tries hyperparameter values in validation runs, and `Search.select` then picks the best values for
+the final runs on the test set.
 """
 
 from __future__ import annotations
@@ -21,287 +21,21 @@ from typing import TYPE_CHECKING, Any
 from rich.console import Console
 
 from fedscale.config import LAYOUT_KEYS, ConfigError, RunConfig
-from fedscale.data.component import source_domains
 from fedscale.identity import fingerprint
 from fedscale.records import files, journal
 from fedscale.records.tuning import Selection
+from fedscale.sweep._default_ranges import untuned_value
+from fedscale.sweep._validation_split import hold_out
 from fedscale.sweep.axes import Axis, label, setting_value
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.request import Point
-from fedscale.sweep.tuning_space import TuningSpace, _untuned_value
+from fedscale.sweep.tuning_space import TuningSpace
 
 if TYPE_CHECKING:
     from fedscale.sweep.search import Study
 
-VALIDATION = 0.2
-"""The fraction of the training data that is held out unless `data.validation` is set."""
-MIN_VALIDATION_SAMPLES = 10
-"""With fewer validation samples, the scores are too coarse to rank the trials."""
 FIRST_SEED = 1000
 """Trials use seeds from this one on, skipping those of the test runs."""
-
-
-@dataclass
-class Search:
-    """The hyperparameter search for one method at one combination of the sweep's grid values.
-
-    A search builds two kinds of runs from the same hyperparameter values. `runs` returns the
-    validation runs of a trial, and `select` returns the test run of the best trial.
-    """
-
-    final: Plan
-    """The plan of the test runs. `final.sweep` is the sweep's definition, and `final.request` holds
-    its command-line options."""
-    point: Point
-    """The grid point at which the search takes place, such as fedavg with `data.alpha=0.1`. It has
-    a `method`, its `overrides`, and a `label` if it is a named baseline."""
-    base: RunConfig
-    """The configuration of the test runs before tuning."""
-    space: TuningSpace
-    """The search ranges. `space.run` builds a validation run from one trial's values."""
-    _repetition: int = 0
-    """A number that is added to the sampler's seed.
-
-    It is normally 0. The module `_second_search` sets it to 1 to repeat a search with other values.
-    """
-
-    @property
-    def _untuned_test_run(self) -> RunConfig:
-        """The configuration of the test runs before the best trial's values are applied."""
-        return self.base
-
-    @property
-    def _untuned_validation_run(self) -> RunConfig:
-        """The configuration of the validation runs before a trial's values are applied."""
-        return self.space.base
-
-    @property
-    def condition(self) -> str:
-        """Text naming the grid point at which the method is tuned, such as "data.alpha=0.1"."""
-        # A case is a named group of settings that the sweep compares.
-        case = self._untuned_test_run.case
-        parts = [case] if case else []
-        if not self.point.label:  # The overrides of a named baseline are not grid values.
-            for key, value in self.point.overrides.items():
-                if key in self.final.sweep.axes:
-                    parts.append(f"{key}={label(value)}")
-        return ", ".join(parts)
-
-    @property
-    def title(self) -> str:
-        """The name of this search in messages, such as "fedavg, data.alpha=0.1"."""
-        return ", ".join(filter(None, [self.point.label or self.point.method, self.condition]))
-
-    @cached_property
-    def seeds(self) -> tuple[int, ...]:
-        """The random seeds for validation runs, which differ from those of the final test runs."""
-        unused = (seed for seed in count(FIRST_SEED) if seed not in self.final.request.seeds)
-        return tuple(islice(unused, self.final.sweep.tune_seeds))
-
-    @cached_property
-    def trials(self) -> int:
-        """The number of trials: the `--tune` budget, or the search space's size if smaller."""
-        return self.space.size(self.final.request.tune)
-
-    @property
-    def remaining(self) -> int:
-        """The number of trials of this hyperparameter search that have not finished yet."""
-        study = self.study
-        # A search ends early if it has tried every combination of values in a finite space.
-        # `study.points` lists the hyperparameter values of the trials so far.
-        total = len(study.points) if study.is_exhausted else self.trials
-        finished = study.told  # This maps the numbers of the finished trials to their scores.
-        return sum(number not in finished for number in range(total))
-
-    def runs(self, point: Mapping[str, Any]) -> list[RunConfig]:
-        """Return one validation run per seed for one trial's hyperparameter values.
-
-        The argument holds these values, such as {"local.lr": 0.1}, which Optuna calls a point of
-        the search space. The list is empty if they are not a valid combination.
-        """
-        values = point  # The argument is unrelated to the grid point `self.point`.
-        if self.space.error(values):  # `error` returns the reason why the values are invalid.
-            return []
-        return [self.space.run(values, seed) for seed in self.seeds]
-
-    @property
-    def test_space(self) -> TuningSpace:
-        """The search space used to build the final test runs, which hold out no validation data."""
-        # This space has the same ranges (`axes`) as `self.space`, but its method `run` applies a
-        # trial's values to the test run instead of the validation run.
-        test_run = self._untuned_test_run
-        return TuningSpace({test_run.method: test_run}, self.space.axes)
-
-    def _journal(self, metric: str, sweep_name: str = "") -> tuple[str, dict[str, Any]]:
-        """Return the folder of this search's log, and the settings that identify the search.
-
-        The log, or journal, records the trials and their scores, so that the search can resume.
-
-        Args:
-            metric: The result column that the search optimizes.
-            sweep_name: The sweep in whose results the log lies. The default is the sweep of this
-                search's validation runs.
-        """
-        validation_run = self._untuned_validation_run
-        # `content()` returns the settings that determine a run's results.
-        settings = {"metric": metric, "seeds": list(self.seeds), **validation_run.content()}
-        # The folder is RESULTS/SWEEP/_searches/METHOD-HASH. The hash omits the search ranges, so
-        # searches that differ only in their ranges share a folder.
-        identity = json.dumps([self._untuned_test_run.run_id, settings], sort_keys=True)
-        digest = hashlib.sha256(identity.encode()).hexdigest()[:12]
-        folder = files.join(
-            self.final.request.results,
-            sweep_name or validation_name(self.final),
-            "_searches",
-            f"{validation_run.method}-{digest}",
-        )
-        return folder, settings
-
-    def resume_hint(self) -> str:
-        """Return the command-line arguments with which a similar stored search would be resumed.
-
-        A stored search is not resumed if it had fewer ranges or another objective. The arguments
-        remove these differences. The result is "" if no search is stored, or if one matches as is.
-        """
-        hints: list[str] = []
-        default_metric = self._untuned_test_run.task.main_measure.mean  # such as "accuracy_mean"
-        # Each objective has its own log. The current and the default one are tried, once each.
-        for metric in dict.fromkeys([self.final.metric, default_metric]):
-            with suppress(files.StoreError):  # Resuming reports a damaged log.
-                hints += self._hints_for_objective(metric)
-        # There is one hint per stored search, and the shortest is the easiest for the user to add.
-        # A stored search that already matches needs no arguments, so its hint "" always wins.
-        return min(hints, key=len, default="")
-
-    def _hints_for_objective(self, metric: str) -> Iterator[str]:
-        """Yield the arguments that would resume each stored search with the objective `metric`.
-
-        For example, if this search tunes `local.lr` and `optimizer.momentum`, and the stored one
-        tuned only `local.lr`, the arguments are "optimizer.momentum=0.0", the untuned value.
-        """
-        folder, _ = self._journal(metric)
-        for stored_search in journal.read(folder):
-            # `Study` saves the ranges of a search in this entry, by the keys of their settings.
-            stored_ranges = stored_search["about"]["space"]
-            words = self._fixing_arguments(stored_ranges)
-            if metric != self.final.metric:
-                words.append(f"--objective {metric}")
-            yield " ".join(words)
-
-    def _fixing_arguments(self, stored_keys: Collection[str]) -> list[str]:
-        """Return KEY=VALUE arguments that restrict this search to the ranges of `stored_keys`.
-
-        They set every other hyperparameter to its untuned value, which excludes it from tuning.
-        """
-        words = []
-        for key in self.space.axes:
-            if key in stored_keys:
-                continue
-            value = setting_value(self._untuned_test_run, key)
-            if value is None:  # The untuned run lacks the whole component.
-                component = key.partition(".")[0]
-                words.append(f"{component}.name=none")
-            else:
-                words.append(f"{key}={value}")
-        return words
-
-    @cached_property
-    def study(self) -> Study:
-        """The Optuna study of this search, resumed from its saved event log if there is one."""
-        return self._load_study(validation_name(self.final))
-
-    def _load_study(self, sweep_name: str) -> Study:
-        """Return this search's study as the sweep with the given name has stored it."""
-        from fedscale.sweep.search import Study, startup_trials
-
-        plan = self.final
-        folder, settings = self._journal(plan.metric, sweep_name)
-        return Study(
-            place=folder,
-            space=self.space.distributions(),
-            mode=plan.mode,  # "max" or "min"
-            seed=self.seeds[0] + self._repetition,
-            about=settings,
-            fresh=plan.request.fresh,
-            prune=plan.request.prune,
-            rounds=self._untuned_validation_run.total_steps,
-            startup=startup_trials(plan.request.tune),  # the number of initial random trials
-            first=self.space.default_point(),  # The first trial has the untuned values.
-            reproducible=True,  # A resumed search must have the same number of random trials.
-        )
-
-    def select(self) -> tuple[RunConfig, Selection] | None:
-        """Select the hyperparameters with the best validation score.
-
-        Return the configuration to evaluate on the test set and a `Selection` that describes the
-        choice, or None if every trial failed. The earliest trial wins a tie, so the default is kept
-        unless another trial beats it.
-        """
-        winner, best_scores = self._best_trial()
-        if winner is None:
-            return None
-
-        winning_values = self.study.points[winner]
-        tuned_run = self.test_space.run(winning_values)
-        defaults = self._replaced_defaults(tuned_run)
-        chosen = dict(winning_values)
-        # Tuning can change `rounds` indirectly. In protocols such as SSD-FL, `rounds` counts cycles
-        # of several training steps. If the best trial has longer cycles, it gets fewer of them, to
-        # keep the total number of steps. The new `rounds` is then reported as a chosen value too.
-        if "rounds" in defaults:
-            chosen["rounds"] = tuned_run.rounds
-        trial_run_ids = self._validation_run_ids(num_trials=len(best_scores))
-        return tuned_run, Selection(
-            name=self.point.label or self.point.method,
-            condition=self.condition,
-            chosen=chosen,
-            at_edge=self.space.keys_at_edge(winning_values),  # the keys near a bound of their range
-            metric=self.final.metric,
-            best=best_scores,
-            defaults=defaults,
-            content=tuned_run.content(),
-            ranges=self.space.ranges,
-            trial_runs=trial_run_ids,
-        )
-
-    def _replaced_defaults(self, tuned_run: RunConfig) -> dict[str, Any]:
-        """Return the untuned value of each setting that has another value in `tuned_run`."""
-        untuned = self._untuned_test_run.flat()  # `flat` returns a run's settings by dotted key.
-        # `LAYOUT_KEYS` are the resource settings, such as the number of workers.
-        return {
-            key: untuned.get(key)
-            for key, value in tuned_run.flat().items()
-            if value != untuned.get(key) and key not in LAYOUT_KEYS
-        }
-
-    def _validation_run_ids(self, num_trials: int) -> list[str]:
-        """Return the IDs of the validation runs of the first `num_trials` trials."""
-        trials = self.study.points[:num_trials]
-        return [run.run_id for values in trials for run in self.runs(values)]
-
-    def _best_trial(self) -> tuple[int | None, list[float | None]]:
-        """Return the best trial's number, and the best score so far after each trial.
-
-        The number is None if no trial has completed. The list holds None for the trials before the
-        first completed one.
-        """
-        study = self.study
-        sign = 1 if self.final.mode == "max" else -1
-        winner: int | None = None
-        best_scores: list[float | None] = []
-        for number in range(min(self.trials, len(study.points))):
-            score = study.told[number]
-            # A failed trial has an infinite score, and a pruned trial was stopped early.
-            is_complete = math.isfinite(score) and number not in study.pruned
-            if is_complete and (winner is None or sign * score > sign * study.told[winner]):
-                winner = number
-            best_scores.append(None if winner is None else study.told[winner])
-        return winner, best_scores
-
-
-def validation_name(final: Plan) -> str:
-    """Return the name of the results subfolder for the tuning trials of the sweep `final`."""
-    return f"{final.sweep.name}-validation"
 
 
 @dataclass
@@ -416,21 +150,9 @@ class TuningPlan(Plan):
                 )
 
 
-def _delete_test_runs(search: Search, saved_trials: Sequence[Mapping[str, Any]]) -> None:
-    """With `--fresh`, delete the test runs of all saved trials, because any may have won."""
-    final = search.final
-    space = search.test_space
-    valid = [values for values in saved_trials if not space.error(values)]
-    test_runs = [space.run(values, seed) for values in valid for seed in final.request.seeds]
-    _delete_results(final, test_runs, done=())
-
-
-def _delete_results(plan: Plan, runs: Sequence[RunConfig], done: Collection[str]) -> None:
-    """With `--fresh`, delete the stored results of some of a plan's runs."""
-    # A plan's `ledger` manages its stored results. Its method `ready` prepares runs to start, given
-    # the IDs of the completed runs in `done`. With `--fresh`, no run may resume from a checkpoint,
-    # so that preparation deletes everything that is stored of the runs.
-    plan.ledger.ready(runs, done)
+def validation_name(final: Plan) -> str:
+    """Return the name of the results subfolder for the tuning trials of the sweep `final`."""
+    return f"{final.sweep.name}-validation"
 
 
 def _plan_searches(final: Plan, ranges: Mapping[str, Axis]) -> list[Search]:
@@ -457,7 +179,7 @@ def _plan_searches(final: Plan, ranges: Mapping[str, Axis]) -> list[Search]:
             # such as fewer rounds, and it holds out a part of the training data.
             overrides |= sweep.tune_overrides
             with_tune_overrides = test_run.replace(sweep.tune_overrides, spare=unused_keys)
-            validation_run = _hold_out(with_tune_overrides, overrides)
+            validation_run = hold_out(with_tune_overrides, overrides)
             # `around` takes the default ranges of the run's components or benchmark, drops those of
             # the settings in `overrides`, and adds the user's `ranges`.
             space = TuningSpace.around(validation_run, overrides, ranges, request.benchmark)
@@ -483,19 +205,6 @@ def _check_tune_overrides(
             )
 
 
-def _describe_ranges(space: TuningSpace) -> str:
-    """Describe a search's ranges, and note each default value that lies outside its range."""
-    # `default_point` returns the values of the first trial: the defaults, clipped to their ranges.
-    texts = []
-    for key, first in space.default_point().items():
-        text = f"{key} = {space.ranges[key]}"
-        default = _untuned_value(space.base, key)
-        if first != default:
-            text += f" (starts at {first}; the default {default} is outside)"
-        texts.append(text)
-    return "; ".join(texts) or "nothing to tune, so it gets one trial"
-
-
 def _check_axes(final: Plan, axes: Mapping[str, Axis], ranges: Mapping[str, Axis]) -> None:
     """Raise ConfigError if no method has a setting that the user wants tuned, or nothing is tuned.
 
@@ -515,52 +224,289 @@ def _check_axes(final: Plan, axes: Mapping[str, Axis], ranges: Mapping[str, Axis
         )
 
 
-def _validation_fraction(run: RunConfig, overrides: Mapping[str, Any]) -> Any:
-    """Return the fraction of the training data to hold out, preferring the user's choice."""
-    if "data.validation" in overrides:
-        return overrides["data.validation"]
-    # The user may also override the whole component with an object of the run's `Data` class. Its
-    # setting `validation` is 0 unless the user has set it.
-    given_data: Any = overrides.get("data")
-    is_data_component = isinstance(given_data, type(run.data))
-    if is_data_component and given_data.validation:
-        return given_data.validation
-    return run.data.validation or VALIDATION
+def _delete_test_runs(search: Search, saved_trials: Sequence[Mapping[str, Any]]) -> None:
+    """With `--fresh`, delete the test runs of all saved trials, because any may have won."""
+    final = search.final
+    space = search.test_space
+    valid = [values for values in saved_trials if not space.error(values)]
+    test_runs = [space.run(values, seed) for values in valid for seed in final.request.seeds]
+    _delete_results(final, test_runs, done=())
 
 
-def _hold_out(run: RunConfig, overrides: Mapping[str, Any]) -> RunConfig:
-    """Return a configuration that is evaluated on held-out training data, not on the test set."""
-    fraction = _validation_fraction(run, overrides)
-    try:
-        run = run.replace({"data.validation": fraction})
-    except ConfigError as error:
-        if str(error).startswith("data.validation"):  # The message already names the setting.
-            raise
-        raise ConfigError(
-            f"data.validation={fraction}: the data is too small to split for tuning, because too "
-            f"few training samples would remain ({error}); use more data or a smaller validation "
-            "fraction"
-        ) from None
-    data = run.data
-    if not data.validation:
-        raise ConfigError(
-            "data.validation=0: tuning needs validation data; use 0.2, for example, to hold out "
-            "20 % of the training set"
+def _delete_results(plan: Plan, runs: Sequence[RunConfig], done: Collection[str]) -> None:
+    """With `--fresh`, delete the stored results of some of a plan's runs."""
+    # A plan's `ledger` manages its stored results. Its method `ready` prepares runs to start, given
+    # the IDs of the completed runs in `done`. With `--fresh`, no run may resume from a checkpoint,
+    # so that preparation deletes everything that is stored of the runs.
+    plan.ledger.ready(runs, done)
+
+
+def _describe_ranges(space: TuningSpace) -> str:
+    """Describe a search's ranges, and note each default value that lies outside its range."""
+    # `default_point` returns the values of the first trial: the defaults, clipped to their ranges.
+    texts = []
+    for key, first in space.default_point().items():
+        text = f"{key} = {space.ranges[key]}"
+        default = untuned_value(space.base, key)
+        if first != default:
+            text += f" (starts at {first}; the default {default} is outside)"
+        texts.append(text)
+    return "; ".join(texts) or "nothing to tune, so it gets one trial"
+
+
+@dataclass
+class Search:
+    """The hyperparameter search for one method at one combination of the sweep's grid values.
+
+    A search builds two kinds of runs from the same hyperparameter values. `runs` returns the
+    validation runs of a trial, and `select` returns the test run of the best trial.
+    """
+
+    final: Plan
+    """The plan of the test runs. `final.sweep` is the sweep's definition, and `final.request` holds
+    its command-line options."""
+    point: Point
+    """The grid point at which the search takes place, such as fedavg with `data.alpha=0.1`. It has
+    a `method`, its `overrides`, and a `label` if it is a named baseline."""
+    base: RunConfig
+    """The configuration of the test runs before tuning."""
+    space: TuningSpace
+    """The search ranges. `space.run` builds a validation run from one trial's values."""
+    _repetition: int = 0
+    """A number that is added to the sampler's seed.
+
+    It is normally 0. The module `_second_search` sets it to 1 to repeat a search with other values.
+    """
+
+    @property
+    def _untuned_test_run(self) -> RunConfig:
+        """The configuration of the test runs before the best trial's values are applied."""
+        return self.base
+
+    @property
+    def _untuned_validation_run(self) -> RunConfig:
+        """The configuration of the validation runs before a trial's values are applied."""
+        return self.space.base
+
+    @property
+    def condition(self) -> str:
+        """Text naming the grid point at which the method is tuned, such as "data.alpha=0.1"."""
+        # A case is a named group of settings that the sweep compares.
+        case = self._untuned_test_run.case
+        parts = [case] if case else []
+        if not self.point.label:  # The overrides of a named baseline are not grid values.
+            for key, value in self.point.overrides.items():
+                if key in self.final.sweep.axes:
+                    parts.append(f"{key}={label(value)}")
+        return ", ".join(parts)
+
+    @property
+    def title(self) -> str:
+        """The name of this search in messages, such as "fedavg, data.alpha=0.1"."""
+        return ", ".join(filter(None, [self.point.label or self.point.method, self.condition]))
+
+    @cached_property
+    def seeds(self) -> tuple[int, ...]:
+        """The random seeds for validation runs, which differ from those of the final test runs."""
+        unused = (seed for seed in count(FIRST_SEED) if seed not in self.final.request.seeds)
+        return tuple(islice(unused, self.final.sweep.tune_seeds))
+
+    @cached_property
+    def trials(self) -> int:
+        """The number of trials: the `--tune` budget, or the search space's size if smaller."""
+        return self.space.size(self.final.request.tune)
+
+    @property
+    def remaining(self) -> int:
+        """The number of trials of this hyperparameter search that have not finished yet."""
+        study = self.study
+        # A search ends early if it has tried every combination of values in a finite space.
+        # `study.points` lists the hyperparameter values of the trials so far.
+        total = len(study.points) if study.is_exhausted else self.trials
+        finished = study.told  # This maps the numbers of the finished trials to their scores.
+        return sum(number not in finished for number in range(total))
+
+    def runs(self, point: Mapping[str, Any]) -> list[RunConfig]:
+        """Return one validation run per seed for one trial's hyperparameter values.
+
+        The argument holds these values, such as {"local.lr": 0.1}, which Optuna calls a point of
+        the search space. The list is empty if they are not a valid combination.
+        """
+        values = point  # The argument is unrelated to the grid point `self.point`.
+        if self.space.error(values):  # `error` returns the reason why the values are invalid.
+            return []
+        return [self.space.run(values, seed) for seed in self.seeds]
+
+    @property
+    def test_space(self) -> TuningSpace:
+        """The search space used to build the final test runs, which hold out no validation data."""
+        # This space has the same ranges (`axes`) as `self.space`, but its method `run` applies a
+        # trial's values to the test run instead of the validation run.
+        test_run = self._untuned_test_run
+        return TuningSpace({test_run.method: test_run}, self.space.axes)
+
+    @cached_property
+    def study(self) -> Study:
+        """The Optuna study of this search, resumed from its saved event log if there is one."""
+        return self._load_study(validation_name(self.final))
+
+    def _load_study(self, sweep_name: str) -> Study:
+        """Return this search's study as the sweep with the given name has stored it."""
+        from fedscale.sweep.search import Study, startup_trials
+
+        plan = self.final
+        folder, settings = self._journal(plan.metric, sweep_name)
+        return Study(
+            place=folder,
+            space=self.space.distributions(),
+            mode=plan.mode,  # "max" or "min"
+            seed=self.seeds[0] + self._repetition,
+            about=settings,
+            fresh=plan.request.fresh,
+            prune=plan.request.prune,
+            rounds=self._untuned_validation_run.total_steps,
+            startup=startup_trials(plan.request.tune),  # the number of initial random trials
+            first=self.space.default_point(),  # The first trial has the untuned values.
+            reproducible=True,  # A resumed search must have the same number of random trials.
         )
-    if not run.total_steps:
-        raise ConfigError(
-            "rounds=0: there is nothing to tune without training; use at least one round"
+
+    def _journal(self, metric: str, sweep_name: str = "") -> tuple[str, dict[str, Any]]:
+        """Return the folder of this search's log, and the settings that identify the search.
+
+        The log, or journal, records the trials and their scores, so that the search can resume.
+
+        Args:
+            metric: The result column that the search optimizes.
+            sweep_name: The sweep in whose results the log lies. The default is the sweep of this
+                search's validation runs.
+        """
+        validation_run = self._untuned_validation_run
+        # `content()` returns the settings that determine a run's results.
+        settings = {"metric": metric, "seeds": list(self.seeds), **validation_run.content()}
+        # The folder is RESULTS/SWEEP/_searches/METHOD-HASH. The hash omits the search ranges, so
+        # searches that differ only in their ranges share a folder.
+        identity = json.dumps([self._untuned_test_run.run_id, settings], sort_keys=True)
+        digest = hashlib.sha256(identity.encode()).hexdigest()[:12]
+        folder = files.join(
+            self.final.request.results,
+            sweep_name or validation_name(self.final),
+            "_searches",
+            f"{validation_run.method}-{digest}",
         )
-    # A run may combine several source datasets, called domains. The split leaves at least one
-    # training sample for each class of each domain.
-    domains = source_domains(data)
-    size = sum(domain.size(train=True, asked=data.train_size) for domain in domains)
-    min_training_size = sum(domain.classes for domain in domains)
-    held_out = min(round(data.validation * size), size - min_training_size)
-    if held_out < MIN_VALIDATION_SAMPLES:
-        raise ConfigError(
-            f"data.validation={fraction}: the data is too small to split for tuning, because "
-            f"{size} training samples give fewer than {MIN_VALIDATION_SAMPLES} validation samples; "
-            "use more data or a larger fraction"
+        return folder, settings
+
+    def select(self) -> tuple[RunConfig, Selection] | None:
+        """Select the hyperparameters with the best validation score.
+
+        Return the configuration to evaluate on the test set and a `Selection` that describes the
+        choice, or None if every trial failed. The earliest trial wins a tie, so the default is kept
+        unless another trial beats it.
+        """
+        winner, best_scores = self._best_trial()
+        if winner is None:
+            return None
+
+        winning_values = self.study.points[winner]
+        tuned_run = self.test_space.run(winning_values)
+        defaults = self._replaced_defaults(tuned_run)
+        chosen = dict(winning_values)
+        # Tuning can change `rounds` indirectly. In protocols such as SSD-FL, `rounds` counts cycles
+        # of several training steps. If the best trial has longer cycles, it gets fewer of them, to
+        # keep the total number of steps. The new `rounds` is then reported as a chosen value too.
+        if "rounds" in defaults:
+            chosen["rounds"] = tuned_run.rounds
+        trial_run_ids = self._validation_run_ids(num_trials=len(best_scores))
+        return tuned_run, Selection(
+            name=self.point.label or self.point.method,
+            condition=self.condition,
+            chosen=chosen,
+            at_edge=self.space.keys_at_edge(winning_values),  # the keys near a bound of their range
+            metric=self.final.metric,
+            best=best_scores,
+            defaults=defaults,
+            content=tuned_run.content(),
+            ranges=self.space.ranges,
+            trial_runs=trial_run_ids,
         )
-    return run
+
+    def _best_trial(self) -> tuple[int | None, list[float | None]]:
+        """Return the best trial's number, and the best score so far after each trial.
+
+        The number is None if no trial has completed. The list holds None for the trials before the
+        first completed one.
+        """
+        study = self.study
+        sign = 1 if self.final.mode == "max" else -1
+        winner: int | None = None
+        best_scores: list[float | None] = []
+        for number in range(min(self.trials, len(study.points))):
+            score = study.told[number]
+            # A failed trial has an infinite score, and a pruned trial was stopped early.
+            is_complete = math.isfinite(score) and number not in study.pruned
+            if is_complete and (winner is None or sign * score > sign * study.told[winner]):
+                winner = number
+            best_scores.append(None if winner is None else study.told[winner])
+        return winner, best_scores
+
+    def _replaced_defaults(self, tuned_run: RunConfig) -> dict[str, Any]:
+        """Return the untuned value of each setting that has another value in `tuned_run`."""
+        untuned = self._untuned_test_run.flat()  # `flat` returns a run's settings by dotted key.
+        # `LAYOUT_KEYS` are the resource settings, such as the number of workers.
+        return {
+            key: untuned.get(key)
+            for key, value in tuned_run.flat().items()
+            if value != untuned.get(key) and key not in LAYOUT_KEYS
+        }
+
+    def _validation_run_ids(self, num_trials: int) -> list[str]:
+        """Return the IDs of the validation runs of the first `num_trials` trials."""
+        trials = self.study.points[:num_trials]
+        return [run.run_id for values in trials for run in self.runs(values)]
+
+    def resume_hint(self) -> str:
+        """Return the command-line arguments with which a similar stored search would be resumed.
+
+        A stored search is not resumed if it had fewer ranges or another objective. The arguments
+        remove these differences. The result is "" if no search is stored, or if one matches as is.
+        """
+        hints: list[str] = []
+        default_metric = self._untuned_test_run.task.main_measure.mean  # such as "accuracy_mean"
+        # Each objective has its own log. The current and the default one are tried, once each.
+        for metric in dict.fromkeys([self.final.metric, default_metric]):
+            with suppress(files.StoreError):  # Resuming reports a damaged log.
+                hints += self._hints_for_objective(metric)
+        # There is one hint per stored search, and the shortest is the easiest for the user to add.
+        # A stored search that already matches needs no arguments, so its hint "" always wins.
+        return min(hints, key=len, default="")
+
+    def _hints_for_objective(self, metric: str) -> Iterator[str]:
+        """Yield the arguments that would resume each stored search with the objective `metric`.
+
+        For example, if this search tunes `local.lr` and `optimizer.momentum`, and the stored one
+        tuned only `local.lr`, the arguments are "optimizer.momentum=0.0", the untuned value.
+        """
+        folder, _ = self._journal(metric)
+        for stored_search in journal.read(folder):
+            # `Study` saves the ranges of a search in this entry, by the keys of their settings.
+            stored_ranges = stored_search["about"]["space"]
+            words = self._fixing_arguments(stored_ranges)
+            if metric != self.final.metric:
+                words.append(f"--objective {metric}")
+            yield " ".join(words)
+
+    def _fixing_arguments(self, stored_keys: Collection[str]) -> list[str]:
+        """Return KEY=VALUE arguments that restrict this search to the ranges of `stored_keys`.
+
+        They set every other hyperparameter to its untuned value, which excludes it from tuning.
+        """
+        words = []
+        for key in self.space.axes:
+            if key in stored_keys:
+                continue
+            value = setting_value(self._untuned_test_run, key)
+            if value is None:  # The untuned run lacks the whole component.
+                component = key.partition(".")[0]
+                words.append(f"{component}.name=none")
+            else:
+                words.append(f"{key}={value}")
+        return words

@@ -4,23 +4,20 @@ Each tuned setting, such as `local.lr`, has an `Axis`. This is a range from `low
 `axis.searched` is true, and otherwise a list of choices. A point maps the settings to the values of
 one trial.
 
-The default ranges come from the run's components (`_declared_axes`) or from a benchmark
-(`_benchmark_axes`). `_default_axes` drops the settings that the user has fixed, and
-`TuningSpace.around` adds the user's own ranges.
+`TuningSpace.around` combines the default ranges, which come from the run's components or from a
+benchmark, with the user's own.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
-from dataclasses import replace
+from collections.abc import Mapping
 from typing import Any
 
-from fedscale.benchmarks._base import Benchmark, is_condition
-from fedscale.config import BASES, ConfigError, RunConfig, check_key
-from fedscale.config.slots import call_config_hook
-from fedscale.part import Part
-from fedscale.sweep.axes import Axis, Space, has_setting, parse_axis, setting_value
+from fedscale.benchmarks._base import Benchmark
+from fedscale.config import ConfigError, RunConfig
+from fedscale.sweep._default_ranges import default_axes, untuned_value
+from fedscale.sweep.axes import Axis, Space, has_setting, setting_value
 
 EDGE = 0.1
 """A continuous value within this fraction of either end of its range is at the edge."""
@@ -29,7 +26,6 @@ _EXPERIMENT_SLOTS = ("data", "task", "metric")
 
 A slot is the role of a component in a run, and is the part of a setting's key before the dot.
 """
-_MOMENTUM = "optimizer.momentum"
 
 
 class TuningSpace(Space):
@@ -55,7 +51,7 @@ class TuningSpace(Space):
         Raises:
             ConfigError: A range is malformed or contains an invalid value.
         """
-        axes = _default_axes(base, overrides, benchmark)
+        axes = default_axes(base, overrides, benchmark)
         uses_lora = "lora" in base.backbone.offers  # `offers` lists a component's capabilities.
         if uses_lora and any(key.startswith("lora.") for key in ranges):
             base = _with_lora_component(base)
@@ -86,7 +82,7 @@ class TuningSpace(Space):
         """Return the untuned hyperparameter values, each clipped to its search range."""
         point = {}
         for key, axis in self.axes.items():
-            value = _untuned_value(self.base, key)
+            value = untuned_value(self.base, key)
             point[key] = min(max(value, axis.low), axis.high) if axis.searched else value
         return point
 
@@ -98,7 +94,7 @@ class TuningSpace(Space):
         """
         # A trial with the untuned values must have the run ID of the untuned run. Assigning those
         # values could change the ID, for example by adding a component, so nothing is assigned.
-        is_untuned = all(value == _untuned_value(self.base, key) for key, value in point.items())
+        is_untuned = all(value == untuned_value(self.base, key) for key, value in point.items())
         run = super().run({} if is_untuned else point, seed)
         # `regime.cycles` says whether the run's communication protocol trains in cycles.
         tunes_cycle_length = "regime.tau_a" in point and run.regime.cycles
@@ -149,6 +145,17 @@ class TuningSpace(Space):
         return not self.error({key: value})  # `error` returns the reason if it does not.
 
 
+def _with_lora_component(run: RunConfig) -> RunConfig:
+    """Return an equivalent run that has a `lora` component, so that `lora.*` ranges apply to it.
+
+    A run can use LoRA without this component, which is created only when a `lora.*` setting is
+    assigned. This function therefore assigns `lora.alpha` the value that is already in effect.
+    """
+    # If alpha is unset or 0, LoRA uses alpha = rank.
+    alpha = setting_value(run, "lora.alpha") or setting_value(run, "backbone.rank")
+    return run.replace({"lora.alpha": alpha})
+
+
 def _check_ranges(space: TuningSpace) -> None:
     """Raise ConfigError if a setting must not be tuned, or if its range has an invalid value."""
     # Building Optuna's distributions fails if an integer setting has fractional bounds.
@@ -166,197 +173,6 @@ def _check_ranges(space: TuningSpace) -> None:
             space.run({key: value})
 
 
-def _with_lora_component(run: RunConfig) -> RunConfig:
-    """Return an equivalent run that has a `lora` component, so that `lora.*` ranges apply to it.
-
-    A run can use LoRA without this component, which is created only when a `lora.*` setting is
-    assigned. This function therefore assigns `lora.alpha` the value that is already in effect.
-    """
-    # If alpha is unset or 0, LoRA uses alpha = rank.
-    alpha = setting_value(run, "lora.alpha") or setting_value(run, "backbone.rank")
-    return run.replace({"lora.alpha": alpha})
-
-
-def _replace_if_used(run: RunConfig, changes: Mapping[str, Any]) -> RunConfig:
-    """Return a validated copy of `run` with `changes`, ignoring the settings that it lacks."""
-    ignored: list[str] = []  # Given a list, `replace` collects them instead of raising an error.
-    return run.replace(changes, ignored)
-
-
 def _on_scale(axis: Axis, value: float) -> float:
     """Return a value on the scale on which `axis` is sampled uniformly."""
     return math.log(value) if axis.log else value
-
-
-def _default_axes(
-    base: RunConfig, overrides: Mapping[str, Any], benchmark: Benchmark | None
-) -> dict[str, Axis]:
-    """Return the default ranges of the settings that the user's `overrides` leave open."""
-    # `ignored_settings` has the keys of the settings that have no effect in this run.
-    fixed = {*overrides, *base.ignored_settings}
-    # An override can be a whole component (`Part`). It fixes the settings that were passed to it.
-    for part in overrides.values():
-        if isinstance(part, Part):
-            fixed |= {f"{part.slot}.{name}" for name in part.model_fields_set}
-    # If the user has overridden a slot and the run has no component in it, the user has switched
-    # that component off. A range must not switch it on again.
-    overridden_slots = {key.partition(".")[0] for key in overrides}
-    removed_slots = overridden_slots - {part.slot for part in base.parts}
-
-    candidates = _benchmark_axes(base, benchmark) if benchmark else _declared_axes(base)
-    axes = {}
-    for key, axis in candidates:
-        if key in fixed or key.partition(".")[0] in removed_slots:
-            continue
-        if not _is_set_by_alias(base, overrides, key, axis):
-            axes[key] = axis
-    return axes
-
-
-def _untuned_value(run: RunConfig, key: str) -> Any:
-    """Return the value that the setting `key` has in effect, even if `run` lacks its component."""
-    slot, _, name = key.partition(".")
-    value = setting_value(run, key)
-    part = getattr(run, slot, None)
-    # If the slot is empty, the default comes from `BASES[slot]`, the base class of its components.
-    if part is None and slot in BASES and name in BASES[slot].model_fields:
-        return BASES[slot].model_fields[name].default
-    if value == 0 and _has_computed_default(part, name):
-        return getattr(part, f"default_{name}")
-    return value
-
-
-def _has_computed_default(part: Part | None, name: str) -> bool:
-    """Return whether 0 in the setting `name` stands for a value that the component computes.
-
-    The component then has a property named `default_<name>`. For example, a compressor with
-    `gamma=0` uses the value of its property `default_gamma`.
-    """
-    return isinstance(getattr(type(part), f"default_{name}", None), property)
-
-
-def _is_set_by_alias(run: RunConfig, overrides: Mapping[str, Any], key: str, axis: Axis) -> bool:
-    """Return whether the user has set the hyperparameter `key` under a deprecated name, an alias.
-
-    For example, `local.rho=0.05` sets `optimizer.rho`, which must then not be tuned.
-    """
-    # `flat` returns the run's settings by their current keys, so any other key may be an alias.
-    current_keys = run.flat()
-    possible_aliases = {
-        name: value for name, value in overrides.items() if "." in name and name not in current_keys
-    }
-    if not possible_aliases or not axis.searched:
-        return False
-
-    # Applying an override translates its alias, which reveals the setting that it stands for.
-    def value_after_aliases(start: float) -> Any:
-        """Set `key` to `start`, apply the possible aliases, and return the value of `key`."""
-        at_start = _replace_if_used(run, {key: start})
-        return setting_value(_replace_if_used(at_start, possible_aliases), key)
-
-    # In the example, `optimizer.rho` ends up as 0.05 from either bound. A setting that no alias
-    # overwrites keeps its starting value, so its two results differ.
-    return bool(value_after_aliases(axis.low) == value_after_aliases(axis.high))
-
-
-def _as_axis(key: str, values: Any) -> Axis:
-    """Return the checked axis of a declared range: text such as "0.1..1:log", or any values."""
-    # `parse_axis` returns None if the text is a single value.
-    parsed = parse_axis(key, values) if isinstance(values, str) else None
-    axis = parsed or Axis.of(values)
-    axis.check(key, search=True)
-    return axis
-
-
-def _benchmark_axes(run: RunConfig, benchmark: Benchmark) -> Iterator[tuple[str, Axis]]:
-    """Yield the default tuning ranges on a benchmark.
-
-    These are the components' ranges, overridden by the benchmark's ranges for all methods, and then
-    by its ranges for the run's method.
-    """
-    # A condition is a setting that all methods on a benchmark must share, so none may tune it.
-    axes = {key: axis for key, axis in _declared_axes(run) if not is_condition(key)}
-    shared_ranges = benchmark._shared_ranges  # a new dict, which may be modified
-    if _MOMENTUM in shared_ranges and not _admits_momentum(run):
-        del shared_ranges[_MOMENTUM]
-    ranges = {**shared_ranges, **benchmark._method_ranges.get(run.method, {})}
-    for key, values in ranges.items():
-        check_key(key, values)  # raises an error if the key is unknown
-        if key in axes or has_setting(run, key):
-            axes[key] = _as_axis(key, values)
-    yield from axes.items()
-
-
-def _admits_momentum(run: RunConfig) -> bool:
-    """Return whether a method's update rule allows its clients' optimizer to have momentum."""
-    try:
-        run.replace({_MOMENTUM: 0.5})
-    except ConfigError:
-        return False
-    return True
-
-
-def _declared_axes(run: RunConfig) -> Iterator[tuple[str, Axis]]:
-    """Yield the default tuning ranges from the `search_space` of each of a run's components.
-
-    Each range is widened, where possible, to include the value that `run` currently uses.
-    """
-    for part in run.parts:
-        for name, values in _declared_ranges(part, run).items():
-            # A plain name, such as "lr", is a setting of the component itself. A dotted name, such
-            # as "optimizer.momentum", refers to a setting of another component.
-            key = name if "." in name else f"{part.slot}.{name}"
-            is_setting_of_other = "." in name and _untuned_value(run, key) is not None
-            if not is_setting_of_other:
-                _check_own_setting(part, name)
-            axis = _as_axis(key, values)
-            value = _untuned_value(run, key)
-            # Tuning a setting of another component may add that component to the run. If this is
-            # invalid even with the untuned value, the run cannot have it, and the range is skipped.
-            if is_setting_of_other and not _accepts_value(run, key, value):
-                continue
-            yield key, _widen(axis, run, key, value)
-
-
-def _check_own_setting(part: Part, name: str) -> None:
-    """Raise ConfigError if a component declares a range for a setting that it does not have."""
-    if name not in type(part).model_fields:
-        raise ConfigError(
-            f"{part.as_setting}: search_space() returned a tuning range for {name!r}, "
-            "which is not a setting of this component; choose from "
-            f"{', '.join(type(part).model_fields)}"
-        )
-
-
-def _declared_ranges(part: Part, run: RunConfig) -> Mapping[str, Any]:
-    """Return a component's `search_space`, which is either a dict or a method that returns one."""
-    declared = part.search_space
-    # `call_config_hook` calls the method, and turns an exception in custom code into a ConfigError.
-    ranges = call_config_hook(declared, run) if callable(declared) else declared
-    if not isinstance(ranges, Mapping):
-        raise ConfigError(
-            f"{part.as_setting}: search_space() must return a dict that maps each setting to "
-            f"its tuning range, such as {{'lr': '0.001..1:log'}}"
-        )
-    return ranges
-
-
-def _widen(axis: Axis, run: RunConfig, key: str, value: Any) -> Axis:
-    """Return the axis of the setting `key`, extended to include `value` if that is possible."""
-    if not axis.searched:
-        # Assigning a choice and reading it back converts it to the setting's type, such as "10" to
-        # 10. The list then starts with `value` and has no duplicates.
-        choices = [
-            setting_value(_replace_if_used(run, {key: choice}), key) for choice in axis.values
-        ]
-        return Axis(tuple(dict.fromkeys((value, *choices))))
-    # A logarithmic range can include only positive numbers.
-    if type(value) in (int, float) and (value > 0 or not axis.log):
-        return replace(axis, low=min(axis.low, value), high=max(axis.high, value))
-    return axis
-
-
-def _accepts_value(run: RunConfig, key: str, value: Any) -> bool:
-    """Return whether a run stays valid when a search sets `key` to `value`."""
-    space = Space(bases={run.method: run}, axes={key: Axis((value,))})
-    return not space.error({key: value})

@@ -10,7 +10,7 @@ from rich.console import Console
 
 import fedscale as fs
 from fedscale.engine.problems import load_problem
-from fedscale.sweep import Axis, Request, Sweep, _miniature, _timing, duration, progress
+from fedscale.sweep import Axis, Request, Sweep, _miniature, _time_text, _timing, duration, progress
 from fedscale.sweep.plan import Plan
 from tests.support.tiny_run import KEYS, config, finish, orchestrator
 
@@ -54,7 +54,7 @@ def test_real_sweep_does_not_time_rounds_first(tmp_path):
     ],
 )
 def test_time_range_formatting(low, high, text):
-    assert duration._format_range(low, high) == text
+    assert _time_text.format_range(low, high) == text
 
 
 def test_search_size_is_limited_by_its_distinct_points(tmp_path):
@@ -115,7 +115,7 @@ def test_untimed_runs_are_scaled_by_their_work_and_each_method_is_timed_first(mo
     short = fs.preset("sdfl", rounds=10, eval_every=5)
     examples = {"short": short, "long": short.replace({"regime.tau_a": 6})}
     examples |= {name: fs.preset(name) for name in ("fedavg", "scaffold")}
-    seconds, source = duration._time_examples(examples, lambda run: None)
+    seconds, source, _ = duration._time_examples(examples, lambda run: None)
     assert seconds.pop("scaffold") > 3
     assert seconds == pytest.approx({"short": 3 + 52, "long": 3 + 2 * 52, "fedavg": 13})
     assert source == "from timing a few steps of only sdfl, fedavg"
