@@ -18,13 +18,12 @@ from typing import Any
 
 from fedscale.config import BASES, ConfigError, RunConfig, scales
 from fedscale.config._benchmarks import names as benchmark_names
-from fedscale.config._custom_methods import custom_method
 from fedscale.config._matching import matches
-from fedscale.config.settings import choices
-from fedscale.part import CORRECTION_PREFIX, Part
+from fedscale.part import Part
 from fedscale.records import files, reading, tuning
 from fedscale.records._nested import leaves
-from fedscale.records.keys import LAYOUT_KEYS, OPTIONAL_SLOTS, selector_key
+from fedscale.records.keys import selector_key
+from fedscale.sweep import _inheritance
 
 _DEFAULT_SCALE = "offline"
 """The scale that a sweep has if the user gives neither `--scale` nor `--benchmark`."""
@@ -150,49 +149,16 @@ class Winners:
         Raises:
             ConfigError: No winner or several match, or a custom component is missing.
         """
-        # Passing a custom method counts as the user's choice of the component "algorithm".
-        user_choices = {**_algorithm_overrides(method), **changes}
-        method_classes = _algorithm_classes(method)
-
-        # 1. Find the winner at the grid point that the user's overrides select.
         winner = self._winner_at(self.candidates(method, label), changes, swept)
-
-        # 2. Collect everything that distinguishes the winner from the preset, such as
-        # {"local.lr": 0.03, "merge.name": "median"}.
         preset = _preset_settings(winner, build)
-        inherited = _differences(winner, preset, changes)
-
-        # 3. Do not inherit a component that the user has replaced, or one that is custom code. A
-        # configuration has one component in each slot, such as the aggregation rule in the slot
-        # "merge". `BASES` maps each slot to the base class of its components.
-        for slot, base_class in BASES.items():
-            selector = selector_key(slot)  # This key, such as "merge.name", names the class.
-            if chosen_keys := _keys_chosen_by_user(slot, user_choices):
-                _remove_keys(inherited, chosen_keys)
-            elif selector in inherited and _is_custom(base_class, winner.settings):
-                self._omit_custom_component(inherited, selector, preset)
-
-        # 4. Remove the settings that the user's subclass of the tuned algorithm has changed.
-        _remove_keys(inherited, _ablated_keys(method_classes, winner))
-        return inherited
-
-    def _omit_custom_component(
-        self, inherited: dict[str, Any], selector: str, preset: Mapping[str, Any]
-    ) -> None:
-        """Remove the choice of a custom component, such as merge.name=rule.py:Rule.
-
-        A name that is read from results must never load code. The new sweep can thus have the
-        component only if its preset already does, as a user's benchmark may. Otherwise, this method
-        raises ConfigError.
-        """
-        name = inherited[selector]
-        preset_has_component = name == preset.get(selector)
-        if not preset_has_component:
-            raise ConfigError(
-                f"{self.option}: results do not store the code of {selector}={name}; "
-                f"pass it again as {selector}=FILE.py:NAME"
-            )
-        del inherited[selector]
+        differences = _inheritance.differences(
+            winner.settings, preset, tuned_keys=winner.selection.chosen, changes=changes
+        )
+        excluded = {
+            *self._excluded_component_keys(winner, method, changes, preset, differences),
+            *_inheritance.ablated_keys(method, tuned_method=winner.settings["method"]),
+        }
+        return {key: value for key, value in differences.items() if key not in excluded}
 
     def candidates(self, method: Any, label: str) -> list[Winner]:
         """Return a method's winners, one for each tuned condition, or raise ConfigError.
@@ -200,7 +166,8 @@ class Winners:
         They are looked up under the `label`, then under the method's name, and then under the names
         of a custom method's parent classes.
         """
-        names = list(_algorithm_classes(method)) or [method]  # A built-in method is a name already.
+        class_names = list(_inheritance.algorithm_classes(method))
+        names = class_names or [method]  # A built-in method is a name already.
         if label:
             names.insert(0, label)
         by_name: dict[str, list[Winner]] = {}
@@ -246,11 +213,38 @@ class Winners:
             f"{conditions}; choose among these values, one or several, as settings of this sweep"
         )
 
+    def _excluded_component_keys(
+        self,
+        winner: Winner,
+        method: Any,
+        changes: Mapping[str, Any],
+        preset: Mapping[str, Any],
+        differences: Mapping[str, Any],
+    ) -> list[str]:
+        """Return the keys of the components that the user has replaced, or that are custom code.
 
-def _remove_keys(settings: dict[str, Any], keys: Sequence[str]) -> None:
-    """Remove from `settings` those of the `keys` that it has."""
-    for key in keys:
-        settings.pop(key, None)
+        A name that is read from results, such as merge.name=rule.py:Rule, must never load code. The
+        new sweep can thus have a custom component only if the user passes it again, or if the
+        preset already has it, as a user's benchmark may. Otherwise, this method raises ConfigError.
+        """
+        # Passing a custom method counts as the user's choice of the component "algorithm".
+        user_choices = {**_inheritance.algorithm_overrides(method), **changes}
+        keys = []
+        # A configuration has one component in each slot, such as the aggregation rule in the slot
+        # "merge". `BASES` maps each slot to the base class of its components.
+        for slot, base_class in BASES.items():
+            selector = selector_key(slot)  # This key, such as "merge.name", names the class.
+            if chosen_keys := _inheritance.keys_chosen_by_user(slot, user_choices):
+                keys += chosen_keys
+            elif selector in differences and _inheritance.is_custom(base_class, winner.settings):
+                name = differences[selector]
+                if name != preset.get(selector):
+                    raise ConfigError(
+                        f"{self.option}: results do not store the code of {selector}={name}; "
+                        f"pass it again as {selector}=FILE.py:NAME"
+                    )
+                keys.append(selector)
+        return keys
 
 
 def _grid_keys(winners: Sequence[Winner]) -> set[str]:
@@ -258,31 +252,6 @@ def _grid_keys(winners: Sequence[Winner]) -> set[str]:
     tuned = {key for winner in winners for key in winner.selection.chosen}
     untuned = {key for winner in winners for key in winner.settings} - tuned
     return {key for key in untuned if len({winner.settings.get(key) for winner in winners}) > 1}
-
-
-def _sweeps_open_key(
-    grid_keys: set[str], changes: Mapping[str, Any], swept: Collection[str]
-) -> bool:
-    """Return whether the new sweep varies one of the `grid_keys` that is not in `changes`."""
-    open_keys = {key for key in swept if key not in changes}
-    # A swept key may be a slot, such as "merge", which is stored as "merge.name".
-    open_selectors = {selector_key(key) for key in open_keys}
-    return bool((open_keys | open_selectors) & grid_keys)
-
-
-def _keys_chosen_by_user(slot: str, user_overrides: Mapping[str, Any]) -> list[str]:
-    """Return the keys that the user's choice of a component decides; [] if there is no choice."""
-    selector = selector_key(slot)
-    user_object = user_overrides.get(slot)
-    if isinstance(user_object, Part):
-        # A component object, as in merge=Trimmed(trim=0.2), decides its class and the settings that
-        # were passed to it. Here these are "merge.name" and "merge.trim".
-        return [selector, *(f"{slot}.{field}" for field in user_object.model_fields_set)]
-    if slot == "data" and user_object is not None:
-        return ["data.name"]  # The user has passed the samples themselves, which replace a dataset.
-    if user_object is not None or selector in user_overrides:
-        return [selector]  # The user has chosen only the class, as in merge.name="mean".
-    return []
 
 
 def _as_settings(changes: Mapping[str, Any]) -> dict[str, Any]:
@@ -300,6 +269,16 @@ def _as_settings(changes: Mapping[str, Any]) -> dict[str, Any]:
     return {**settings, **changes}
 
 
+def _sweeps_open_key(
+    grid_keys: set[str], changes: Mapping[str, Any], swept: Collection[str]
+) -> bool:
+    """Return whether the new sweep varies one of the `grid_keys` that is not in `changes`."""
+    open_keys = {key for key in swept if key not in changes}
+    # A swept key may be a slot, such as "merge", which is stored as "merge.name".
+    open_selectors = {selector_key(key) for key in open_keys}
+    return bool((open_keys | open_selectors) & grid_keys)
+
+
 def _preset_settings(winner: Winner, build: Callable[[], RunConfig]) -> Mapping[str, Any]:
     """Return the settings of the preset that `build` returns, or {} if it cannot be built.
 
@@ -314,136 +293,3 @@ def _preset_settings(winner: Winner, build: Callable[[], RunConfig]) -> Mapping[
         return build().flat()
     except ConfigError:  # The preset may be valid only with the overrides.
         return {}
-
-
-def _algorithm_overrides(method: Any) -> Mapping[str, Any]:
-    """Return the overrides that select a custom method's algorithm; {} for a built-in method."""
-    # `custom_method` returns None for a built-in method. For a custom one, it returns the name and
-    # either {"algorithm.name": its class} or {"algorithm": an instance of that class}.
-    custom = custom_method(method)
-    if not custom:
-        return {}
-    _name, overrides = custom
-    return overrides
-
-
-def _algorithm_classes(method: Any) -> dict[str, Any]:
-    """Return a custom method's class and then its parents, by name; {} for a built-in method."""
-    overrides = _algorithm_overrides(method)
-    if not overrides:
-        return {}
-    algorithm_class = overrides.get("algorithm.name") or type(overrides["algorithm"])
-    return {cls.__name__: cls for cls in algorithm_class.__mro__}
-
-
-def _ablated_keys(method_classes: Mapping[str, Any], winner: Winner) -> list[str]:
-    """Return the settings whose defaults a custom method has changed from those of the tuned class.
-
-    For example, an ablation may subclass the tuned algorithm and set the default of `beta` to 0.
-    The winner's value of "algorithm.beta" must not undo that change.
-
-    `method_classes` is the result of `_algorithm_classes`.
-    """
-    tuned_class = method_classes.get(winner.settings["method"])
-    if not tuned_class:
-        return []
-    method_class = next(iter(method_classes.values()))  # The method's class precedes its parents.
-    return [
-        f"algorithm.{name}"
-        for name, tuned_field in tuned_class.model_fields.items()
-        if method_class.model_fields[name].default != tuned_field.default
-    ]
-
-
-_NOT_INHERITED = ("method", "seed", *LAYOUT_KEYS)
-"""The settings that the new sweep chooses itself. `LAYOUT_KEYS` are resources and labels."""
-_COMPUTED = (".code", "sha256", "task.measures", "data.amounts", "data.masks")
-"""The endings of the stored keys whose values are computed, and so are not inherited.
-
-The first two are hashes of code and of files. The others follow from the task: the names of its
-metrics, and whether custom data is read as regression targets or as segmentation masks.
-"""
-
-
-def _differences(
-    winner: Winner, preset: Mapping[str, Any], changes: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Return a winner's tuned settings, and those that differ from the settings of the `preset`.
-
-    If the preset could not be built, it is empty, and every setting differs.
-    """
-    winner_settings = _with_absent_components(winner.settings)
-    preset_settings = _with_absent_components(preset) if preset else {}
-
-    # An override such as local.name=fedprox builds a new component, which may lose settings of the
-    # preset's component. All settings of such a slot are therefore inherited, even equal ones.
-    replaced_slots = _replaced_slots(winner_settings, preset_settings)
-    # The same holds for the slot "data" if the winner's dataset replaces the preset's. This needs
-    # its own comparison, because the selector of that slot names the partition, not the dataset.
-    has_other_dataset = winner_settings["data.name"] != preset_settings.get("data.name")
-    user_chooses_dataset = "data.name" in changes
-    if has_other_dataset and not user_chooses_dataset:
-        replaced_slots.add("data")
-
-    differences = {}
-    for key, value in winner_settings.items():
-        if key in _NOT_INHERITED or key.endswith(_COMPUTED):
-            continue
-        differs = value != preset_settings.get(key)
-        is_tuned = key in winner.selection.chosen
-        slot = key.partition(".")[0]
-        if differs or is_tuned or slot in replaced_slots:
-            differences[key] = value
-    return differences
-
-
-def _with_absent_components(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings, with the name "none" for each optional component that they lack.
-
-    For example, a winner without an attack gets attack.name="none". If the preset has an attack,
-    this value then differs from the preset's, and becomes an override that removes the attack.
-    """
-    absent = {selector_key(slot): "none" for slot in OPTIONAL_SLOTS}
-    return {**absent, **settings}
-
-
-def _replaced_slots(
-    winner_settings: Mapping[str, Any], preset_settings: Mapping[str, Any]
-) -> set[str]:
-    """Return the slots in which the winner's class is custom, or differs from the preset's."""
-    slots = set()
-    for slot, base_class in BASES.items():
-        selector = selector_key(slot)
-        has_other_class = winner_settings.get(selector) != preset_settings.get(selector)
-        if has_other_class or _is_custom(base_class, winner_settings):
-            slots.add(slot)
-    return slots
-
-
-def _is_custom(base_class: type[Part], settings: Mapping[str, Any]) -> bool:
-    """Return whether the stored component in the slot of `base_class` is the user's own code."""
-    name = settings.get(selector_key(base_class.slot))
-    if name in (None, "none"):
-        return False
-    return _has_code_hash(base_class.slot, settings) or _is_path_to_code(name, base_class)
-
-
-def _has_code_hash(slot: str, settings: Mapping[str, Any]) -> bool:
-    """Return whether the settings store a hash of the component's code, as for a custom class."""
-    code = settings.get(f"{slot}.code")
-    if not code:
-        return False
-    # A built-in class has this key too if a bug fix has changed its results. The value is then not
-    # a hash, but the label of that fix.
-    is_label_of_fix = code.startswith(CORRECTION_PREFIX)
-    return not is_label_of_fix
-
-
-def _is_path_to_code(name: Any, base_class: type[Part]) -> bool:
-    """Return whether a component's name points to the user's code, as "FILE.py:NAME" does."""
-    if ":" not in name:
-        return False
-    # Some names have a colon without being custom: those among the built-in `choices`, and those
-    # for which `class_for` can create a class, such as "timm:resnet18".
-    is_built_in = name in choices(base_class) or base_class.class_for(name)
-    return not is_built_in

@@ -18,11 +18,10 @@ from rich.console import Console
 
 from fedscale.compat.decorators import backward_compatible
 from fedscale.config import ConfigError, RunConfig
-from fedscale.data.component import source_domains
-from fedscale.models.full.custom import ModuleBackbone
 from fedscale.records import _logs, checkpoint, files, packs, reading, reuse
 from fedscale.records._copying import copy_checkpoints, copy_stopped, stored_run_ids
 from fedscale.records.listing import folder_of, list_results
+from fedscale.sweep._continuation import why_restart
 from fedscale.sweep._counting import counted
 
 
@@ -61,11 +60,9 @@ class Ledger:
         It is discarded whenever the packs change in another way.
         """
 
-    @cached_property
-    def _existing(self) -> set[str]:
-        """IDs of runs that had results or a checkpoint before this command started any run."""
-        # `clean_up` deletes incomplete writes, and returns the IDs of the runs that have results.
-        return packs.clean_up(*self.place) | checkpoint.saved_runs(*self.place)
+    def _completed(self) -> frozenset[str]:
+        """Return the IDs of the sweep's completed runs, which its plan need not run again."""
+        return reading.completed_run_ids(*self.place) - self._outdated
 
     @cached_property
     def _outdated(self) -> set[str]:
@@ -75,76 +72,6 @@ class Ledger:
         runs = reading.load(files.join(*self.place), "runs")
         is_outdated = runs["start"].fillna("") < self._fresh_since
         return set(runs.loc[is_outdated, "run_id"])
-
-    @cached_property
-    def _other_sweeps(self) -> dict[str, set[str]]:
-        """The IDs of the runs in each sweep from which this one may copy."""
-        if self._fresh_since:
-            return {}
-        root, sweep = self.place
-        try:
-            names = reading.sweeps(root)
-        except files.StoreError:  # no permission to list the results folder
-            return {}
-        return {name: stored_run_ids(root, name) for name in names if name != sweep}
-
-    @cached_property
-    def _lengths(self) -> list[int]:
-        """The numbers of rounds of the runs that earlier commands stored, in descending order."""
-        recorded = reading.load(files.join(*self.place), "runs")["rounds"].dropna()
-        return sorted({int(rounds) for rounds in recorded}, reverse=True)
-
-    @cached_property
-    def _checkpointed(self) -> set[str]:
-        """IDs of the runs that had a checkpoint when a shorter run was first looked for."""
-        return checkpoint.saved_runs(*self.place)
-
-    def _completed(self) -> frozenset[str]:
-        """Return the IDs of the sweep's completed runs, which its plan need not run again."""
-        return reading.completed_run_ids(*self.place) - self._outdated
-
-    def ready(self, runs: Sequence[RunConfig], done: Collection[str]) -> int:
-        """Find the checkpoints from which `runs` can resume, and delete unusable partial results.
-
-        A new run can also continue from a completed run that had the same settings but fewer
-        rounds. Return the number of runs that do so.
-
-        Args:
-            runs: The runs that are about to start.
-            done: IDs of completed runs.
-
-        Raises:
-            StoreError: A file cannot be read, written or removed.
-        """
-        # Stored runs resume if they have a usable checkpoint, and are deleted otherwise.
-        existing = {run.run_id for run in runs} & self._existing
-        if existing:
-            self._packer = None  # Both steps below may change the packs.
-        if existing and not self.fresh:
-            self._prepare_to_resume(existing)
-        self._delete(existing - self.begun.keys())
-
-        # The runs that would start from round 1 may instead continue a shorter run in `done`.
-        starting = [run for run in runs if run.run_id not in self.begun and run.rounds]
-        if not (done and starting):
-            return 0
-        return self._extend_shorter_runs(starting, done)
-
-    def _prepare_to_resume(self, run_ids: set[str]) -> None:
-        """Unpack the runs that have a checkpoint, and add those that can resume to `begun`."""
-        checkpointed = run_ids & checkpoint.saved_runs(*self.place)
-        packs.remove_or_unpack(*self.place, reopen=checkpointed)
-        # `counted` yields the items of a collection, and prints the progress if that is slow.
-        for run_id in counted(run_ids - self._outdated, "reading checkpoints"):
-            if saved := checkpoint.resumable(*self.place, run_id):
-                self.begun[run_id] = saved.round
-
-    def _delete(self, run_ids: set[str]) -> None:
-        """Delete the checkpoints, logs and results of runs that start over."""
-        for run_id in counted(run_ids, "removing earlier results"):
-            checkpoint.remove(*self.place, run_id)
-            files.remove(files.join(*self.place), _logs.name(run_id))
-        packs.remove_or_unpack(*self.place, delete=run_ids)
 
     def copy(
         self, runs: Sequence[RunConfig], labels: Mapping[str, str], replace: bool = False
@@ -208,6 +135,67 @@ class Ledger:
         sources = [sweep for sweep, run_ids in found.items() if run_ids]
         return sources, configs
 
+    @cached_property
+    def _other_sweeps(self) -> dict[str, set[str]]:
+        """The IDs of the runs in each sweep from which this one may copy."""
+        if self._fresh_since:
+            return {}
+        root, sweep = self.place
+        try:
+            names = reading.sweeps(root)
+        except files.StoreError:  # no permission to list the results folder
+            return {}
+        return {name: stored_run_ids(root, name) for name in names if name != sweep}
+
+    def ready(self, runs: Sequence[RunConfig], done: Collection[str]) -> int:
+        """Find the checkpoints from which `runs` can resume, and delete unusable partial results.
+
+        A new run can also continue from a completed run that had the same settings but fewer
+        rounds. Return the number of runs that do so.
+
+        Args:
+            runs: The runs that are about to start.
+            done: IDs of completed runs.
+
+        Raises:
+            StoreError: A file cannot be read, written or removed.
+        """
+        # Stored runs resume if they have a usable checkpoint, and are deleted otherwise.
+        existing = {run.run_id for run in runs} & self._existing
+        if existing:
+            self._packer = None  # Both steps below may change the packs.
+        if existing and not self.fresh:
+            self._prepare_to_resume(existing)
+        self._delete(existing - self.begun.keys())
+
+        # The runs that would start from round 1 may instead continue a shorter run in `done`.
+        starting = [run for run in runs if run.run_id not in self.begun and run.rounds]
+        if not (done and starting):
+            return 0
+        return self._extend_shorter_runs(starting, done)
+
+    @cached_property
+    def _existing(self) -> set[str]:
+        """IDs of runs that had results or a checkpoint before this command started any run."""
+        # `clean_up` deletes incomplete writes, and returns the IDs of the runs that have results.
+        return packs.clean_up(*self.place) | checkpoint.saved_runs(*self.place)
+
+    def _prepare_to_resume(self, run_ids: set[str]) -> None:
+        """Unpack the runs that have a checkpoint, and add those that can resume to `begun`."""
+        checkpointed = run_ids & checkpoint.saved_runs(*self.place)
+        packs.remove_or_unpack(*self.place, reopen=checkpointed)
+        # `counted` yields the items of a collection, and prints the progress if that is slow.
+        for run_id in counted(run_ids - self._outdated, "reading checkpoints"):
+            if saved := checkpoint.resumable(*self.place, run_id):
+                self.begun[run_id] = saved.round
+
+    def _delete(self, run_ids: set[str]) -> None:
+        """Delete the checkpoints, logs and results of runs that start over."""
+        for run_id in counted(run_ids, "removing earlier results"):
+            checkpoint.remove(*self.place, run_id)
+            files.remove(files.join(*self.place), _logs.name(run_id))
+        packs.remove_or_unpack(*self.place, delete=run_ids)
+
     def _extend_shorter_runs(self, runs: Sequence[RunConfig], done: Collection[str]) -> int:
         """Let new runs resume from the checkpoints of shorter, otherwise identical runs.
 
@@ -222,7 +210,7 @@ class Ledger:
         for run in counted(runs, "looking for shorter runs"):
             shorter = self._shorter_runs(run, done)
             # An obstacle is the reason why a shorter run cannot be continued, or "" if it can.
-            obstacles = {run_id: _why_restart(run, length) for run_id, length in shorter.items()}
+            obstacles = {run_id: why_restart(run, length) for run_id, length in shorter.items()}
             usable = [run_id for run_id, obstacle in obstacles.items() if not obstacle]
             if usable:
                 longest = usable[0]
@@ -257,6 +245,17 @@ class Ledger:
                     shorter[run_id] = length
         return shorter
 
+    @cached_property
+    def _lengths(self) -> list[int]:
+        """The numbers of rounds of the runs that earlier commands stored, in descending order."""
+        recorded = reading.load(files.join(*self.place), "runs")["rounds"].dropna()
+        return sorted({int(rounds) for rounds in recorded}, reverse=True)
+
+    @cached_property
+    def _checkpointed(self) -> set[str]:
+        """IDs of the runs that had a checkpoint when a shorter run was first looked for."""
+        return checkpoint.saved_runs(*self.place)
+
     # The decorator upgrades result files of an older format before the whole sweep is packed.
     @backward_compatible("records.pack")
     def pack(self, console: Console, run_ids: Collection[str] | None = None) -> None:
@@ -279,51 +278,6 @@ class Ledger:
                 self._packer = packer
         except files.StoreError as error:  # for example, a full disk; the files remain readable
             console.print(f"results could not be compacted and remain in {packs.LIVE}: {error}")
-
-
-def _why_restart(run: RunConfig, length: int) -> str:
-    """Return why a run cannot continue from a run of `length` rounds, or "" if it can.
-
-    It cannot if a fresh run's first rounds could differ from those of the shorter run.
-    """
-    if run.devices and run.devices.budget:
-        return "devices.budget may have ended the shorter run early"
-    # `serves` means that the server trains a final model. A remainder means that the protocol adds
-    # a communication step after the last round, so that 100 rounds take 101 steps, for example.
-    if run.serves or run.total_steps % run.rounds:
-        return "the server takes a final step"
-    # `own_parts` are the user's components. A plain PyTorch module cannot read `rounds`.
-    custom = [part.as_setting for part in run.own_parts if not isinstance(part, ModuleBackbone)]
-    if custom:
-        return f"the custom {' and '.join(custom)} may depend on rounds"
-    if run._depends_on_length:
-        return f"{run.method} depends on the number of rounds"
-    if run.compression and run.graph and run.graph.resample:
-        return "the compressed messages depend on the graphs of all rounds"
-    if run.local and run.local.lr_schedule == "cosine":
-        return "the cosine schedule depends on rounds"
-    if run.privacy and (run.privacy.epsilon or run.head.from_statistics):
-        return "the privacy accounting depends on rounds"
-    if length % run.eval_every:
-        return f"round {length} is not a multiple of eval_every={run.eval_every}"
-    if _may_evaluate_subset(run):
-        return "with data.eval_size, only the last round is evaluated on all samples"
-    return ""
-
-
-def _may_evaluate_subset(run: RunConfig) -> bool:
-    """Return whether `data.eval_size` may be smaller than the set on which a run is evaluated."""
-    data = run.data
-    if not data.eval_size:
-        return False
-    # The size is known here only for the test set of a built-in dataset. It is unknown for custom
-    # or synthetic data (which has `dataset_metadata`), a validation set and local test sets.
-    if data.dataset_metadata or data.validation or data.client_splits.local_test:
-        return True
-    # A dataset combines one or more source datasets, its domains.
-    domains = source_domains(data)
-    test_size = sum(domain.size(train=False, asked=data.test_size) for domain in domains)
-    return bool(data.eval_size < test_size)
 
 
 def _run_id_with_rounds(run: RunConfig, rounds: int) -> str:

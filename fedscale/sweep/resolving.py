@@ -14,9 +14,7 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from fedscale.config import RunConfig
-from fedscale.local.base import Train
-from fedscale.methods import METHODS
-from fedscale.part import Part
+from fedscale.sweep import _comparability
 from fedscale.sweep._counting import counted
 from fedscale.sweep.axes import Space
 from fedscale.sweep.request import Point, Request
@@ -67,8 +65,8 @@ def _resolve_grid(sweep: SweepSpec, request: Request, points: Sequence[Point]) -
     base, _ = _build_config(sweep, request, Point(sweep.methods[0], {}))
     runs, notes = _expand(sweep, request, points, only_check=[])
     without_baselines = [run for run, label in runs if not label]
-    notes += _replaced_component_notes(runs)
-    notes += _data_mismatch_notes(without_baselines, sweep.axes)
+    notes += _comparability.replaced_component_notes(runs)
+    notes += _comparability.data_mismatch_notes(without_baselines, sweep.axes)
     notes += _seed_count_hint(request)
     return _Resolved(base, runs, tuple(notes), space=None)
 
@@ -91,8 +89,8 @@ def _resolve_search(sweep: SweepSpec, request: Request, baselines: Sequence[Poin
     base = base_by_method[sweep.methods[0]]
     notes = _ignored_case_notes(sweep, base, _user_keys(sweep, request))
     notes += expansion_notes
-    notes += _replaced_component_notes(runs)
-    notes += _data_mismatch_notes(list(base_by_method.values()), sweep.axes)
+    notes += _comparability.replaced_component_notes(runs)
+    notes += _comparability.data_mismatch_notes(list(base_by_method.values()), sweep.axes)
     notes += _seed_count_hint(request)
     return _Resolved(base, runs, tuple(notes), space)
 
@@ -234,109 +232,3 @@ def _seed_count_hint(request: Request) -> list[str]:
     if not (is_from_command_line and looks_like_count):
         return []
     return [f"--seeds {first} runs only seed {first}; for {first} seeds use --seeds 0-{first - 1}"]
-
-
-def _replaced_component_notes(runs: Sequence[_LabelledRun]) -> list[str]:
-    """Return a warning for each method that overrides have changed from its published form.
-
-    This happens when a sweep of several methods replaces a method's local training algorithm
-    (`local`) or aggregation rule (`merge`).
-    """
-    # A slot is the place of a component in a configuration. This maps (method, slot) to the classes
-    # that the method's runs have there.
-    used_classes: dict[tuple[str, str], set[type]] = {}
-    for run, label in runs:
-        if label:  # A baseline has a name of its own.
-            continue
-        for slot in ("local", "merge"):
-            part = getattr(run, slot)
-            if part is not None:  # AFL, for example, does not train.
-                used_classes.setdefault((run.method, slot), set()).add(type(part))
-    methods = {method for method, _ in used_classes}
-    if len(methods) < 2:
-        return []
-
-    notes = []
-    for (method, slot), classes in used_classes.items():
-        published = _published_component(method, slot)
-        if published is not None and type(published) not in classes:
-            notes.append(
-                f"{method} is no longer the published method, because an override replaces its "
-                f"{slot}.name={published.display_name}"
-            )
-    return notes
-
-
-def _published_component(method: str, slot: str) -> Part | None:
-    """Return the component that a method declares. A custom method has those of FedAvg."""
-    declared = METHODS.get(method, METHODS["fedavg"]).parts
-    default = Train() if slot == "local" else None  # `Train` is ordinary local training.
-    return declared.get(slot, default)
-
-
-_DataValues = dict[str, set[object]]
-"""For each `data.*` setting, the values that it takes in the runs of one method."""
-
-
-def _data_mismatch_notes(runs: Sequence[RunConfig], axes: Collection[str]) -> list[str]:
-    """Return a warning if the compared methods have different `data.*` settings.
-
-    The warning lists the KEY=VALUE arguments that would give all methods the same data.
-    """
-    if len({run.method for run in runs}) < 2:
-        return []
-    values_by_method = _data_values_by_method(runs, axes)
-    if not values_by_method:
-        return []
-
-    # Every other method is compared with the first one.
-    first, *other_methods = values_by_method
-    differing_keys = []
-    differing_methods = []
-    for method in other_methods:
-        keys = [
-            key
-            for key, values in values_by_method[first].items()
-            if values_by_method[method].get(key) != values
-        ]
-        if keys:
-            differing_keys += keys
-            differing_methods.append(method)
-    if not differing_keys:
-        return []
-
-    arguments = []
-    for key in dict.fromkeys(differing_keys):
-        texts = sorted(map(str, _suggested_values(values_by_method, key)))
-        arguments.append(f"{key}={','.join(texts)}")
-    return [
-        f"{', '.join(differing_methods)}: not comparable with {first}, which uses different data; "
-        f"add {' '.join(arguments)}"
-    ]
-
-
-def _data_values_by_method(
-    runs: Sequence[RunConfig], axes: Collection[str]
-) -> dict[str, _DataValues]:
-    """Collect the `data.*` settings of each method, except `data.eval_size` and the swept ones."""
-    values_by_method: dict[str, _DataValues] = {}
-    for run in counted(runs, "comparing data settings"):
-        for key, value in run.flat().items():
-            if key.startswith("data.") and key not in ("data.eval_size", *axes):
-                method_values = values_by_method.setdefault(run.method, {})
-                method_values.setdefault(key, set()).add(value)
-    return values_by_method
-
-
-def _suggested_values(values_by_method: dict[str, _DataValues], key: str) -> set[object]:
-    """Return the values of `key` in the first method that does not leave the setting empty.
-
-    For example, `data.public` is "" in FedAvg, but a method that distils on public data needs a
-    value. Only that method's value suits both.
-    """
-    empty: set[object] = {""}
-    for method_values in values_by_method.values():
-        values = method_values.get(key, empty)
-        if values != empty:
-            return values
-    return empty

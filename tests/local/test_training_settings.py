@@ -8,7 +8,7 @@ from torch.optim import lr_scheduler
 
 import fedscale as fs
 from fedscale.local.augmentation import crop_and_flip
-from fedscale.sweep.ledger import _why_restart
+from fedscale.sweep._continuation import why_restart
 from tests.support import tabular
 
 NAMES = ("head.weight", "head.bias")
@@ -86,8 +86,8 @@ def test_centralized_training_keeps_lora_options():
 
 
 def test_a_cosine_run_does_not_extend_a_shorter_one():
-    assert not _why_restart(fs.preset("fedavg", eval_every=1, **{"local.lr_schedule": "step"}), 1)
-    assert "cosine" in _why_restart(fs.preset("fedavg", **{"local.lr_schedule": "cosine"}), 1)
+    assert not why_restart(fs.preset("fedavg", eval_every=1, **{"local.lr_schedule": "step"}), 1)
+    assert "cosine" in why_restart(fs.preset("fedavg", **{"local.lr_schedule": "cosine"}), 1)
 
 
 def test_crops_equal_slices_of_padded_images():
