@@ -4,6 +4,9 @@ Cluster totals are not enough, because a worker cannot span nodes and a GPU frac
 GPUs: 4 workers with 2 CPUs do not fit on 8 single-CPU nodes. Ray would wait forever for such a
 request, so placement is checked first and every wait has a timeout.
 
+`admit` and `admit_memory` do the checking and waiting. They are followed by the arithmetic of
+fitting workers on nodes, and then by the functions that list a cluster's nodes.
+
 A worker is a Ray process that simulates a range of clients. Only Ray's settings `min_workers` and
 `max_workers` use the word differently: they count nodes. `share` is the number of GPUs per worker,
 which is often a fraction.
@@ -40,166 +43,6 @@ class Machine:
     gpus: float = 0.0
     memory: float = field(default=0.0, compare=False)
     object_store: float = field(default=0.0, compare=False)
-
-
-def count_fitting_workers(
-    machines: Sequence[Machine], cpus: int, share: float, memory: int = 0
-) -> int:
-    """Return how many worker processes can run on `machines` at the same time.
-
-    Each worker needs `cpus` CPUs, `share` GPUs (possibly a fraction) and `memory` bytes of RAM. A
-    resource of which it needs 0 sets no limit.
-    """
-    count = 0
-    for machine in machines:
-        # Each resource limits the number of workers on this machine, and the lowest limit applies.
-        unlimited = 10**9  # Unlike infinity, this converts to an integer.
-        limit = min(machine.cpus, unlimited) // cpus if cpus else unlimited
-        if 0 < share < 1:
-            # A worker cannot span two GPUs. The margin lets 3 workers fit with a share of 0.3334.
-            workers_per_gpu = int(1 / share + 1e-2)
-            limit = min(limit, int(machine.gpus) * workers_per_gpu)
-        elif share:
-            limit = min(limit, machine.gpus // share)
-        if memory:
-            limit = min(limit, machine.memory // memory)
-        count += int(limit)
-    return count
-
-
-def max_worker_memory(machines: Sequence[Machine], workers: int, cpus: int, share: float) -> int:
-    """Return the largest amount of RAM, in bytes, that every worker can reserve on `machines`.
-
-    Each of the `workers` processes also needs `cpus` CPUs and `share` GPUs. Return 0 if the
-    machines have too few of those.
-    """
-    # A machine has room for an n-th worker if every worker reserves at most 1/n of its memory.
-    # `amounts` lists this bound for every place on every machine. For example, machines with 12 and
-    # 8 GB give 12, 6, 4, … and 8, 4, …. Three workers take the three best places, 12, 8 and 6, so
-    # each can reserve 6 GB.
-    amounts = []
-    for machine in machines:
-        capacity = min(workers, count_fitting_workers([machine], cpus, share))
-        amounts += [int(machine.memory // count) for count in range(1, capacity + 1)]
-    amounts.sort()
-    return amounts[-workers] if len(amounts) >= workers else 0
-
-
-def largest_share(machines: Sequence[Machine], workers: int) -> float:
-    """Return the largest fraction of a GPU that each of `workers` workers can reserve.
-
-    For example, 8 workers on 2 GPUs get 0.25 each. The result is rounded down to four decimals, and
-    is 0 if there are no GPUs.
-    """
-    gpus = sum(int(machine.gpus) for machine in machines)
-    if not gpus or not workers:
-        return 0.0
-    workers_per_gpu = (workers + gpus - 1) // gpus
-    return int(1e4 / workers_per_gpu) / 1e4
-
-
-def check_fit(config: RunConfig, machines: Sequence[Machine]) -> float:
-    """Check that all workers of a run fit on `machines`; return the GPUs per worker.
-
-    Raises:
-        ConfigError: The workers do not fit. The message suggests settings that would.
-    """
-    workers = len(config.blocks())  # `blocks` returns each worker's range of clients.
-    cpus = config.cpus
-    max_share = largest_share(machines, workers)
-    requested = gpu_share(config.gpus_per_worker)  # It returns a negative number for "auto".
-    share = max_share if requested < 0 else requested
-
-    # Check the GPUs alone first, by counting with 0 CPUs per worker.
-    if share and (fitting_workers := count_fitting_workers(machines, 0, share)) < workers:
-        gpus = sum(machine.gpus for machine in machines)
-        raise ConfigError(
-            f"gpus_per_worker={config.gpus_per_worker}: {workers} worker(s) with {share:g} GPU "
-            f"each need more than the {gpus:g} GPUs available; only {fitting_workers} would fit, "
-            f"so use fewer workers or set gpus_per_worker={max_share:g}"
-        )
-
-    # The GPUs suffice, so any remaining shortage is one of CPUs.
-    possible = count_fitting_workers(machines, cpus, share)
-    if possible < workers:
-        # Suggest fewer workers or, if not even one fits, the most CPUs that a suitable node has.
-        most_cpus = max((int(node.cpus) for node in machines if node.gpus >= share), default=0)
-        largest_fitting_setting = (
-            f"workers={possible}" if possible else f"cpus_per_worker={most_cpus}"
-        )
-        worker_resources = f"{cpus} CPUs and {share:g} GPU" if share else f"{cpus} CPUs"
-        raise ConfigError(
-            f"workers={workers}: with cpus_per_worker={cpus} each worker needs {worker_resources} "
-            f"on one machine, but the machines have {describe_nodes(machines)}; use at most "
-            f"{largest_fitting_setting}"
-        )
-    return share
-
-
-def describe_nodes(machines: Sequence[Machine]) -> str:
-    """Describe nodes for an error message, such as "2 × 4 CPUs + 1 GPUs"."""
-    node_types = Counter(machine for machine in machines if machine.cpus or machine.gpus)
-    descriptions = []
-    for machine, count in node_types.most_common(4):
-        gpus = f" + {machine.gpus:g} GPUs" if machine.gpus else ""
-        descriptions.append(f"{count} × {machine.cpus:g} CPUs{gpus}")
-    return ", ".join(descriptions) or "no CPUs"
-
-
-def live_nodes() -> list[Machine]:
-    """Return the CPUs, GPUs and memory of each running node in the connected Ray cluster."""
-    import ray
-
-    alive = [node["Resources"] for node in ray.nodes() if node["Alive"]]
-    names = "CPU", "GPU", "memory", "object_store_memory"
-    return [Machine(*(resources.get(name, 0.0) for name in names)) for resources in alive]
-
-
-def autoscaler_nodes(address: str) -> list[Machine]:
-    """Return the worker nodes that the `ray up` autoscaler may start.
-
-    They are read from the autoscaler's configuration on the head node. A node type that declares no
-    resources counts as 0 CPUs.
-    """
-    node_types, max_workers = _autoscaler_limits(address)
-    machines = []
-    for node_type in node_types:
-        resources = node_type.get("resources", {})
-        for _ in range(node_type.get("max_workers", 0)):
-            machines.append(Machine(resources.get("CPU", 0), resources.get("GPU", 0)))
-    # The cluster's own limit may be lower than the sum of the types', so keep the largest nodes.
-    machines.sort(key=lambda machine: (-machine.gpus, -machine.cpus))
-    return machines[:max_workers]
-
-
-def _autoscaler_limits(address: str) -> tuple[list[dict[str, Any]], int]:
-    """Return the node types and the largest number of worker nodes of a `ray up` cluster."""
-    path = Path(os.path.expanduser("~"), "ray_bootstrap_config.yaml")
-    if address == "local" or not path.is_file():
-        return [], 0
-    try:
-        content = json.loads(path.read_text())  # `ray up` writes JSON, despite the file's suffix.
-        return list(content["available_node_types"].values()), content["max_workers"]
-    except (ValueError, KeyError):  # not written by `ray up`
-        return [], 0
-
-
-def _nodes_not_started(address: str, live: Sequence[Machine]) -> list[Machine]:
-    """Return the nodes that the autoscaler may still start in addition to the `live` ones."""
-    # Nodes with the same CPUs and GPUs compare equal, so this subtracts the counts by node type.
-    remaining = Counter(autoscaler_nodes(address)) - Counter(live)
-    return list(remaining.elements())
-
-
-def possible_nodes(address: str) -> list[Machine]:
-    """Return the running nodes and those that the autoscaler may add."""
-    live = live_nodes()
-    return [*live, *_nodes_not_started(address, live)]
-
-
-def max_node_count(address: str) -> int:
-    """Return the largest number of nodes that the connected cluster has or can scale to."""
-    return max(len(live_nodes()), 1 + len(autoscaler_nodes(address)))  # 1 is the head node.
 
 
 def admit(
@@ -284,12 +127,6 @@ def admit_memory(
     return reserved
 
 
-def worker_bundle(cpus: int, share: float, memory: int = 0) -> dict[str, float]:
-    """Return one worker's Ray resource request: CPUs, GPUs (`share`) and memory, omitting zeros."""
-    amounts = {"CPU": cpus, "GPU": share, "memory": memory}
-    return {name: float(amount) for name, amount in amounts.items() if amount}
-
-
 def _grow(cpus: int, share: float, workers: int, growth_s: float, memory: int = 0) -> None:
     """Ask Ray's autoscaler for enough nodes for a run's workers; wait up to `growth_s` seconds.
 
@@ -312,3 +149,169 @@ def _grow(cpus: int, share: float, workers: int, growth_s: float, memory: int = 
             time.sleep(0.5)
     finally:
         remove_placement_group(group)
+
+
+def worker_bundle(cpus: int, share: float, memory: int = 0) -> dict[str, float]:
+    """Return one worker's Ray resource request: CPUs, GPUs (`share`) and memory, omitting zeros."""
+    amounts = {"CPU": cpus, "GPU": share, "memory": memory}
+    return {name: float(amount) for name, amount in amounts.items() if amount}
+
+
+def check_fit(config: RunConfig, machines: Sequence[Machine]) -> float:
+    """Check that all workers of a run fit on `machines`; return the GPUs per worker.
+
+    Raises:
+        ConfigError: The workers do not fit. The message suggests settings that would.
+    """
+    workers = len(config.blocks())  # `blocks` returns each worker's range of clients.
+    cpus = config.cpus
+    max_share = largest_share(machines, workers)
+    requested = gpu_share(config.gpus_per_worker)  # It returns a negative number for "auto".
+    share = max_share if requested < 0 else requested
+
+    # Check the GPUs alone first, by counting with 0 CPUs per worker.
+    if share and (fitting_workers := count_fitting_workers(machines, 0, share)) < workers:
+        gpus = sum(machine.gpus for machine in machines)
+        raise ConfigError(
+            f"gpus_per_worker={config.gpus_per_worker}: {workers} worker(s) with {share:g} GPU "
+            f"each need more than the {gpus:g} GPUs available; only {fitting_workers} would fit, "
+            f"so use fewer workers or set gpus_per_worker={max_share:g}"
+        )
+
+    # The GPUs suffice, so any remaining shortage is one of CPUs.
+    possible = count_fitting_workers(machines, cpus, share)
+    if possible < workers:
+        # Suggest fewer workers or, if not even one fits, the most CPUs that a suitable node has.
+        most_cpus = max((int(node.cpus) for node in machines if node.gpus >= share), default=0)
+        largest_fitting_setting = (
+            f"workers={possible}" if possible else f"cpus_per_worker={most_cpus}"
+        )
+        worker_resources = f"{cpus} CPUs and {share:g} GPU" if share else f"{cpus} CPUs"
+        raise ConfigError(
+            f"workers={workers}: with cpus_per_worker={cpus} each worker needs {worker_resources} "
+            f"on one machine, but the machines have {describe_nodes(machines)}; use at most "
+            f"{largest_fitting_setting}"
+        )
+    return share
+
+
+def largest_share(machines: Sequence[Machine], workers: int) -> float:
+    """Return the largest fraction of a GPU that each of `workers` workers can reserve.
+
+    For example, 8 workers on 2 GPUs get 0.25 each. The result is rounded down to four decimals, and
+    is 0 if there are no GPUs.
+    """
+    gpus = sum(int(machine.gpus) for machine in machines)
+    if not gpus or not workers:
+        return 0.0
+    workers_per_gpu = (workers + gpus - 1) // gpus
+    return int(1e4 / workers_per_gpu) / 1e4
+
+
+def count_fitting_workers(
+    machines: Sequence[Machine], cpus: int, share: float, memory: int = 0
+) -> int:
+    """Return how many worker processes can run on `machines` at the same time.
+
+    Each worker needs `cpus` CPUs, `share` GPUs (possibly a fraction) and `memory` bytes of RAM. A
+    resource of which it needs 0 sets no limit.
+    """
+    count = 0
+    for machine in machines:
+        # Each resource limits the number of workers on this machine, and the lowest limit applies.
+        unlimited = 10**9  # Unlike infinity, this converts to an integer.
+        limit = min(machine.cpus, unlimited) // cpus if cpus else unlimited
+        if 0 < share < 1:
+            # A worker cannot span two GPUs. The margin lets 3 workers fit with a share of 0.3334.
+            workers_per_gpu = int(1 / share + 1e-2)
+            limit = min(limit, int(machine.gpus) * workers_per_gpu)
+        elif share:
+            limit = min(limit, machine.gpus // share)
+        if memory:
+            limit = min(limit, machine.memory // memory)
+        count += int(limit)
+    return count
+
+
+def max_worker_memory(machines: Sequence[Machine], workers: int, cpus: int, share: float) -> int:
+    """Return the largest amount of RAM, in bytes, that every worker can reserve on `machines`.
+
+    Each of the `workers` processes also needs `cpus` CPUs and `share` GPUs. Return 0 if the
+    machines have too few of those.
+    """
+    # A machine has room for an n-th worker if every worker reserves at most 1/n of its memory.
+    # `amounts` lists this bound for every place on every machine. For example, machines with 12 and
+    # 8 GB give 12, 6, 4, … and 8, 4, …. Three workers take the three best places, 12, 8 and 6, so
+    # each can reserve 6 GB.
+    amounts = []
+    for machine in machines:
+        capacity = min(workers, count_fitting_workers([machine], cpus, share))
+        amounts += [int(machine.memory // count) for count in range(1, capacity + 1)]
+    amounts.sort()
+    return amounts[-workers] if len(amounts) >= workers else 0
+
+
+def describe_nodes(machines: Sequence[Machine]) -> str:
+    """Describe nodes for an error message, such as "2 × 4 CPUs + 1 GPUs"."""
+    node_types = Counter(machine for machine in machines if machine.cpus or machine.gpus)
+    descriptions = []
+    for machine, count in node_types.most_common(4):
+        gpus = f" + {machine.gpus:g} GPUs" if machine.gpus else ""
+        descriptions.append(f"{count} × {machine.cpus:g} CPUs{gpus}")
+    return ", ".join(descriptions) or "no CPUs"
+
+
+def live_nodes() -> list[Machine]:
+    """Return the CPUs, GPUs and memory of each running node in the connected Ray cluster."""
+    import ray
+
+    alive = [node["Resources"] for node in ray.nodes() if node["Alive"]]
+    names = "CPU", "GPU", "memory", "object_store_memory"
+    return [Machine(*(resources.get(name, 0.0) for name in names)) for resources in alive]
+
+
+def autoscaler_nodes(address: str) -> list[Machine]:
+    """Return the worker nodes that the `ray up` autoscaler may start.
+
+    They are read from the autoscaler's configuration on the head node. A node type that declares no
+    resources counts as 0 CPUs.
+    """
+    node_types, max_workers = _autoscaler_limits(address)
+    machines = []
+    for node_type in node_types:
+        resources = node_type.get("resources", {})
+        for _ in range(node_type.get("max_workers", 0)):
+            machines.append(Machine(resources.get("CPU", 0), resources.get("GPU", 0)))
+    # The cluster's own limit may be lower than the sum of the types', so keep the largest nodes.
+    machines.sort(key=lambda machine: (-machine.gpus, -machine.cpus))
+    return machines[:max_workers]
+
+
+def _autoscaler_limits(address: str) -> tuple[list[dict[str, Any]], int]:
+    """Return the node types and the largest number of worker nodes of a `ray up` cluster."""
+    path = Path(os.path.expanduser("~"), "ray_bootstrap_config.yaml")
+    if address == "local" or not path.is_file():
+        return [], 0
+    try:
+        content = json.loads(path.read_text())  # `ray up` writes JSON, despite the file's suffix.
+        return list(content["available_node_types"].values()), content["max_workers"]
+    except (ValueError, KeyError):  # not written by `ray up`
+        return [], 0
+
+
+def _nodes_not_started(address: str, live: Sequence[Machine]) -> list[Machine]:
+    """Return the nodes that the autoscaler may still start in addition to the `live` ones."""
+    # Nodes with the same CPUs and GPUs compare equal, so this subtracts the counts by node type.
+    remaining = Counter(autoscaler_nodes(address)) - Counter(live)
+    return list(remaining.elements())
+
+
+def possible_nodes(address: str) -> list[Machine]:
+    """Return the running nodes and those that the autoscaler may add."""
+    live = live_nodes()
+    return [*live, *_nodes_not_started(address, live)]
+
+
+def max_node_count(address: str) -> int:
+    """Return the largest number of nodes that the connected cluster has or can scale to."""
+    return max(len(live_nodes()), 1 + len(autoscaler_nodes(address)))  # 1 is the head node.

@@ -80,22 +80,6 @@ class Checkpoint:
         return self.read_best() if self.read_best else self
 
 
-class _MainFile(NamedTuple):
-    """The contents of a main file that has not been written yet, and the shards that it lists."""
-
-    arrays: State
-    metadata: dict[str, Any]
-    shards: Shards
-
-
-def _main_file_name(run_id: str) -> str:
-    return f"_state/{run_id}{EXTENSION}"
-
-
-def _shard_folder(folder: files.Place, run_id: str) -> str:
-    return files.join(folder, f"_state/{run_id}.shards")
-
-
 def write(
     root: str, sweep: str, run_id: str, saved: Checkpoint, base: Shards | None = None
 ) -> Shards:
@@ -124,19 +108,97 @@ def write(
     return replace(main.shards, best=best_files)
 
 
-def _keep_best_round(
-    shard_folder: str, saved: Checkpoint, main: _MainFile, base: Shards
-) -> dict[str, int]:
-    """Write the best round's files if they are new, and return the value of `Shards.best`."""
-    if saved.is_best:
-        best = main
-    elif saved.read_best:
-        # `saved` is being copied from another folder or run, so its best round is copied too.
-        best = _write_client_data(shard_folder, saved.read_best(), Shards())
+def read(folder: files.Place, run_id: str) -> Checkpoint | None:
+    """Return a run's checkpoint from a sweep's folder, or None if it is missing or damaged.
+
+    Files with per-client state are read only when that state is accessed.
+
+    Raises:
+        StoreError: the storage cannot be read at the moment.
+    """
+    return _read_main_file(folder, _main_file_name(run_id), _shard_folder(folder, run_id))
+
+
+def resumable(root: str, sweep: str, run_id: str) -> Checkpoint | None:
+    """Return the checkpoint from which a run can resume, or None if the run must restart.
+
+    Resuming requires both a checkpoint and the saved metrics of all rounds up to it.
+
+    Raises:
+        StoreError: the checkpoint or the results cannot be read.
+    """
+    if not root:  # The run does not save its results.
+        return None
+    saved = read(files.join(root, sweep), run_id)
+    return saved if saved and reading.has_rounds(root, sweep, run_id, saved.round) else None
+
+
+def branch(root: str, sweep: str, run_id: str, new: str) -> None:
+    """Copy a run's checkpoint to the run ID `new`, so that a longer run can continue from it.
+
+    Raises:
+        StoreError: the checkpoint cannot be read or written.
+    """
+    saved = read(files.join(root, sweep), run_id)
+    if saved:
+        # The notes are the run's warnings. Only those about changed package versions carry over.
+        notes = [note for note in saved.past.get("notes", ()) if note.startswith(OTHER_VERSIONS)]
+        notes.append(f"rounds 1 to {saved.round} are those of {run_id}")
+        write(root, sweep, new, replace(saved, past={**saved.past, "notes": notes}))
+
+
+def copy(root: str, source: str, sweep: str, run_id: str) -> None:
+    """Copy a run's checkpoint from the sweep named `source` to the sweep named `sweep`.
+
+    If `source` has no checkpoint for the run, any checkpoint of that run in `sweep` is deleted.
+
+    Raises:
+        StoreError: the checkpoint cannot be read or written.
+    """
+    if saved := read(files.join(root, source), run_id):
+        write(root, sweep, run_id, saved)
     else:
-        return base.best  # An earlier best round, if there is one, remains the best.
-    best_main_file = _write_shard(shard_folder, best.arrays, best.metadata)
-    return best_main_file | best.shards.rows | best.shards.facts
+        remove(root, sweep, run_id)
+
+
+def saved_runs(root: str, sweep: str) -> set[str]:
+    """Return the IDs of the runs that have a checkpoint.
+
+    Raises:
+        StoreError: the folder cannot be listed.
+    """
+    names = _file_sizes(files.join(root, f"{sweep}/_state"))
+    # Names that start with "." are the temporary files of atomic writes.
+    return {name.removesuffix(EXTENSION) for name in names if name[0] != "."}
+
+
+def remove(root: str, sweep: str, run_id: str) -> None:
+    """Delete a run's checkpoint, so that the run restarts from round 1.
+
+    Raises:
+        StoreError: a file cannot be removed.
+    """
+    files.remove(files.join(root, sweep), _main_file_name(run_id))
+    _remove_shards(_shard_folder(files.join(root, sweep), run_id))
+
+
+def _main_file_name(run_id: str) -> str:
+    return f"_state/{run_id}{EXTENSION}"
+
+
+def _shard_folder(folder: files.Place, run_id: str) -> str:
+    return files.join(folder, f"_state/{run_id}.shards")
+
+
+# The next helpers write a checkpoint.
+
+
+class _MainFile(NamedTuple):
+    """The contents of a main file that has not been written yet, and the shards that it lists."""
+
+    arrays: State
+    metadata: dict[str, Any]
+    shards: Shards
 
 
 def _write_client_data(shard_folder: str, saved: Checkpoint, base: Shards) -> _MainFile:
@@ -145,17 +207,11 @@ def _write_client_data(shard_folder: str, saved: Checkpoint, base: Shards) -> _M
     # the private values of single clients.
     payload = PopulationPayload.of(saved.payload)
     row_files, unwritten_rows = _write_private_state(shard_folder, payload, base.rows)
-    facts = {f"{FACTS}{name}": value for name, value in saved.facts.items()}
-    fact_files = dict(base.facts)
-    if _is_large(facts) and not fact_files:  # A shard of counts is written only once.
-        # Encoding copies the arrays twice, so the counts get the narrowest type that holds them.
-        narrow = {k: v.astype(np.min_scalar_type(v.max())) for k, v in facts.items()}
-        fact_files = _write_shard(shard_folder, narrow)
+    fact_files, unwritten_facts = _write_facts(shard_folder, saved.facts, base.facts)
 
     arrays = {f"shared.{name}": value for name, value in payload.shared.items()} | unwritten_rows
     arrays["round"] = np.array(saved.round)
-    if not fact_files:
-        arrays |= facts
+    arrays |= unwritten_facts
     arrays |= {f"{SIMULATION}{name}": value for name, value in saved.simulation.items()}
     metadata = {
         "format": FORMAT,
@@ -193,14 +249,36 @@ def _write_private_state(
     return row_files, pending
 
 
-def _is_large(arrays: State) -> bool:
-    """Return whether the arrays are large enough for a shard of their own."""
-    return sum(value.nbytes for value in arrays.values()) > state.SHARD_BYTES // 2
+def _write_facts(
+    shard_folder: str, counts: State, earlier_files: Mapping[str, int]
+) -> tuple[dict[str, int], State]:
+    """Write the clients' sample and label counts to a shard, if they are large and have none yet.
+
+    Return the shard, if there is one, and the arrays that are left for the main file.
+    """
+    if earlier_files:  # A shard of counts is written only once.
+        return dict(earlier_files), {}
+    facts = {f"{FACTS}{name}": value for name, value in counts.items()}
+    if not _is_large(facts):
+        return {}, facts
+    # Encoding copies the arrays twice, so the counts get the narrowest type that holds them.
+    narrow = {name: value.astype(np.min_scalar_type(value.max())) for name, value in facts.items()}
+    return _write_shard(shard_folder, narrow), {}
 
 
-def _encode(arrays: State, metadata: Mapping[str, Any]) -> bytes:
-    contiguous = {name: np.require(value, requirements="C") for name, value in arrays.items()}
-    return save(contiguous, {key: json.dumps(value) for key, value in metadata.items()})
+def _keep_best_round(
+    shard_folder: str, saved: Checkpoint, main: _MainFile, base: Shards
+) -> dict[str, int]:
+    """Write the best round's files if they are new, and return the value of `Shards.best`."""
+    if saved.is_best:
+        best = main
+    elif saved.read_best:
+        # `saved` is being copied from another folder or run, so its best round is copied too.
+        best = _write_client_data(shard_folder, saved.read_best(), Shards())
+    else:
+        return base.best  # An earlier best round, if there is one, remains the best.
+    best_main_file = _write_shard(shard_folder, best.arrays, best.metadata)
+    return best_main_file | best.shards.rows | best.shards.facts
 
 
 def _write_shard(
@@ -213,26 +291,14 @@ def _write_shard(
     return {name: len(content)}
 
 
-def _read_shard(folder: str, name: str) -> State:
-    try:  # A missing file gives None, and then fails to load like a damaged one.
-        return load(files.read_bytes(folder, name) or b"")
-    except SafetensorError:
-        raise _damaged_shard(folder) from None
+def _is_large(arrays: State) -> bool:
+    """Return whether the arrays are large enough for a shard of their own."""
+    return sum(value.nbytes for value in arrays.values()) > state.SHARD_BYTES // 2
 
 
-def _read_best(shard_folder: str, name: str) -> Checkpoint:
-    """Return the best round's checkpoint, whose main file `name` lies among the shards."""
-    best = _read_main_file(folder=shard_folder, name=name, shard_folder=shard_folder)
-    if best is None:
-        raise _damaged_shard(shard_folder)
-    return best
-
-
-def _damaged_shard(folder: str) -> files.StoreError:
-    return files.StoreError(
-        f"{files.display_path(folder)}: a checkpoint shard is damaged, or a running sweep just "
-        "replaced it; try again, or delete this folder to restart the run"
-    )
+def _encode(arrays: State, metadata: Mapping[str, Any]) -> bytes:
+    contiguous = {name: np.require(value, requirements="C") for name, value in arrays.items()}
+    return save(contiguous, {key: json.dumps(value) for key, value in metadata.items()})
 
 
 def _remove_shards(folder: str, keep: Iterable[str] = ()) -> None:
@@ -245,15 +311,7 @@ def _file_sizes(place: str) -> dict[str, int]:
     return {info.base_name: info.size for info in infos if info.is_file}
 
 
-def read(folder: files.Place, run_id: str) -> Checkpoint | None:
-    """Return a run's checkpoint from a sweep's folder, or None if it is missing or damaged.
-
-    Files with per-client state are read only when that state is accessed.
-
-    Raises:
-        StoreError: the storage cannot be read at the moment.
-    """
-    return _read_main_file(folder, _main_file_name(run_id), _shard_folder(folder, run_id))
+# The remaining helpers read a checkpoint.
 
 
 def _read_main_file(folder: files.Place, name: str, shard_folder: str) -> Checkpoint | None:
@@ -327,64 +385,23 @@ def _rows_in(arrays: State) -> list[Rows]:
     return [groups[index] for index in sorted(groups)]
 
 
-def resumable(root: str, sweep: str, run_id: str) -> Checkpoint | None:
-    """Return the checkpoint from which a run can resume, or None if the run must restart.
-
-    Resuming requires both a checkpoint and the saved metrics of all rounds up to it.
-
-    Raises:
-        StoreError: the checkpoint or the results cannot be read.
-    """
-    if not root:  # The run does not save its results.
-        return None
-    saved = read(files.join(root, sweep), run_id)
-    return saved if saved and reading.has_rounds(root, sweep, run_id, saved.round) else None
+def _read_shard(folder: str, name: str) -> State:
+    try:  # A missing file gives None, and then fails to load like a damaged one.
+        return load(files.read_bytes(folder, name) or b"")
+    except SafetensorError:
+        raise _damaged_shard(folder) from None
 
 
-def branch(root: str, sweep: str, run_id: str, new: str) -> None:
-    """Copy a run's checkpoint to the run ID `new`, so that a longer run can continue from it.
-
-    Raises:
-        StoreError: the checkpoint cannot be read or written.
-    """
-    saved = read(files.join(root, sweep), run_id)
-    if saved:
-        # The notes are the run's warnings. Only those about changed package versions carry over.
-        notes = [note for note in saved.past.get("notes", ()) if note.startswith(OTHER_VERSIONS)]
-        notes.append(f"rounds 1 to {saved.round} are those of {run_id}")
-        write(root, sweep, new, replace(saved, past={**saved.past, "notes": notes}))
+def _read_best(shard_folder: str, name: str) -> Checkpoint:
+    """Return the best round's checkpoint, whose main file `name` lies among the shards."""
+    best = _read_main_file(folder=shard_folder, name=name, shard_folder=shard_folder)
+    if best is None:
+        raise _damaged_shard(shard_folder)
+    return best
 
 
-def copy(root: str, source: str, sweep: str, run_id: str) -> None:
-    """Copy a run's checkpoint from the sweep named `source` to the sweep named `sweep`.
-
-    If `source` has no checkpoint for the run, any checkpoint of that run in `sweep` is deleted.
-
-    Raises:
-        StoreError: the checkpoint cannot be read or written.
-    """
-    if saved := read(files.join(root, source), run_id):
-        write(root, sweep, run_id, saved)
-    else:
-        remove(root, sweep, run_id)
-
-
-def saved_runs(root: str, sweep: str) -> set[str]:
-    """Return the IDs of the runs that have a checkpoint.
-
-    Raises:
-        StoreError: the folder cannot be listed.
-    """
-    names = _file_sizes(files.join(root, f"{sweep}/_state"))
-    # Names that start with "." are the temporary files of atomic writes.
-    return {name.removesuffix(EXTENSION) for name in names if name[0] != "."}
-
-
-def remove(root: str, sweep: str, run_id: str) -> None:
-    """Delete a run's checkpoint, so that the run restarts from round 1.
-
-    Raises:
-        StoreError: a file cannot be removed.
-    """
-    files.remove(files.join(root, sweep), _main_file_name(run_id))
-    _remove_shards(_shard_folder(files.join(root, sweep), run_id))
+def _damaged_shard(folder: str) -> files.StoreError:
+    return files.StoreError(
+        f"{files.display_path(folder)}: a checkpoint shard is damaged, or a running sweep just "
+        "replaced it; try again, or delete this folder to restart the run"
+    )

@@ -217,35 +217,37 @@ def _write_pack_file(
 
 def _read_finished(listing: Listing, run_ids: Collection[str]) -> dict[str, Rows]:
     """Read the result tables of the given runs, skipping runs that are in progress or damaged."""
-    # `by_run[run_id][table]` lists the files with one run's rows of one table.
-    by_run: dict[str, dict[str, list[RunFile]]] = {
+    files_by_run: dict[str, dict[str, list[RunFile]]] = {
         run_id: {table: [] for table in ORDER} for run_id in run_ids
     }
     for table in ORDER:
         for file in listing.run_files[table]:
-            if file.run_id in by_run and _is_live(file):
-                by_run[file.run_id][table].append(file)
+            if file.run_id in files_by_run and _is_live(file):
+                files_by_run[file.run_id][table].append(file)
 
-    def rows(run_id: str) -> Rows:
-        """Return a run's results, or {} if it is to be skipped."""
-        try:
-            # `without_overlaps` leaves out each file whose rounds another file also contains.
-            tables = {
-                table: [
-                    read_file(listing.system, table, file)
-                    for file in without_overlaps(run_files, [run_id])
-                ]
-                for table, run_files in by_run[run_id].items()
-            }
-        except (DamagedFileError, files.MissingResultError):
-            return {}
-        # A run has at most one file of the `runs` table.
-        has_ended = tables["runs"] and _status(*tables["runs"]) != "running"
-        return tables if has_ended else {}
+    def read_run(run_id: str) -> Rows:
+        return _read_if_finished(listing.system, run_id, files_by_run[run_id])
 
     with ThreadPoolExecutor(8) as pool:
-        rows_of_runs = zip(run_ids, pool.map(rows, run_ids), strict=True)
+        rows_of_runs = zip(run_ids, pool.map(read_run, run_ids), strict=True)
         return {run_id: tables for run_id, tables in rows_of_runs if tables}
+
+
+def _read_if_finished(
+    system: fs.FileSystem, run_id: str, files_by_table: dict[str, list[RunFile]]
+) -> Rows:
+    """Return a run's results, or {} if it is in progress or one of its files is damaged."""
+    tables: Rows = {}
+    try:
+        for table, run_files in files_by_table.items():
+            # A file is left out if another file also contains its rounds.
+            distinct_files = without_overlaps(run_files, [run_id])
+            tables[table] = [read_file(system, table, file) for file in distinct_files]
+    except (DamagedFileError, files.MissingResultError):
+        return {}
+    # A run has at most one file of the `runs` table.
+    has_ended = tables["runs"] and _status(*tables["runs"]) != "running"
+    return tables if has_ended else {}
 
 
 def _status(runs: pa.Table) -> str:
@@ -257,6 +259,19 @@ def last_number(packs: Collection[str]) -> int:
     """Return the highest N among file names of the form `pack-N.parquet`, or 0 if there is none."""
     # The slice takes the five digits after "pack-".
     return max((int(name[5:10]) for name in packs if name.startswith("pack-")), default=0)
+
+
+def members(listing: Listing, table: str = "runs") -> dict[str, set[str]]:
+    """Return the run IDs in each pack of a result table, by the pack's file name."""
+    packs = listing.packs[table]
+    rows = read(listing.system, table, list(packs.values()), ["run_id"])
+    return {
+        name: set(part["run_id"].unique().to_pylist())
+        for name, part in zip(packs, rows, strict=True)
+    }
+
+
+# The remaining functions take runs out of packs, after a crash or before they restart or resume.
 
 
 def clean_up(root: Place, sweep: str) -> set[str]:
@@ -311,16 +326,6 @@ def remove_or_unpack(
         file.path.rpartition("/")[0] for file in unpacked_files if file.run_id in deleted
     )
     _remove(system, run_folders)
-
-
-def members(listing: Listing, table: str = "runs") -> dict[str, set[str]]:
-    """Return the run IDs in each pack of a result table, by the pack's file name."""
-    packs = listing.packs[table]
-    rows = read(listing.system, table, list(packs.values()), ["run_id"])
-    return {
-        name: set(part["run_id"].unique().to_pylist())
-        for name, part in zip(packs, rows, strict=True)
-    }
 
 
 def read_pack(listing: Listing, name: str) -> dict[str, pa.Table]:

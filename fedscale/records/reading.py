@@ -16,15 +16,9 @@ from pyarrow import fs
 
 from fedscale.compat.decorators import backward_compatible
 from fedscale.records import files
+from fedscale.records._added_settings import with_defaults
 from fedscale.records.files import Place, StoreError, join
-from fedscale.records.keys import (
-    LATER,
-    ONLY_FOR,
-    RUNS,
-    SOMETIMES_EMPTY_SLOTS,
-    SPELLINGS,
-    selector_key,
-)
+from fedscale.records.keys import RUNS, SPELLINGS
 from fedscale.records.listing import (
     ALL_COLUMNS,
     LIVE,
@@ -84,7 +78,7 @@ def _retry_read(attempt: Callable[[], Answer]) -> Answer:
 def _load(place: Place, table: str, where: Mapping[str, Any] | None) -> pd.DataFrame:
     """Read and filter the `runs` table, and join the matching rows of `table` with it."""
     listing, stored_runs, packed = _open_sweep(place)
-    runs = _sort_runs(_with_defaults(stored_runs))
+    runs = _sort_runs(with_defaults(stored_runs))
     if table != "runs":  # Another table gets only these columns of `runs`.
         runs = runs[["run_id", *_RUN_COLUMNS, *_setting_names(runs)]]
     # `SCHEMAS` has the fixed columns of each table. In the result, those of `runs` follow them.
@@ -137,42 +131,31 @@ def _not_a_sweep(place: Place) -> StoreError:
     )
 
 
+# The decorator updates the names of columns and methods that older releases have stored.
+@backward_compatible("records.runs")
+def _runs(listing: Listing, columns: Sequence[str] = ()) -> tuple[pa.Table, set[str]]:
+    """Return the `runs` table and the IDs of the runs already compacted into multi-run files."""
+    packs = read(listing.system, "runs", list(listing.packs["runs"].values()), columns)
+    packed = {run_id for rows in packs for run_id in rows["run_id"].to_pylist()}
+    run_files = listing.run_files["runs"]
+    # A packed run may still have leftover files of its own. `without_overlaps` selects the files of
+    # the given runs, and leaves out each file whose rounds another one also contains.
+    unpacked = without_overlaps(run_files, {file.run_id for file in run_files} - packed)
+    tables = [*packs, *read(listing.system, "runs", unpacked, columns)]
+    # `decode_run_ids` converts the dictionary-encoded column `run_id` to plain strings.
+    return concatenate_tables(decode_run_ids(tables or [SCHEMAS["runs"].empty_table()])), packed
+
+
+def _sort_runs(runs: pd.DataFrame) -> pd.DataFrame:
+    """Sort the runs by their label, the settings in which they differ, and their seed."""
+    runs["run_id"] = runs["run_id"].astype(str)
+    varying = sorted(name for name in _setting_names(runs) if runs[name].nunique() > 1)
+    return runs.sort_values(["label", *varying, "seed", "run_id"], kind="stable")
+
+
 def _setting_names(runs: pd.DataFrame) -> list[str]:
     """Return the settings in the `runs` table, which are all columns besides its fixed ones."""
     return [name for name in runs.columns if name not in SCHEMAS["runs"].names]
-
-
-def _read_table(listing: Listing, table: str, packed: set[str], runs: pd.DataFrame) -> pd.DataFrame:
-    """Read the rows of `table` that belong to `runs`, and prepare them for the join with `runs`."""
-    _check_runs_are_known(listing, table, packed)
-    pieces = _rows(listing, table, packed, set(runs["run_id"]))
-    frame = concatenate_tables(pieces or [SCHEMAS[table].empty_table()]).to_pandas()
-    # A custom metric may have the name of a column of `runs`. For example, the metric `precision`
-    # becomes `precision_metric`, because `precision` is the run's floating-point precision.
-    suffixed = {name: f"{name}_metric" for name in runs.columns if name != "run_id"}
-    frame = frame.rename(columns=suffixed)
-    frame["run_id"] = frame["run_id"].astype(str)
-    return frame
-
-
-def _with_run_positions(frame: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
-    """Return `frame` with the column `_RUN_POSITION`, which locates each row's run in `runs`."""
-    position_of_run = dict(zip(runs["run_id"], range(len(runs)), strict=True))
-    return frame.assign(**{_RUN_POSITION: frame["run_id"].map(position_of_run)})
-
-
-def _join_runs(frame: pd.DataFrame, runs: pd.DataFrame, columns: list[str]) -> pd.DataFrame:
-    """Replace the column `_RUN_POSITION` of `frame` by the columns of each row's run.
-
-    The result begins with `columns`. Any other columns, such as custom metrics, come last.
-    """
-    import pandas as pd  # The import takes a third of a second, so it is done only when needed.
-
-    # For the positions [0, 0, 1], `take` returns the first run twice, and then the second run.
-    positions = frame.pop(_RUN_POSITION).to_numpy(int)
-    run_of_each_row = runs.drop(columns="run_id").take(positions)
-    extra = [name for name in frame.columns if name not in columns]
-    return pd.concat([frame, run_of_each_row.reset_index(drop=True)], axis=1)[columns + extra]
 
 
 def _wanted_values(
@@ -194,61 +177,6 @@ def _wanted_values(
     return wanted
 
 
-def _check_runs_are_known(listing: Listing, table: str, packed: set[str]) -> None:
-    """Raise a DamagedFileError if a file of `table` belongs to a run that `runs` lacks."""
-    known_ids = packed | {file.run_id for file in listing.run_files["runs"]}
-    for file in listing.run_files[table]:
-        if file.run_id not in known_ids:
-            run_folder = file.path.rpartition("/")[0]
-            raise DamagedFileError(
-                f"{file.path}: these results belong to a run that is missing from the runs table; "
-                f"remove {run_folder} to rerun it"
-            )
-
-
-def _with_defaults(rows: pa.Table) -> pd.DataFrame:
-    """Convert the Arrow table of runs to pandas, filling in settings that older releases lacked.
-
-    For example, a run from before the setting `data.label_noise` existed has a null in that column,
-    which becomes 0.0.
-    """
-    runs = rows.to_pandas()
-    # `LATER` maps each setting that was added after the first release to its value in older runs.
-    for key in LATER.keys() & set(runs.columns):
-        # The column may belong to an unrelated setting of a custom component, which has the same
-        # name but another type. If the value does not fit that type, the nulls remain.
-        try:
-            default = pa.scalar(LATER[key]).cast(rows[key].type).as_py()
-        except pa.ArrowException:
-            continue
-        # A cast can succeed but change the value, as from 2 to True. Only a change to a string, as
-        # from 2 to "2", is accepted.
-        if default == LATER[key] or isinstance(default, str):
-            runs.loc[_needs_default(runs, key), key] = default
-    return runs
-
-
-def _needs_default(runs: pd.DataFrame, key: str) -> pd.Series:
-    """Return a mask of the runs that have no value for a setting, although it applies to them."""
-    is_null = runs[key].isna()
-    slot = key.partition(".")[0]  # This is the kind of component, such as "backbone" or "graph".
-    # `ONLY_FOR` has the settings that apply only to some components, with the names of those. For
-    # example, `backbone.batch_norm` applies only to the backbone "mlp".
-    if key in ONLY_FOR:
-        return is_null & _chosen_components(runs, slot).isin(ONLY_FOR[key])
-    # A run may have no component of some kinds. For example, a run with a server has no graph.
-    if slot in SOMETIMES_EMPTY_SLOTS:
-        return is_null & _chosen_components(runs, slot).notna()
-    return is_null
-
-
-def _chosen_components(runs: pd.DataFrame, slot: str) -> pd.Series:
-    """Return the name of each run's component of the kind `slot`, or null if the run has none."""
-    column = selector_key(slot)  # For the slot "graph", this is "graph.name".
-    # Unlike indexing, `reindex` gives nulls if the table has no such column.
-    return runs.reindex(columns=[column]).iloc[:, 0]
-
-
 def _filter(frame: pd.DataFrame, wanted: Mapping[str, list[Any]]) -> pd.DataFrame:
     """Keep the rows with the `wanted` values, ignoring the columns that `frame` lacks."""
     for name, values in wanted.items():
@@ -260,26 +188,29 @@ def _filter(frame: pd.DataFrame, wanted: Mapping[str, list[Any]]) -> pd.DataFram
     return frame
 
 
-def _sort_runs(runs: pd.DataFrame) -> pd.DataFrame:
-    """Sort the runs by their label, the settings in which they differ, and their seed."""
-    runs["run_id"] = runs["run_id"].astype(str)
-    varying = sorted(name for name in _setting_names(runs) if runs[name].nunique() > 1)
-    return runs.sort_values(["label", *varying, "seed", "run_id"], kind="stable")
+def _read_table(listing: Listing, table: str, packed: set[str], runs: pd.DataFrame) -> pd.DataFrame:
+    """Read the rows of `table` that belong to `runs`, and prepare them for the join with `runs`."""
+    _check_runs_are_known(listing, table, packed)
+    pieces = _rows(listing, table, packed, set(runs["run_id"]))
+    frame = concatenate_tables(pieces or [SCHEMAS[table].empty_table()]).to_pandas()
+    # A custom metric may have the name of a column of `runs`. For example, the metric `precision`
+    # becomes `precision_metric`, because `precision` is the run's floating-point precision.
+    suffixed = {name: f"{name}_metric" for name in runs.columns if name != "run_id"}
+    frame = frame.rename(columns=suffixed)
+    frame["run_id"] = frame["run_id"].astype(str)
+    return frame
 
 
-# The decorator updates the names of columns and methods that older releases have stored.
-@backward_compatible("records.runs")
-def _runs(listing: Listing, columns: Sequence[str] = ()) -> tuple[pa.Table, set[str]]:
-    """Return the `runs` table and the IDs of the runs already compacted into multi-run files."""
-    packs = read(listing.system, "runs", list(listing.packs["runs"].values()), columns)
-    packed = {run_id for rows in packs for run_id in rows["run_id"].to_pylist()}
-    run_files = listing.run_files["runs"]
-    # A packed run may still have leftover files of its own. `without_overlaps` selects the files of
-    # the given runs, and leaves out each file whose rounds another one also contains.
-    unpacked = without_overlaps(run_files, {file.run_id for file in run_files} - packed)
-    tables = [*packs, *read(listing.system, "runs", unpacked, columns)]
-    # `decode_run_ids` converts the dictionary-encoded column `run_id` to plain strings.
-    return concatenate_tables(decode_run_ids(tables or [SCHEMAS["runs"].empty_table()])), packed
+def _check_runs_are_known(listing: Listing, table: str, packed: set[str]) -> None:
+    """Raise a DamagedFileError if a file of `table` belongs to a run that `runs` lacks."""
+    known_ids = packed | {file.run_id for file in listing.run_files["runs"]}
+    for file in listing.run_files[table]:
+        if file.run_id not in known_ids:
+            run_folder = file.path.rpartition("/")[0]
+            raise DamagedFileError(
+                f"{file.path}: these results belong to a run that is missing from the runs table; "
+                f"remove {run_folder} to rerun it"
+            )
 
 
 def _rows(
@@ -300,6 +231,26 @@ def _rows(
     rows = [select_runs(concatenate_tables(decode_run_ids(packs)), wanted)] if packs else []
     unpacked = without_overlaps(listing.run_files[table], set(run_ids) - set(packed))
     return rows + decode_run_ids(read(listing.system, table, unpacked, columns))
+
+
+def _with_run_positions(frame: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
+    """Return `frame` with the column `_RUN_POSITION`, which locates each row's run in `runs`."""
+    position_of_run = dict(zip(runs["run_id"], range(len(runs)), strict=True))
+    return frame.assign(**{_RUN_POSITION: frame["run_id"].map(position_of_run)})
+
+
+def _join_runs(frame: pd.DataFrame, runs: pd.DataFrame, columns: list[str]) -> pd.DataFrame:
+    """Replace the column `_RUN_POSITION` of `frame` by the columns of each row's run.
+
+    The result begins with `columns`. Any other columns, such as custom metrics, come last.
+    """
+    import pandas as pd  # The import takes a third of a second, so it is done only when needed.
+
+    # For the positions [0, 0, 1], `take` returns the first run twice, and then the second run.
+    positions = frame.pop(_RUN_POSITION).to_numpy(int)
+    run_of_each_row = runs.drop(columns="run_id").take(positions)
+    extra = [name for name in frame.columns if name not in columns]
+    return pd.concat([frame, run_of_each_row.reset_index(drop=True)], axis=1)[columns + extra]
 
 
 def completed_run_ids(root: Place, sweep: str) -> frozenset[str]:
