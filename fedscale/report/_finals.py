@@ -112,3 +112,24 @@ def running_total(done: pd.DataFrame, name: str) -> pd.Series:
     recorded = counts.groupby(run_ids).transform("count")
     is_complete = recorded >= done["round"].groupby(run_ids).transform("max")
     return counts.groupby(run_ids).cumsum().where(is_complete)
+
+
+def costs_to_target(rounds: pd.DataFrame, target: float) -> pd.DataFrame:
+    """Return the rounds and bytes that each completed run needed to reach `target`, by run ID.
+
+    Runs that never reach it are omitted.
+    """
+    done = rounds[rounds["status"] == "completed"].sort_values("round", kind="stable")
+    # `factor` converts a stored score to displayed units, such as 0.8 to 80 %.
+    thresholds = {score.name: target / score.factor for score in scores.primary_metrics(done)}
+    # `metric_names` gives the name of each row's score, which can differ between tasks.
+    margin = scores.round_scores(done) - scores.metric_names(done).map(thresholds)
+    cost_columns: dict[str, pd.Series | int] = {
+        "target.rounds": done["round"],
+        "target.bytes": running_total(done, "bytes_sent"),
+        "target.reached": 1,  # The summary table counts the runs that have this value.
+    }
+    costs = done[["run_id"]].assign(**cost_columns)
+    reached = costs[margin >= -1e-7]  # Scores may have been rounded to float32.
+    first_reached = reached.drop_duplicates("run_id")  # The rows are sorted by round.
+    return first_reached.set_index("run_id")

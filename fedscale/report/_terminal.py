@@ -20,6 +20,7 @@ from rich.console import Console
 from fedscale.records._baselines import STORED
 from fedscale.report import _fitting, _footnotes, _objective, differences, layout
 from fedscale.report._export.citations import method_title
+from fedscale.report._table_columns import SECONDARY_HEADINGS, swept_keys
 from fedscale.report.tables import format_value
 from fedscale.tasks import measures
 
@@ -35,7 +36,7 @@ def print_comparison(
     `ordered_key` may name a setting whose values the sweep has put in an order of its own. That
     order is kept, so rows are ranked only among those with the same value of the setting.
     """
-    keys = layout._setting_keys(table)  # These columns hold the swept settings, such as "local.lr".
+    keys = swept_keys(table)
     if not table.empty:
         table = _best_first(table, _group_keys(table, keys, ordered_key))
         table = _without_irrelevant_metrics(table)
@@ -44,7 +45,7 @@ def print_comparison(
     shown = layout.render(table, title, console.width)
     # The stubs are the columns that identify a row: the name and the swept settings. The optional
     # columns, such as the aggregation time, are left out if the terminal is too narrow.
-    _fitting.print_table(console, shown, num_stubs=1 + len(keys), optional=layout._SECONDARY)
+    _fitting.print_table(console, shown, num_stubs=1 + len(keys), optional=SECONDARY_HEADINGS)
 
 
 def _group_keys(table: pd.DataFrame, keys: Sequence[str], ordered_key: str) -> list[str]:

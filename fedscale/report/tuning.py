@@ -5,7 +5,7 @@ winner, on other seeds. A `Selection` is the result of one such search. In this 
 the module `fedscale.records.tuning`, whose function `read` loads a sweep's selections.
 
 `as_grid` prepares the results of a tuned sweep for reports, `comparison_table` summarizes them, and
-`budget_curve` draws the progress of the searches.
+`save_budget_curve` draws the progress of the searches.
 
 `rounds` and `runs` are the tables from `fedscale.load`, with one row per round and per run, and
 `records` is either of them. Their dotted columns, such as `local.lr`, hold the run's settings.
@@ -14,98 +14,33 @@ the module `fedscale.records.tuning`, whose function `read` loads a sweep's sele
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Sequence
-from itertools import cycle
+from collections.abc import Sequence
 from typing import Any
 
-import numpy as np
 import pandas as pd
-from matplotlib.figure import Figure
 
 from fedscale.records import _baselines, _caveats, _inherited, files, tuning
 from fedscale.records._nested import leaves
 from fedscale.records.keys import fill_added_settings
 from fedscale.records.loading import load
 from fedscale.records.tuning import Selection
-from fedscale.report import (
-    _footnotes,
-    _objective,
-    _personalization,
-    _rising,
-    _subsets,
-    legends,
-    scores,
-    sequential,
-)
+from fedscale.report import _footnotes, _objective, _personalization, _rising, _subsets, sequential
+from fedscale.report._budget_curve import budget_curve
 from fedscale.report._selections import selections_by_run_id
-from fedscale.report.axes import set_integer_axis
-from fedscale.report.canvas import COLORS, canvas, finish, save
-from fedscale.report.lines import GREYS
+from fedscale.report.canvas import save
 from fedscale.report.tables import compared_runs, sweep_table
 from fedscale.report.titles import TUNED_KEYS
-from fedscale.tasks import measures
+
+_UNTUNED = Selection(
+    name="", condition="", chosen={}, at_edge=[], metric="", best=[], defaults={}, content={}
+)
+"""An empty selection for the untuned rows of a table in which other rows are tuned."""
 
 
-def all_selections(folder: files.Place) -> list[Selection]:
-    """Return the tuned hyperparameters of a sweep's own methods and of its stored baselines."""
-    # Stored baselines are results that come with a benchmark and were not trained in this sweep.
-    return [*tuning.read(folder), *_baselines.selections(folder)]
-
-
-def origins(folder: files.Place, runs: pd.DataFrame) -> dict[str, tuple[Selection, str]]:
-    """Return the tuning result behind each tuned run, by run ID.
-
-    Each comes with the place from which the sweep inherited it, or "" if the sweep tuned the run.
-    """
-    # `selections_by_run_id` computes the run ID that each selection's winning configuration has
-    # with each seed in `runs`, and maps these IDs to the selection.
-    selection_of = selections_by_run_id(all_selections(folder), runs)
-    no_other_source = ""
-    found = {
-        run_id: (selection_of[run_id], no_other_source)
-        for run_id in runs["run_id"]
-        if run_id in selection_of
-    }
-    # The remaining runs may have inherited values that another sweep or a benchmark has tuned.
-    inherited = _inherited.read(folder)
-    if not inherited:
-        return found
-    other_runs = runs[~runs["run_id"].isin(found)]
-    for run in other_runs.to_dict("records"):
-        settings = _flat_settings(run["config"])
-        name = run["label"] or run["method"]  # Only a sweep's baselines have a label.
-        # A run may override inherited values. `kept` returns None if it uses none of them.
-        # Otherwise, the result has a `selection` with the values that the run still uses, and a
-        # `source` such as "the sweep main".
-        if origin := _inherited.kept(inherited, name, settings):
-            found[run["run_id"]] = origin.selection, origin.source
-    return found
-
-
-def _flat_settings(config_json: str) -> dict[str, Any]:
-    """Return the settings of a stored configuration by dotted key, such as "local.lr"."""
-    # A configuration from an older release lacks the settings that were added since.
-    nested = fill_added_settings(json.loads(config_json))
-    return dict(leaves(nested))
-
-
-def trial_counts(folder: files.Place, runs: pd.DataFrame) -> dict[str, int]:
-    """Return the number of trials behind each tuned run, by run ID."""
-    by_run_id = origins(folder, runs)
-    # A selection's `best` has one entry per trial: the best validation score up to that trial.
-    return {run_id: len(selection.best) for run_id, (selection, _) in by_run_id.items()}
-
-
-def current_winners(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
-    """Keep only the result rows of runs that use the currently selected hyperparameters.
-
-    This drops runs selected by earlier tuning budgets or ranges. Untuned sweeps are unchanged.
-    """
-    if not (selections := tuning.read(folder)):
-        return records
-    winning_run_ids = list(selections_by_run_id(selections, records))
-    is_current = records["run_id"].isin(winning_run_ids)
-    return records[is_current].reset_index(drop=True)
+def load_for_report(results: files.Place, sweep: str) -> tuple[pd.DataFrame, pd.DataFrame]:
+    """Load a sweep's `rounds` and `runs` tables, without runs of outdated tuning selections."""
+    folder = files.join(results, sweep)
+    return as_grid(folder, load(folder)), as_grid(folder, load(folder, "runs"))
 
 
 def as_grid(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
@@ -136,6 +71,27 @@ def as_grid(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
     return records.assign(**{TUNED_KEYS: " ".join(_tuned_keys(selections))})
 
 
+def current_winners(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
+    """Keep only the result rows of runs that use the currently selected hyperparameters.
+
+    This drops runs selected by earlier tuning budgets or ranges. Untuned sweeps are unchanged.
+    """
+    if not (selections := tuning.read(folder)):
+        return records
+    winning_run_ids = list(selections_by_run_id(selections, records))
+    is_current = records["run_id"].isin(winning_run_ids)
+    return records[is_current].reset_index(drop=True)
+
+
+def _reset_to_untuned(records: pd.DataFrame, selections: Sequence[Selection]) -> None:
+    """Overwrite the tuned settings in the winners' rows with their values before tuning."""
+    selection_of = selections_by_run_id(selections, records)
+    for key in _changed_keys(selections) & {*records.columns}:
+        # A row keeps its value if its own selection has not changed this setting.
+        pairs = zip(records["run_id"], records[key], strict=True)
+        records[key] = [selection_of[run_id].defaults.get(key, value) for run_id, value in pairs]
+
+
 def _changed_keys(selections: Sequence[Selection]) -> set[str]:
     """Return the settings in which a winner differs from its configuration before tuning."""
     # A selection's `defaults` maps each of these settings to its value before tuning.
@@ -148,21 +104,6 @@ def _tuned_keys(selections: Sequence[Selection]) -> list[str]:
     # value from before tuning.
     searched_keys = {key for selection in selections for key in selection.chosen}
     return sorted(_changed_keys(selections) | searched_keys)
-
-
-def _reset_to_untuned(records: pd.DataFrame, selections: Sequence[Selection]) -> None:
-    """Overwrite the tuned settings in the winners' rows with their values before tuning."""
-    selection_of = selections_by_run_id(selections, records)
-    for key in _changed_keys(selections) & {*records.columns}:
-        # A row keeps its value if its own selection has not changed this setting.
-        pairs = zip(records["run_id"], records[key], strict=True)
-        records[key] = [selection_of[run_id].defaults.get(key, value) for run_id, value in pairs]
-
-
-def load_for_report(results: files.Place, sweep: str) -> tuple[pd.DataFrame, pd.DataFrame]:
-    """Load a sweep's `rounds` and `runs` tables, without runs of outdated tuning selections."""
-    folder = files.join(results, sweep)
-    return as_grid(folder, load(folder)), as_grid(folder, load(folder, "runs"))
 
 
 def comparison_table(
@@ -251,12 +192,6 @@ def _add_tuning_columns(
     table.attrs |= {"tuned": tuned, "objective": selections[0].metric}
 
 
-_UNTUNED = Selection(
-    name="", condition="", chosen={}, at_edge=[], metric="", best=[], defaults={}, content={}
-)
-"""An empty selection for the untuned rows of a table in which other rows are tuned."""
-
-
 def _row_selections(
     table: pd.DataFrame,
     selections: Sequence[Selection],
@@ -280,60 +215,54 @@ def _row_selections(
     return [selection_of.get(run_id, _UNTUNED) for run_id in with_run_ids["run_id"]]
 
 
-_LINE_STYLES = ("-", "--", ":", "-.")
+def all_selections(folder: files.Place) -> list[Selection]:
+    """Return the tuned hyperparameters of a sweep's own methods and of its stored baselines."""
+    # Stored baselines are results that come with a benchmark and were not trained in this sweep.
+    return [*tuning.read(folder), *_baselines.selections(folder)]
 
 
-def budget_curve(
-    selections: Sequence[Selection], baselines: Collection[str] = (), subset: str = ""
-) -> Figure:
-    """Draw the best validation score against the number of trials, and the gain from tuning.
+def trial_counts(folder: files.Place, runs: pd.DataFrame) -> dict[str, int]:
+    """Return the number of trials behind each tuned run, by run ID."""
+    by_run_id = origins(folder, runs)
+    # A selection's `best` has one entry per trial: the best validation score up to that trial.
+    return {run_id: len(selection.best) for run_id, (selection, _) in by_run_id.items()}
 
-    The methods named in `baselines` are grey, as in the other figures of a sweep. `subset`
-    gives the sample counts for the title.
+
+def origins(folder: files.Place, runs: pd.DataFrame) -> dict[str, tuple[Selection, str]]:
+    """Return the tuning result behind each tuned run, by run ID.
+
+    Each comes with the place from which the sweep inherited it, or "" if the sweep tuned the run.
     """
-    metric = selections[0].metric
-    # `measure` describes a built-in metric, such as "accuracy". It is None for a custom metric.
-    measure = measures.KNOWN.get(metric.removesuffix("_mean"))
-    is_percent = scores.is_percent(metric)
-    title = "Best validation score against tuning budget"
-    # The first panel shows the best score, and the second its gain.
-    figure, panels = canvas(f"{title} · {subset}" if subset else title)
+    # `selections_by_run_id` computes the run ID that each selection's winning configuration has
+    # with each seed in `runs`, and maps these IDs to the selection.
+    selection_of = selections_by_run_id(all_selections(folder), runs)
+    no_other_source = ""
+    found = {
+        run_id: (selection_of[run_id], no_other_source)
+        for run_id in runs["run_id"]
+        if run_id in selection_of
+    }
+    # The remaining runs may have inherited values that another sweep or a benchmark has tuned.
+    inherited = _inherited.read(folder)
+    if not inherited:
+        return found
+    other_runs = runs[~runs["run_id"].isin(found)]
+    for run in other_runs.to_dict("records"):
+        settings = _flat_settings(run["config"])
+        name = run["label"] or run["method"]  # Only a sweep's baselines have a label.
+        # A run may override inherited values. `kept` returns None if it uses none of them.
+        # Otherwise, the result has a `selection` with the values that the run still uses, and a
+        # `source` such as "the sweep main".
+        if origin := _inherited.kept(inherited, name, settings):
+            found[run["run_id"]] = origin.selection, origin.source
+    return found
 
-    # A selection belongs to one method (`name`) at one point of the sweep's grid (`condition`).
-    # Each method has its own colour and marker, and each condition its own line style.
-    names = sorted({selection.name for selection in selections})
-    palette = cycle(COLORS)
-    greys = cycle(GREYS)
-    colors = {name: next(greys if name in baselines else palette) for name in names}
-    markers = dict(zip(names, cycle("osD^v")))  # Markers tell apart lines that coincide.
-    conditions = list(dict.fromkeys(selection.condition for selection in selections))
-    styles = dict(zip(conditions, cycle(_LINE_STYLES)))
 
-    for selection in selections:
-        name = selection.name
-        best = np.array(selection.best, float) * (100 if is_percent else 1)
-        first_score = best[np.isfinite(best)][0]  # `best` is NaN until a trial has succeeded.
-        gain = best - first_score
-        # `legends` applies the labels and colours that the user has chosen, if there are any.
-        label_parts = [legends.name(name), legends.name(selection.condition)]
-        for axes, values in zip(panels, (best, gain), strict=True):
-            axes.plot(
-                np.arange(1, len(best) + 1),
-                values,
-                drawstyle="steps-post",
-                marker=markers[name],
-                fillstyle="none",
-                color=legends.color([name, legends.name(name)], usual=colors[name]),
-                linestyle=styles[selection.condition],
-                label=", ".join(filter(None, label_parts)),
-            )
-            set_integer_axis(axes, "trials")
-    score_unit = " (%)" if is_percent else ""
-    gain_unit = " (points)" if is_percent else ""
-    panels[0].set_ylabel(f"best validation {measure.title if measure else metric}{score_unit}")
-    panels[1].set_ylabel(f"change since the first successful trial{gain_unit}")
-    # `finish` adds a legend with this title for the lines of the first panel.
-    return finish(figure, panels[0], title="trial 1 uses the untuned settings", note="")
+def _flat_settings(config_json: str) -> dict[str, Any]:
+    """Return the settings of a stored configuration by dotted key, such as "local.lr"."""
+    # A configuration from an older release lacks the settings that were added since.
+    nested = fill_added_settings(json.loads(config_json))
+    return dict(leaves(nested))
 
 
 def save_budget_curve(results: files.Place, sweep: str) -> list[str]:

@@ -33,6 +33,7 @@ from fedscale.report import (
     titles,
     watch,
 )
+from fedscale.report._numbers import number_text
 from fedscale.report._papers import costs
 from fedscale.report.axes import set_x_scale
 from fedscale.sweep.options import run_command
@@ -670,7 +671,7 @@ def test_render_has_percent_bytes_and_the_best_row(written, rounds):
     ],
 )
 def test_numbers_have_three_digits(value, text):
-    assert layout._number(value) == text
+    assert number_text(value) == text
 
 
 # Figures

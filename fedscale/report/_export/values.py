@@ -191,7 +191,7 @@ def final_values(
     if column in TO_TARGET:
         if target is None:
             raise ConfigError(f"value {column}: there is no target; add --target, such as 80")
-        costs = tables._costs_to_target(done, target)  # one row per run that reached the target
+        costs = _finals.costs_to_target(done, target)  # one row per run that reached the target
         return costs[TO_TARGET[column]].astype(float)
     return value.factor * _finals.final_values(done, [column], last)[column]
 
