@@ -17,18 +17,18 @@ configuration, averaged over seeds, and these columns in this order:
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import cycle, product
-from typing import Any, NamedTuple
+from itertools import cycle
+from typing import Any
 
-import numpy as np
 import pandas as pd
-from matplotlib import rcParams
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.transforms import ScaledTranslation
 
-from fedscale.records import _baselines, schemas
-from fedscale.report import _objective, legends
+from fedscale.records import schemas
+from fedscale.report import _objective
+from fedscale.report._learning_curves import draw_learning_curves, shade_attack
+from fedscale.report._setting_curve import MARKERS as MARKERS  # a released name
+from fedscale.report._setting_curve import SettingCurve
 from fedscale.report.axes import (
     Panel,
     axis_label,
@@ -39,9 +39,8 @@ from fedscale.report.axes import (
     set_x_scale,
     x_positions,
 )
-from fedscale.report.canvas import COLORS, _emphasis, _zoom_if_crowded, canvas, finish, mean_band
+from fedscale.report.canvas import COLORS, _zoom_if_crowded, canvas, finish
 from fedscale.report.escaping import plot_text
-from fedscale.report.lines import GREYS, legend_text, line_styles, names_of, records_of
 from fedscale.report.tables import (
     _NOTHING_TO_DRAW,
     completed_rounds,
@@ -53,8 +52,6 @@ from fedscale.report.tables import (
 from fedscale.report.titles import describe
 from fedscale.tasks import measures
 
-MARKERS = "osD"
-"""Marker shapes. The next one is used when the colours repeat."""
 MAX_LINES = 24
 """Maximum number of lines in a figure. Larger sweeps use a scatter plot or show only the best."""
 _CHOSEN = "_chosen"
@@ -62,21 +59,6 @@ _CHOSEN = "_chosen"
 
 `sweep_table` takes this column for a custom metric, and therefore averages it over seeds.
 """
-
-
-def epsilon_curve(
-    rounds: pd.DataFrame,
-    key: str = "merge.epsilon",
-    *,
-    runs: pd.DataFrame | None = None,
-    order: Sequence[Any] = (),
-) -> Figure:
-    """Plot final results against ε, the entropy regularization of optimal transport aggregation.
-
-    The panels show the primary metric, such as accuracy, and how far apart a client's prompts are.
-    The arguments are those of `sweep_curve`.
-    """
-    return sweep_curve(rounds, key, runs=runs, order=order, beside="prompt_spread")
 
 
 def sweep_curve(
@@ -114,55 +96,44 @@ def sweep_curve(
     if finals.empty:
         raise ValueError(_NOTHING_TO_DRAW)
     swept_keys = varying_keys(rounds if runs is None else runs)
-    others = _line_keys(table, key, swept_keys)
-    num_lines = len(table[["name", *others]].drop_duplicates())
+    other_keys = _line_keys(table, key, swept_keys)
+    num_lines = len(table[["name", *other_keys]].drop_duplicates())
     title = describe(finals)  # It names the methods, the data and the number of clients.
     if num_lines > MAX_LINES:
-        return configuration_scatter(table, [key, *others], title, y)
+        return configuration_scatter(table, [key, *other_keys], title, y)
 
-    curve = _Curve(table, finals, key, others)
+    curve = SettingCurve(table, finals, key, other_keys)
     figure, all_axes = canvas(title)  # a figure with two panels
     # `panels` chooses two metrics, usually the primary metric and `beside`. For each, it returns a
     # `Panel` with the metric's column names, its axis label and its factor for display.
-    shown_panels = _with_chosen(panels(finals, beside), y)
+    shown_panels = _with_chosen_metric(panels(finals, beside), y)
     for axes, panel in zip(all_axes, shown_panels, strict=True):
         curve.draw(axes, panel)
         axes.set_ylabel(panel.label)
         axes.set_xlabel(axis_label(key))
-        set_x_scale(axes, list(curve.position.items()))
+        set_x_scale(axes, list(curve.x_by_value.items()))
         if not panel.is_score:  # The metric is a diagnostic or a cost, such as the bytes sent.
             _set_diagnostic_scale(axes, table, panel)
     has_several_seeds = table["runs"].max() > 1
     caption = "mean ± standard deviation; faint dots: single runs" if has_several_seeds else ""
     # `finish` adds a legend for the lines of one panel, headed by the caption and the note.
-    note = _not_completed(table, [key, *others])
+    note = _not_completed_note(table, [key, *other_keys])
     return finish(figure, _legend_axes(all_axes, y), caption, note)
 
 
-def _with_chosen(default: list[Panel], y: str) -> list[Panel]:
-    """Return the default panels, or a panel for the column `y` followed by the primary metric's."""
-    if not y:
-        return default
-    chosen = Panel(column=_CHOSEN, recorded=_CHOSEN, factor=1.0, label=plot_text(y))
-    return [chosen, default[0]]
+def epsilon_curve(
+    rounds: pd.DataFrame,
+    key: str = "merge.epsilon",
+    *,
+    runs: pd.DataFrame | None = None,
+    order: Sequence[Any] = (),
+) -> Figure:
+    """Plot final results against ε, the entropy regularization of optimal transport aggregation.
 
-
-def _legend_axes(all_axes: Sequence[Axes], y: str) -> Axes:
-    """Return the panel whose lines the legend lists, which is that of the primary metric.
-
-    It is the second panel if the first one shows `y`, which some methods may not have recorded.
+    The panels show the primary metric, such as accuracy, and how far apart a client's prompts are.
+    The arguments are those of `sweep_curve`.
     """
-    return all_axes[1] if y else all_axes[0]
-
-
-def _set_diagnostic_scale(axes: Axes, table: pd.DataFrame, panel: Panel) -> None:
-    """Make the y axis logarithmic for a wide range, or else start it at 0 if that hides nothing."""
-    if is_wide(panel.factor * table[panel.column]):
-        axes.set_yscale("log")
-        return
-    has_negatives = table[panel.column].min() < 0
-    if not has_negatives:
-        axes.set_ylim(0, 1.04 * axes.get_ylim()[1])  # Leave a margin above the data.
+    return sweep_curve(rounds, key, runs=runs, order=order, beside="prompt_spread")
 
 
 def _line_keys(table: pd.DataFrame, x_key: str, varying: Sequence[str]) -> list[str]:
@@ -187,144 +158,14 @@ def _is_implied(table: pd.DataFrame, x_key: str, setting: str) -> bool:
     return bool(values_per_component.max() == 1)
 
 
-class _Line(NamedTuple):
-    """The configurations that `_Curve` draws with one colour and one legend entry.
-
-    Attributes:
-        is_reference: Whether they are a reference.
-        values: Their name, followed by their values of the swept settings that are not on the axis.
-        rows: Their rows of the summary table, without those that have no completed run.
-        is_band: Whether they lack the setting on the x axis, and so become a horizontal band.
-    """
-
-    is_reference: bool
-    values: list[Any]
-    rows: pd.DataFrame
-    is_band: bool
-
-
-class _Curve:
-    """Plots a metric against one swept setting.
-
-    `key` is that setting, and `others` are the other swept settings. There is a separate line for
-    each method and each combination of values of `others`. `table` has one row per configuration,
-    and `finals` one per completed run.
-    """
-
-    def __init__(
-        self, table: pd.DataFrame, finals: pd.DataFrame, key: str, others: Sequence[str]
-    ) -> None:
-        self.finals = finals
-        self.key = key
-        self.line_keys = ["name", *others]
-        # `position` maps each value of the setting to its x coordinate. A number is its own
-        # coordinate, whereas a category's coordinate is its index.
-        self.position = x_positions(table.loc[table["runs"] > 0, key].dropna())
-        self.categorical = any(value != x for value, x in self.position.items())
-        self.lines = self._group_into_lines(table)
-        # `offsets` maps the index of each line with markers to its shift along x.
-        with_markers = [index for index, line in enumerate(self.lines) if not line.is_band]
-        self.offsets = dict(zip(with_markers, self._line_offsets(table), strict=False))
-
-    def _group_into_lines(self, table: pd.DataFrame) -> list[_Line]:
-        """Return the lines that have at least one completed run."""
-        lines = []
-        groups = table.groupby(["reference", *self.line_keys], dropna=False)
-        for (reference, *values), all_rows in groups:
-            rows = all_rows[all_rows["runs"] > 0]
-            if not rows.empty:
-                is_band = bool(rows[self.key].isna().all())
-                lines.append(_Line(bool(reference), values, rows, is_band))
-        return lines
-
-    def _line_offsets(self, table: pd.DataFrame) -> np.ndarray:
-        """Return each line's shift along x, which puts the markers of one category side by side."""
-        # Horizontal bands need no shift, so their rows are left out.
-        points = table[table[self.key].notna() & (table["runs"] > 0)]
-        num_lines = len(points.drop_duplicates(["reference", *self.line_keys]))
-        markers_overlap = self.categorical and points[self.key].duplicated().any()
-        # Categories are 1 apart. Neighbouring markers are 0.18 apart, or closer if that would put
-        # one more than 0.3 from its category. Three lines get the shifts −0.18, 0 and 0.18.
-        max_offset = min(0.3, 0.09 * (num_lines - 1)) if markers_overlap else 0.0
-        return np.linspace(-1, 1, num_lines) * max_offset
-
-    def draw(self, axes: Axes, panel: Panel) -> None:
-        """Plot the metric that `panel` names: its mean over seeds, and a faint dot for each run."""
-        swept_looks = cycle(product(MARKERS, COLORS))
-        reference_looks = cycle(product(MARKERS, GREYS))
-        for index, line in enumerate(self.lines):
-            marker, default_color = next(reference_looks if line.is_reference else swept_looks)
-            # The label is a text such as "fedavg, graph.name=ring (3 runs)".
-            label = legend_text(line.values, self.line_keys, line.rows["runs"].tolist())
-            # The user may have chosen a colour for the line's label or for one of its values.
-            color = legends.color(names_of(label, line.values), default_color)
-            mean, std = _mean_and_std(line.rows, panel)
-            if line.is_band:
-                _horizontal_band(axes, mean.iloc[0], std.iloc[0], color, label)
-                continue
-            offset = self.offsets[index]
-            axes.errorbar(
-                self._x(line.rows, offset),
-                mean,
-                yerr=std,
-                marker=marker,
-                capsize=3,
-                label=label,
-                zorder=3,
-                color=color,
-                linestyle=self._line_style(line.is_reference),
-            )
-            if line.rows["runs"].max() > 1:
-                # `records_of` selects the runs that belong to this line. A metric's column in these
-                # results is `panel.recorded` ("accuracy_mean"), whereas its column in the summary
-                # table is `panel.column` ("accuracy").
-                line_runs = records_of(self.finals, line.is_reference, self.line_keys, line.values)
-                x = self._x(line_runs, offset)
-                _faint_dots(axes, x, panel.factor * line_runs[panel.recorded], color)
-
-    def _x(self, rows: pd.DataFrame, offset: float) -> list[float]:
-        return [self.position[value] + offset for value in rows[self.key]]
-
-    def _line_style(self, is_reference: bool) -> str:
-        if self.categorical:
-            return ""  # Categories have no order, so they are not connected.
-        return "--" if is_reference else "-"
-
-
-def _mean_and_std(rows: pd.DataFrame, panel: Panel) -> tuple[pd.Series, pd.Series]:
-    """Return the mean and standard deviation of a panel's metric, in the units of its axis.
-
-    The standard deviation is 0 where it is missing, as it is for a single seed or for a cost.
-    """
-    mean = panel.factor * rows[panel.column]
-    zeros = 0 * rows[panel.column]
-    std = panel.factor * rows.get(f"{panel.column}_std", zeros)
-    return mean, std.fillna(0.0)
-
-
-def _horizontal_band(axes: Axes, mean: float, std: float, color: str, label: str) -> None:
-    """Draw a configuration that lacks the setting on the x axis across the whole panel."""
-    axes.axhline(mean, color=color, linestyle="--", label=label, zorder=1)
-    axes.axhspan(mean - std, mean + std, color=color, alpha=0.15, linewidth=0, zorder=0)
-
-
-def _faint_dots(axes: Axes, x: Sequence[float], y: pd.Series, color: str) -> None:
-    """Draw each seed's result as a faint dot, just to the right of the marker for the mean."""
-    assert axes.figure is not None
-    shift_right = ScaledTranslation(7 / 72, 0, axes.figure.dpi_scale_trans)  # 7 points, in inches
-    # Matplotlib does not extend the axes to fit shifted points, so the y range is extended here.
-    axes.update_datalim([(0.0, float(value)) for value in y.dropna()], updatex=False)
-    axes.plot(
-        x,
-        y,
-        color=color,
-        linestyle="",
-        marker="o",
-        markersize=4,
-        markeredgewidth=0,
-        alpha=0.4,
-        transform=axes.transData + shift_right,
-    )
+def _set_diagnostic_scale(axes: Axes, table: pd.DataFrame, panel: Panel) -> None:
+    """Make the y axis logarithmic for a wide range, or else start it at 0 if that hides nothing."""
+    if is_wide(panel.factor * table[panel.column]):
+        axes.set_yscale("log")
+        return
+    has_negatives = table[panel.column].min() < 0
+    if not has_negatives:
+        axes.set_ylim(0, 1.04 * axes.get_ylim()[1])  # Leave a margin above the data.
 
 
 def configuration_scatter(
@@ -377,7 +218,7 @@ def configuration_scatter(
         axes.set_ylabel(plot_text(y) or score_label(score, f"on the {split} set"))
         set_x_scale(axes, list(position.items()))
     caption = "one point per configuration: mean ± standard deviation over seeds"
-    return finish(figure, all_axes[0], caption, _not_completed(table, keys))
+    return finish(figure, all_axes[0], caption, _not_completed_note(table, keys))
 
 
 def _primary_metric(table: pd.DataFrame) -> measures.Measure:
@@ -422,10 +263,10 @@ def rounds_curve(
         captions.append("mean and standard deviation over seeds")
 
     figure, all_axes = canvas(describe(done))
-    for axes, panel in zip(all_axes, _with_chosen(panels(done), y), strict=True):
+    for axes, panel in zip(all_axes, _with_chosen_metric(panels(done), y), strict=True):
         plotted_rounds = _rounds_with_metric(rounds, y) if panel.column == _CHOSEN else done
-        _draw_rounds(axes, plotted_rounds, table, keys, panel)
-        _shade_attack(axes, done)
+        draw_learning_curves(axes, plotted_rounds, table, keys, panel)
+        shade_attack(axes, done)
         if panel.is_score:
             _zoom_if_crowded(axes)  # With many curves, this cuts off the early rounds' low scores.
         set_integer_axis(axes, "communication round")
@@ -436,7 +277,7 @@ def rounds_curve(
         is_nearly_constant = high - low < 1e-4 * high
         if is_nearly_constant:  # The automatic limits would magnify rounding noise.
             axes.set_ylim(0, 1.5 * high)
-    note = _not_completed(table, keys)
+    note = _not_completed_note(table, keys)
     return finish(figure, _legend_axes(all_axes, y), "; ".join(captions), note)
 
 
@@ -463,70 +304,23 @@ def _rounds_with_metric(rounds: pd.DataFrame, y: str) -> pd.DataFrame:
     return rows[rows["status"].eq("completed") & rows[y].notna()]
 
 
-def _shade_attack(axes: Axes, done: pd.DataFrame) -> None:
-    """Shade the rounds of an attack that begins late or ends early, if all attacks share them."""
-    # `reindex` gives null columns if no run has an attack.
-    windows = done.reindex(columns=["attack.first_round", "attack.last_round"])
-    windows = windows.dropna().drop_duplicates()
-    if len(windows) != 1:
-        return
-    first, last = windows.iloc[0]
-    end = done["round"].max()
-    last = min(last or end, end)  # 0 means that the attack never ends.
-    if first > 1 or last < end:
-        axes.axvspan(first - 0.5, last + 0.5, color="0.9", zorder=0, label="rounds of the attack")
+def _with_chosen_metric(default: list[Panel], y: str) -> list[Panel]:
+    """Return the default panels, or a panel for the column `y` followed by the primary metric's."""
+    if not y:
+        return default
+    chosen = Panel(column=_CHOSEN, recorded=_CHOSEN, factor=1.0, label=plot_text(y))
+    return [chosen, default[0]]
 
 
-def _draw_rounds(
-    axes: Axes,
-    done: pd.DataFrame,
-    table: pd.DataFrame,
-    keys: Sequence[str],
-    panel: Panel,
-) -> None:
-    """Plot one metric against the round, with one line per row of the summary table."""
-    num_swept = int((~table["reference"]).sum())  # The references are the last rows.
-    num_references = len(table) - num_swept
-    # The labels omit the method if all swept lines have the same one and differ in their settings.
-    shows_names = not keys or table["name"].iloc[:num_swept].nunique() > 1
-    styles = line_styles(table[["name", *keys]].iloc[:num_swept])  # (colour, dash style) pairs
-    styles += [(GREYS[index % len(GREYS)], "--") for index in range(num_references)]
-    # A benchmark comes with stored results, which a figure may show beside those of the runs that
-    # the sweep has trained.
-    shows_stored_results = _count_trained(done) < len(done)
-    for row, (color, style) in zip(table.to_dict("records"), styles, strict=True):
-        reference = bool(row["reference"])
-        values = [row[name] for name in ("name", *keys)]
-        line_rounds = records_of(done, reference, ["name", *keys], values)  # this line's rounds
-        if line_rounds.empty:
-            continue
-        label_keys = ["name", *keys] if shows_names or reference else keys
-        label = legend_text([row[name] for name in label_keys], label_keys, [row["runs"]])
-        is_trained = _count_trained(line_rounds) > 0
-        # `_emphasis` returns plot options that draw trained runs thicker than stored results.
-        usual_width = rcParams["lines.linewidth"]
-        emphasis = _emphasis(is_trained, usual_width) if shows_stored_results else {}
-        # `mean_band` draws the mean over seeds, with a band of one standard deviation.
-        mean_band(
-            axes,
-            line_rounds.groupby("round")[panel.recorded],
-            panel.factor,
-            color=legends.color(names_of(label, values), color),
-            linestyle=style,
-            marker="o",
-            markersize=3,
-            label=label,
-            _faint=not is_trained,  # The band of a stored result is almost transparent.
-            **emphasis,
-        )
+def _legend_axes(all_axes: Sequence[Axes], y: str) -> Axes:
+    """Return the panel whose lines the legend lists, which is that of the primary metric.
+
+    It is the second panel if the first one shows `y`, which some methods may not have recorded.
+    """
+    return all_axes[1] if y else all_axes[0]
 
 
-def _count_trained(rounds: pd.DataFrame) -> int:
-    """Return the number of rows that do not come from a benchmark's stored results."""
-    return len(_baselines.own_rows(rounds))
-
-
-def _not_completed(table: pd.DataFrame, keys: Sequence[str]) -> str:
+def _not_completed_note(table: pd.DataFrame, keys: Sequence[str]) -> str:
     """Return the legend's note on the runs that did not complete, or "" if all did.
 
     The note lists up to three configurations, each like "2 diverged (fedavg, local.lr=10)".

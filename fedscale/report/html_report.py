@@ -11,17 +11,13 @@ such as `local.lr`, hold the run's settings.
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any
 
-import numpy as np
 import pandas as pd
 from rich.table import Table
 
-from fedscale.config.recorded import restore_component
 from fedscale.records import _baselines, files, provenance, reading, schemas
 from fedscale.records.loading import load
 from fedscale.report import (
@@ -34,11 +30,16 @@ from fedscale.report import (
     searches,
     tuning,
 )
+from fedscale.report._html_runs import MAX_CLIENT_SCORES as MAX_CLIENT_SCORES  # a released name
+from fedscale.report._html_runs import SECONDS as SECONDS  # a released name
+from fedscale.report._html_runs import Tables, runs_data
+from fedscale.report._html_topologies import MAX_NODES as MAX_NODES  # a released name
+from fedscale.report._html_values import json_value
 from fedscale.report.answers import answers_html
 from fedscale.report.build import best_rows
 from fedscale.report.layout import render
 from fedscale.report.simulated_time import has_clock, render_times, time_to_target
-from fedscale.report.tables import extra_metrics, format_statuses, run_names
+from fedscale.report.tables import extra_metrics, format_statuses
 from fedscale.report.titles import describe
 
 TEMPLATE = Path(__file__).with_name("page.html")
@@ -46,24 +47,6 @@ SCORE_SUFFIXES = ("mean", "own_mean", "averaged", "min")
 """The endings of a score's columns in `rounds`, as in "accuracy_mean"."""
 DIAGNOSTICS = ("consensus_error", "prompt_spread", "disagreement", "loss")
 """Diagnostic columns of `rounds` that the report can plot, besides scores and extra metrics."""
-SECONDS = ["train_seconds", "merge_seconds", "measure_seconds"]
-"""The columns of `rounds` that add up to a round's compute time."""
-MAX_NODES = 200
-"""Topologies with more clients than this are not drawn."""
-MAX_CLIENT_SCORES = 1001
-"""A run with more evaluated clients than this is summarized by evenly spaced quantiles."""
-_Sites = dict[int, tuple[str, float | None]]
-"""A run's sites, which are clients with names, such as hospitals: {ID: (name, final score)}."""
-
-
-class _Tables(NamedTuple):
-    """The result tables of one sweep, with the rows that the report shows."""
-
-    runs: pd.DataFrame
-    rounds: pd.DataFrame
-    evaluated: pd.DataFrame
-    """The rows of `rounds` that have a score, since not every round is evaluated."""
-    clients: pd.DataFrame
 
 
 def write(results: files.Place, names: Sequence[str]) -> str:
@@ -107,7 +90,7 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     summary = tuning.comparison_table(place, tables.rounds, tables.runs)
     measures = _objective_first(titles, summary)
     common_settings, varying_settings = _split_settings(tables.runs)
-    runs_data = _runs_data(place, tables, list(titles), score.name, varying_settings)
+    run_entries = runs_data(place, tables, list(titles), score.name, varying_settings)
 
     # Each run above shows its real hyperparameters. The tables below instead compare methods, so
     # two methods that were tuned to different learning rates must not look like a sweep over
@@ -131,11 +114,11 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
         "measures": measures,
         "titles": titles,
         "common": common_settings,
-        "runs": runs_data,
+        "runs": run_entries,
     }
 
 
-def _load_tables(place: files.Place) -> _Tables:
+def _load_tables(place: files.Place) -> Tables:
     """Load the result tables of the sweep in the folder `place`."""
     runs = _load_shown(place, "runs")
     rounds = _load_shown(place, "rounds")
@@ -143,7 +126,7 @@ def _load_tables(place: files.Place) -> _Tables:
     # `until_best` drops the rows of the later rounds, and keeps all rows of other runs.
     clients = _finals.until_best(_load_shown(place, "clients"))
     evaluated = rounds[scores.round_scores(rounds).notna()]
-    return _Tables(runs, rounds, evaluated, clients)
+    return Tables(runs, rounds, evaluated, clients)
 
 
 def _load_shown(place: files.Place, table: str) -> pd.DataFrame:
@@ -154,6 +137,42 @@ def _load_shown(place: files.Place, table: str) -> pd.DataFrame:
     return _baselines.append_stored(place, current)
 
 
+def _metric_titles(runs: pd.DataFrame, evaluated: pd.DataFrame) -> dict[str, str]:
+    """Return the display name of every plottable column that has at least one value."""
+    titles = _score_titles(runs)
+    titles |= {name: name.replace("_", " ") for name in DIAGNOSTICS} | {"loss": "training loss"}
+    titles |= {name: name for name in extra_metrics(evaluated)}  # such as custom metrics
+    recorded = evaluated.columns[evaluated.notna().any()]
+    return {name: title for name, title in titles.items() if name in recorded}
+
+
+def _score_titles(runs: pd.DataFrame) -> dict[str, str]:
+    """Return the display names of the main metrics' columns, such as "accuracy_mean"."""
+    split = scores.split_name(runs)  # such as "test", "validation" or "per-client test"
+    task_scores = scores.primary_metrics(runs)
+    titles = {}
+    for score in task_scores:
+        title = f"{split} {score.title}"  # such as "test accuracy"
+        title_by_suffix = {
+            "mean": title,
+            "own_mean": f"local {title}",
+            "averaged": f"{title} of the averaged model",
+            "min": f"{title} of the worst client",
+        }
+        for suffix in SCORE_SUFFIXES:
+            titles[f"{score.name}_{suffix}"] = title_by_suffix[suffix]
+
+    has_client_test_sets = "per-client" in split  # The setting `data.local_test` creates them.
+    if has_client_test_sets:
+        for score in task_scores:
+            # Two of the columns above then have another meaning, and there are two more.
+            titles[f"{score.name}_own_mean"] = f"{score.title}, unweighted mean over clients"
+            titles[f"{score.name}_averaged"] = f"{score.title} on the global test set"
+            titles[f"{score.name}_worst_tenth"] = f"{score.title} of the worst tenth of clients"
+            titles[f"{score.name}_unseen"] = f"{score.title} of unseen clients"
+    return titles
+
+
 def _objective_first(columns: Iterable[str], summary: pd.DataFrame) -> list[str]:
     """Return the metrics' columns in the order of the page, which initially plots the first one."""
     measures = list(columns)
@@ -162,74 +181,6 @@ def _objective_first(columns: Iterable[str], summary: pd.DataFrame) -> list[str]
     if objective:  # False sorts before True, and the other columns keep their order.
         measures.sort(key=lambda column: column != objective.column)
     return measures
-
-
-def _runs_data(
-    place: files.Place,
-    tables: _Tables,
-    metrics: Sequence[str],
-    score_name: str,
-    varying_settings: Sequence[Mapping[Any, Any]],
-) -> list[dict[str, Any]]:
-    """Return the page's data for each run of a sweep.
-
-    Args:
-        place: the sweep's folder.
-        tables: its results.
-        metrics: the columns of `rounds` to plot as curves.
-        score_name: the name of the task's main metric, such as "accuracy".
-        varying_settings: for each row of `runs`, the settings that not all runs share.
-    """
-    runs, rounds, evaluated, clients = tables
-    # Each of the following dicts is indexed by run ID.
-    curves = _by_run(evaluated[["run_id", *metrics]])
-    num_until_best = _finals.until_best(evaluated)["run_id"].value_counts().to_dict()
-    costs = _by_run(_cumulative_costs(rounds).loc[evaluated.index])
-    client_scores = _client_scores(clients, score_name)
-    sites = _sites(clients, score_name)
-    networks = _topologies(place, runs, sites)
-
-    # A run's name is its label if it is a baseline, and otherwise its method.
-    named_runs = runs.assign(name=run_names(runs)).to_dict("records")
-    runs_data = []
-    for run, settings in zip(named_runs, varying_settings, strict=True):
-        run_id = run["run_id"]
-        runs_data.append(
-            {
-                "id": run_id,
-                "name": legends.name(run["name"]),
-                "reference": run["label"] != "",  # whether the run is a baseline
-                "seed": int(run["seed"]),
-                "status": run["status"],
-                "reason": _json_value(run["reason"]),  # why the run did not complete
-                "seconds": _json_value(run["seconds"]),
-                # These are the run's own settings, as opposed to the sweep's "common" ones.
-                "own": {
-                    key: _json_value(value)
-                    for key, value in settings.items()
-                    if not _missing(value)
-                },
-                # "rounds" has the x values of the curves, and "metrics" has their y values.
-                "rounds": costs.get(run_id, {"round": []}),
-                "metrics": curves.get(run_id, {}),
-                # The page takes the run's result from this many first points of a curve.
-                "reported": num_until_best.get(run_id, 0),
-                "clients": client_scores.get(run_id, []),
-                "sites": sites.get(run_id, {}),
-                "network": networks.get(run_id),
-            }
-        )
-    return runs_data
-
-
-def _swept_settings(summary: pd.DataFrame) -> list[str]:
-    """Return the names of the swept settings.
-
-    The summary table has them between its columns "reference" and "runs". For example, the columns
-    name, reference, local.lr, data.alpha, runs, … give ["local.lr", "data.alpha"].
-    """
-    with_both_ends = summary.loc[:, "reference":"runs"].columns
-    return [*with_both_ends[1:-1]]
 
 
 def _split_settings(runs: pd.DataFrame) -> tuple[dict[str, Any], list[dict[Any, Any]]]:
@@ -243,16 +194,7 @@ def _split_settings(runs: pd.DataFrame) -> tuple[dict[str, Any], list[dict[Any, 
         key for key in settings if settings[key].notna().all() and settings[key].nunique() == 1
     ]
     varying = settings.drop(columns=constant).to_dict("records")
-    return {str(key): _json_value(settings[key].iloc[0]) for key in constant}, varying
-
-
-def _count_runs(runs: pd.DataFrame) -> str:
-    """Return a text with the number of runs by status, and the number of stored baseline runs."""
-    trained = _baselines.own_rows(runs)  # This leaves out the stored baselines.
-    counts = format_statuses(trained)
-    if len(trained) < len(runs):
-        counts += f", {len(runs) - len(trained)} stored"
-    return counts
+    return {str(key): json_value(settings[key].iloc[0]) for key in constant}, varying
 
 
 def _comparison(table: pd.DataFrame, name: str) -> dict[str, Any]:
@@ -310,181 +252,20 @@ def _cells(rendered: Table, title: str, runs: pd.DataFrame | None = None) -> dic
     }
 
 
-def _metric_titles(runs: pd.DataFrame, evaluated: pd.DataFrame) -> dict[str, str]:
-    """Return the display name of every plottable column that has at least one value."""
-    titles = _score_titles(runs)
-    titles |= {name: name.replace("_", " ") for name in DIAGNOSTICS} | {"loss": "training loss"}
-    titles |= {name: name for name in extra_metrics(evaluated)}  # such as custom metrics
-    recorded = evaluated.columns[evaluated.notna().any()]
-    return {name: title for name, title in titles.items() if name in recorded}
+def _count_runs(runs: pd.DataFrame) -> str:
+    """Return a text with the number of runs by status, and the number of stored baseline runs."""
+    trained = _baselines.own_rows(runs)  # This leaves out the stored baselines.
+    counts = format_statuses(trained)
+    if len(trained) < len(runs):
+        counts += f", {len(runs) - len(trained)} stored"
+    return counts
 
 
-def _score_titles(runs: pd.DataFrame) -> dict[str, str]:
-    """Return the display names of the main metrics' columns, such as "accuracy_mean"."""
-    split = scores.split_name(runs)  # such as "test", "validation" or "per-client test"
-    task_scores = scores.primary_metrics(runs)
-    titles = {}
-    for score in task_scores:
-        title = f"{split} {score.title}"  # such as "test accuracy"
-        title_by_suffix = {
-            "mean": title,
-            "own_mean": f"local {title}",
-            "averaged": f"{title} of the averaged model",
-            "min": f"{title} of the worst client",
-        }
-        for suffix in SCORE_SUFFIXES:
-            titles[f"{score.name}_{suffix}"] = title_by_suffix[suffix]
+def _swept_settings(summary: pd.DataFrame) -> list[str]:
+    """Return the names of the swept settings.
 
-    has_client_test_sets = "per-client" in split  # The setting `data.local_test` creates them.
-    if has_client_test_sets:
-        for score in task_scores:
-            # Two of the columns above then have another meaning, and there are two more.
-            titles[f"{score.name}_own_mean"] = f"{score.title}, unweighted mean over clients"
-            titles[f"{score.name}_averaged"] = f"{score.title} on the global test set"
-            titles[f"{score.name}_worst_tenth"] = f"{score.title} of the worst tenth of clients"
-            titles[f"{score.name}_unseen"] = f"{score.title} of unseen clients"
-    return titles
-
-
-def _by_run(rows: pd.DataFrame) -> dict[str, dict[str, list[Any]]]:
-    """Convert result rows to a JSON-serializable dict of the form {run ID: {column: values}}."""
-    # Each column is converted once, and is then divided by the row positions of each run.
-    values = {name: [*map(_json_value, rows[name])] for name in rows.columns if name != "run_id"}
-    return {
-        str(run_id): {name: [column[i] for i in indices] for name, column in values.items()}
-        for run_id, indices in rows.groupby("run_id").indices.items()
-    }
-
-
-def _client_scores(clients: pd.DataFrame, metric: str) -> dict[str, list[float]]:
-    """Return each run's sorted per-client scores at its last evaluation."""
-    # The metric "precision" has the name of a setting, the floating-point precision. `load` renames
-    # such a metric's column, in this case to "precision_metric".
-    renamed = f"{metric}_metric"
-    column = renamed if renamed in clients else metric
-    # `reindex` selects the two columns, and fills a missing one with NaN instead of raising an
-    # error. If the metric was not recorded, `dropna` thus leaves no rows.
-    scored = _last_evaluation(clients).reindex(columns=["run_id", column]).dropna()
-    by_run = {}
-    for run_id, rows in scored.groupby("run_id"):
-        # The ranks are evenly spaced from the worst client to the best.
-        num_kept = min(len(rows), MAX_CLIENT_SCORES)
-        ranks = np.linspace(0, len(rows) - 1, num_kept).round().astype(int)
-        by_run[str(run_id)] = [*map(_json_value, np.sort(rows[column])[ranks])]
-    return by_run
-
-
-def _last_evaluation(clients: pd.DataFrame) -> pd.DataFrame:
-    """Select the rows of each run's last evaluated round."""
-    return clients[clients["round"] == clients.groupby("run_id")["round"].transform("max")]
-
-
-def _sites(clients: pd.DataFrame, metric: str) -> dict[str, _Sites]:
-    """Return the named clients of each run that has few enough to draw."""
-    named = clients[clients["client_name"].notna() & (clients["data.clients"] <= MAX_NODES)]
-    last = _last_evaluation(named)
-    local_score = f"{metric}_own"  # the column with the score on a client's local test data
-    columns = last.reindex(columns=["run_id", "client", "client_name", local_score])
-    # `data.test_client` holds out a client, whose samples become the test set. The scores of such a
-    # run say nothing about the data of the named clients, so they are not shown.
-    if "data.test_client" in last:
-        has_held_out_client = last["data.test_client"].fillna("") != ""
-        columns.loc[has_held_out_client, local_score] = np.nan
-    sites: dict[str, _Sites] = {}
-    for run_id, client, name, score in columns.itertuples(index=False):
-        sites.setdefault(run_id, {})[int(client)] = name, _json_value(score)
-    return sites
-
-
-def _cumulative_costs(rounds: pd.DataFrame) -> pd.DataFrame:
-    """Return each run's cumulative bytes sent, compute time and simulated time at every round."""
-    # Stored baselines, which `own_rows` leaves out, have no compute times.
-    is_timed = rounds.index.isin(_baselines.own_rows(rounds).index)
-    spent = pd.DataFrame(
-        {
-            "run_id": rounds["run_id"],
-            "bytes": rounds["bytes_sent"].fillna(0),
-            "seconds": rounds[SECONDS].fillna(0).sum(axis=1).where(is_timed),
-        }
-    )
-    # The simulated time is already cumulative. `filter` omits its column if there is none.
-    return rounds.filter(["run_id", "round", "sim_seconds"]).join(
-        spent.groupby("run_id", sort=False).cumsum()
-    )
-
-
-def _topologies(
-    place: files.Place, runs: pd.DataFrame, sites: Mapping[str, _Sites]
-) -> dict[str, dict[str, Any]]:
-    """Return the edges and clusters of each run whose topology is small enough to draw.
-
-    A run with a clustered protocol, such as SSD-FL, has stored its edges and clusters. For other
-    runs, the first round's topology is rebuilt from the settings.
+    The summary table has them between its columns "reference" and "runs". For example, the columns
+    name, reference, local.lr, data.alpha, runs, … give ["local.lr", "data.alpha"].
     """
-    networks: dict[str, dict[str, Any]] = {}
-    runs = runs[runs["data.clients"] <= MAX_NODES]
-    # The table `clusters` has a run's candidate clusterings, and marks the one that was `chosen`.
-    rows = load(place, "clusters", {"run_id": runs["run_id"]})
-    rows = rows[rows["chosen"].astype(bool) & rows["links"].notna()]
-    for run_id, links, clusters in rows[["run_id", "links", "clusters"]].itertuples(index=False):
-        networks[run_id] = _topology(links, clusters)
-
-    rebuilt: dict[tuple[Any, ...], dict[str, Any] | None] = {}
-    graph_keys = [name for name in runs.columns if name.startswith("graph.")]
-    for row in runs.to_dict("records"):
-        if row["run_id"] in networks or _missing(row.get("graph.name")):  # A server has no graph.
-            continue
-        names = tuple(name for name, _ in sites.get(row["run_id"], {}).values())
-        # Runs with the same key have the same graph, which is built only once.
-        key = (row["seed"], row["data.clients"], names, *(str(row[name]) for name in graph_keys))
-        if key not in rebuilt:
-            rebuilt[key] = _rebuild_topology(row["config"], names)
-        if network := rebuilt[key]:
-            networks[row["run_id"]] = network
-    return networks
-
-
-def _rebuild_topology(config: str, names: tuple[str, ...]) -> dict[str, Any] | None:
-    """Rebuild a run's first-round topology from its configuration in JSON and its clients' names.
-
-    Return None for a custom topology component, which cannot be restored.
-    """
-    run = json.loads(config)
-    clients = run["data"]["clients"]
-    # A built-in topology reads only these two of a run's settings.
-    settings = SimpleNamespace(seed=run["seed"], data=SimpleNamespace(clients=clients))
-    try:
-        graph: Any = restore_component("graph", run["graph"])
-        # The graph "edge_list" is the user's own list of edges, which may refer to clients by name.
-        # `_with_names` returns a copy that knows the names of the training clients and of those
-        # that are held out for testing. The setting `data.test_client` joins the latter with "+".
-        if graph.key == "edge_list":
-            held_out = str(run["data"].get("test_client", "")).split("+")
-            graph = graph._with_names(names, tuple(held_out))
-        first_round = 1
-        edges = graph.network(settings, first_round).edges
-        return _topology(edges, clusters=[range(clients)])  # All clients form one cluster.
-    except ValueError:
-        return None
-
-
-def _topology(links: Iterable[Iterable[int]], clusters: Iterable[Iterable[int]]) -> dict[str, Any]:
-    return {
-        "links": [[int(client) for client in pair] for pair in links],
-        "clusters": [[int(client) for client in cluster] for cluster in clusters],
-    }
-
-
-def _missing(value: object) -> bool:
-    return value is None or value is pd.NA or value != value  # Only NaN differs from itself.
-
-
-def _json_value(value: Any) -> Any:
-    """Convert a value for JSON: floats get six significant digits, strings their display name."""
-    if _missing(value):
-        return None
-    if isinstance(value, np.generic):
-        value = value.item()
-    if isinstance(value, float):
-        return float(f"{value:.6g}") if math.isfinite(value) else None
-    return legends.name(value) if isinstance(value, str) else value
+    with_both_ends = summary.loc[:, "reference":"runs"].columns
+    return [*with_both_ends[1:-1]]

@@ -6,7 +6,8 @@ views of such runs: the table of `time_to_target`, the curves of `time_curve`, a
 `activity_figure`.
 
 Throughout, `rounds` and `runs` are the tables from `fedscale.load`, with one row per round and per
-run. Their dotted columns, such as `local.lr`, hold the run's settings.
+run. Their dotted columns, such as `local.lr`, hold the run's settings. `keys` are the columns that
+identify a configuration: "name", followed by the settings that vary.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import json
 import math
 from collections.abc import Hashable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -51,8 +52,31 @@ MAX_TIMELINES = 12
 MAX_ROWS = 60
 """Maximum number of configurations in the printed table."""
 
-_Line = tuple[Any, pd.DataFrame]
-"""One curve: the values of the settings that identify its configuration, and its rounds."""
+
+class _Line(NamedTuple):
+    """The curve of one configuration."""
+
+    values: Any
+    """The values of the `keys` that identify the configuration, such as ("fedavg", 0.1)."""
+    rounds: pd.DataFrame
+
+
+def time_report(results: files.Place, sweep: str) -> list[str]:
+    """Write a sweep's simulated-time report and return the file paths.
+
+    It has a table of times to reach target scores, learning curves and a client activity chart.
+    """
+    folder = files.join(results, sweep)
+    rounds, runs = tuning.load_for_report(results, sweep)
+    table = time_to_target(rounds, runs=runs)
+    # This adds the columns with the notes on training effort, which `render_times` prints.
+    _footnotes.add_columns(table, rounds, runs, keys=(), trials=tuning.trial_counts(folder, runs))
+    # `show_table` and `draw_figure` save their results, and return the paths of the files.
+    written = show_table(results, f"{sweep}_time", table, render_times(table, runs), runs)
+    written += draw_figure(results, f"{sweep}_time", partial(time_curve, rounds))
+    run_ids = _timeline_runs(rounds)
+    written += draw_figure(results, f"{sweep}_activity", partial(activity_figure, folder, run_ids))
+    return written
 
 
 def has_clock(runs: pd.DataFrame) -> bool:
@@ -63,11 +87,41 @@ def has_clock(runs: pd.DataFrame) -> bool:
     return bool((is_timed & runs["status"].eq("completed")).any())
 
 
-def _timed(rounds: pd.DataFrame) -> tuple[pd.DataFrame, list[str]]:
+def time_to_target(
+    rounds: pd.DataFrame, targets: float | Sequence[float] = (), runs: pd.DataFrame | None = None
+) -> pd.DataFrame:
+    """Return the simulated time at which each configuration first reaches each target score.
+
+    Args:
+        rounds: The per-round results, from `fedscale.load(folder)`.
+        targets: Scores as they are stored, such as 0.8 for 80 % accuracy. The default is 50, 75
+            and 95 % of the best configuration's final score.
+        runs: `fedscale.load(folder, "runs")`, to also count runs that stored no round.
+
+    Returns:
+        One row per configuration and `target`. `sim_seconds` and `sim_seconds_std` cover the
+        `reached` seeds that got there, out of `runs`, which includes diverged and failed runs.
+    """
+    # `finished_rounds` keeps the runs that completed, diverged or failed. It adds an empty row for
+    # each such run in `runs` that stored no round.
+    timed, keys = _timed_rounds(finished_rounds(rounds, rounds if runs is None else runs))
+    levels = np.atleast_1d(targets).tolist() or _default_targets(timed, keys)
+    rows = []
+    for values, group in timed.groupby(keys, dropna=False):
+        for target in levels:
+            # The rows are sorted by round, so `drop_duplicates` keeps each run's earliest one.
+            first_rounds_at_target = group[group["score"] >= target].drop_duplicates("run_id")
+            times = first_rounds_at_target["sim_seconds"]
+            num_runs = group["run_id"].nunique()
+            rows.append((*values, target, times.mean(), times.std(), len(times), num_runs))
+    columns = [*keys, "target", "sim_seconds", "sim_seconds_std", "reached", "runs"]
+    return pd.DataFrame(rows, columns=columns)
+
+
+def _timed_rounds(rounds: pd.DataFrame) -> tuple[pd.DataFrame, list[str]]:
     """Return the rounds of runs with simulated time, and the columns that identify a configuration.
 
     The rounds gain the columns "name", the run's label or method, and "score", its primary metric.
-    The identifying columns, called `keys` in this file, are "name" and then the settings that vary.
     """
     if not has_clock(rounds):
         raise ValueError(
@@ -97,37 +151,6 @@ def _necessary_keys(timed: pd.DataFrame, settings: list[str]) -> list[str]:
         if count_configurations(others) == count_configurations(keys):
             keys = others
     return keys
-
-
-def time_to_target(
-    rounds: pd.DataFrame, targets: float | Sequence[float] = (), runs: pd.DataFrame | None = None
-) -> pd.DataFrame:
-    """Return the simulated time at which each configuration first reaches each target score.
-
-    Args:
-        rounds: The per-round results, from `fedscale.load(folder)`.
-        targets: Scores as they are stored, such as 0.8 for 80 % accuracy. The default is 50, 75
-            and 95 % of the best configuration's final score.
-        runs: `fedscale.load(folder, "runs")`, to also count runs that stored no round.
-
-    Returns:
-        One row per configuration and `target`. `sim_seconds` and `sim_seconds_std` cover the
-        `reached` seeds that got there, out of `runs`, which includes diverged and failed runs.
-    """
-    # `finished_rounds` keeps the runs that completed, diverged or failed. It adds an empty row for
-    # each such run in `runs` that stored no round.
-    timed, keys = _timed(finished_rounds(rounds, rounds if runs is None else runs))
-    levels = np.atleast_1d(targets).tolist() or _default_targets(timed, keys)
-    rows = []
-    for values, group in timed.groupby(keys, dropna=False):
-        for target in levels:
-            # The rows are sorted by round, so `drop_duplicates` keeps each run's earliest one.
-            first_rounds_at_target = group[group["score"] >= target].drop_duplicates("run_id")
-            times = first_rounds_at_target["sim_seconds"]
-            num_runs = group["run_id"].nunique()
-            rows.append((*values, target, times.mean(), times.std(), len(times), num_runs))
-    columns = [*keys, "target", "sim_seconds", "sim_seconds_std", "reached", "runs"]
-    return pd.DataFrame(rows, columns=columns)
 
 
 def _default_targets(timed: pd.DataFrame, keys: list[str]) -> list[float]:
@@ -184,29 +207,6 @@ def _time_cell(row: Mapping[Hashable, Any]) -> str:
     return text
 
 
-def _label(keys: Sequence[str], values: Sequence[object]) -> str:
-    """Return a text such as "fedavg, local.lr=0.1", without the settings that have no value."""
-    parts = []
-    for key, value in zip(keys, values, strict=True):
-        if text := format_value(value):
-            # The column "case" holds the name of a scenario that the sweep defines.
-            is_name = key in ("name", "case")
-            parts.append(text if is_name else f"{legends.name(key)}={text}")
-    return ", ".join(parts)
-
-
-def _panel_key(timed: pd.DataFrame, keys: Sequence[str]) -> str:
-    """Return the key whose two values each get a panel, or "" if there is no such key.
-
-    It is the first scenario or device setting that all runs have, with exactly two values.
-    """
-    for key in keys:
-        is_condition = key == "case" or key.startswith("devices.")
-        if is_condition and timed[key].nunique() == 2 and timed[key].notna().all():
-            return key
-    return ""
-
-
 def time_curve(rounds: pd.DataFrame) -> Figure:
     """Plot the primary metric, averaged over seeds, against simulated wall-clock time.
 
@@ -216,27 +216,26 @@ def time_curve(rounds: pd.DataFrame) -> Figure:
     Raises:
         ValueError: No completed run has simulated time.
     """
-    timed, keys = _timed(rounds)
+    timed, keys = _timed_rounds(rounds)
     score = scores.primary_metrics(timed)[0]
     timed = completed_rounds(timed)
     panel_key = _panel_key(timed, keys)
     keys = [key for key in keys if key != panel_key]
-    lines = [*timed.groupby(keys, dropna=False)]  # Each item is a `_Line`.
+    lines = [_Line(values, rows) for values, rows in timed.groupby(keys, dropna=False)]
     note = ""
     if len(lines) > MAX_LINES:
         note = f"; the best {MAX_LINES} of {len(lines)} configurations"
-        lines = sorted(lines, key=lambda line: -line[1]["score"].max())[:MAX_LINES]
-    styles = line_styles(pd.DataFrame([values for values, _ in lines], columns=keys))
+        lines = sorted(lines, key=lambda line: -line.rounds["score"].max())[:MAX_LINES]
+    styles = line_styles(pd.DataFrame([line.values for line in lines], columns=keys))
 
     # `canvas` creates a figure with two panels, and `shared=False` gives each its own time axis.
     figure, panels = canvas(describe(timed), shared=False)
     panels[1].sharey(panels[0])
     for index, axes in enumerate(panels):
-        panel_lines: Sequence[_Line]
         if panel_key:  # The panel shows only the runs with one of the key's two values.
             value: Any = sorted(timed[panel_key].unique())[index]
-            title = _label([panel_key], [value])
-            panel_lines = [(values, rows[rows[panel_key] == value]) for values, rows in lines]
+            title = _configuration_label([panel_key], [value])
+            panel_lines = [_Line(values, rows[rows[panel_key] == value]) for values, rows in lines]
             # `is_wide` tells whether the times span enough for a logarithmic axis.
             is_logarithmic = is_wide(timed.loc[timed[panel_key] == value, "sim_seconds"])
         else:  # Both panels show all runs.
@@ -255,6 +254,18 @@ def time_curve(rounds: pd.DataFrame) -> Figure:
     return finish(figure, panels[0], title=legend_title, note="")
 
 
+def _panel_key(timed: pd.DataFrame, keys: Sequence[str]) -> str:
+    """Return the key whose two values each get a panel, or "" if there is no such key.
+
+    It is the first scenario or device setting that all runs have, with exactly two values.
+    """
+    for key in keys:
+        is_condition = key == "case" or key.startswith("devices.")
+        if is_condition and timed[key].nunique() == 2 and timed[key].notna().all():
+            return key
+    return ""
+
+
 def _draw_lines(
     axes: Axes,
     lines: Sequence[_Line],
@@ -268,7 +279,7 @@ def _draw_lines(
     and is 100 for percentages.
     """
     for (values, rows), (default_color, style) in zip(lines, styles, strict=True):
-        label = _label(keys, values)
+        label = _configuration_label(keys, values)
         mean = factor * _mean_over_seeds(rows)
         (drawn,) = axes.step(mean.index, mean, where="post", linestyle=style, label=label)
         # The user may have chosen a colour for the whole label, or for the name that starts it.
@@ -285,17 +296,25 @@ def _mean_over_seeds(timed: pd.DataFrame) -> pd.Series:
     return by_run.ffill().dropna().mean(axis=1)
 
 
-def load_timeline(folder: files.Place, run_id: str) -> Timeline | None:
-    """Load the log of when a run's clients computed and communicated, from the run's checkpoint.
+def _configuration_label(keys: Sequence[str], values: Sequence[object]) -> str:
+    """Return a text such as "fedavg, local.lr=0.1", without the settings that have no value."""
+    parts = []
+    for key, value in zip(keys, values, strict=True):
+        if text := format_value(value):
+            # The column "case" holds the name of a scenario that the sweep defines.
+            is_name = key in ("name", "case")
+            parts.append(text if is_name else f"{legends.name(key)}={text}")
+    return ", ".join(parts)
 
-    Return None if there is no checkpoint or the run did not simulate time.
-    """
-    saved = checkpoint.read(folder, run_id)
-    if saved is None or "clock" not in saved.simulation:
-        return None
-    # The checkpoint stores the state of the simulated clock as JSON text in an array of bytes.
-    clock_state = json.loads(saved.simulation["clock"].tobytes())
-    return Timeline(**clock_state["timeline"])
+
+def _timeline_runs(rounds: pd.DataFrame) -> dict[str, str]:
+    """Return the run ID of each configuration's first seed, by the title of its activity panel."""
+    timed, keys = _timed_rounds(rounds)
+    # Sorting by the settings before the name puts methods with equal settings next to each other.
+    ordered = completed_rounds(timed).sort_values([*keys[1:], "name", "seed"])
+    first_seeds = ordered.drop_duplicates(keys).head(MAX_TIMELINES)
+    shown = first_seeds[["run_id", *keys]].itertuples(index=False)
+    return {_configuration_label(keys, values): run_id for run_id, *values in shown}
 
 
 def activity_figure(folder: files.Place, run_ids: Mapping[str, str]) -> Figure:
@@ -331,6 +350,19 @@ def activity_figure(folder: files.Place, run_ids: Mapping[str, str]) -> Figure:
     return figure
 
 
+def load_timeline(folder: files.Place, run_id: str) -> Timeline | None:
+    """Load the log of when a run's clients computed and communicated, from the run's checkpoint.
+
+    Return None if there is no checkpoint or the run did not simulate time.
+    """
+    saved = checkpoint.read(folder, run_id)
+    if saved is None or "clock" not in saved.simulation:
+        return None
+    # The checkpoint stores the state of the simulated clock as JSON text in an array of bytes.
+    clock_state = json.loads(saved.simulation["clock"].tobytes())
+    return Timeline(**clock_state["timeline"])
+
+
 def _draw_timeline(axes: Axes, timeline: Timeline) -> None:
     """Draw one horizontal bar per client, coloured by what the client does at each time."""
     ids = sorted(timeline.clients)
@@ -355,31 +387,3 @@ def _draw_timeline(axes: Axes, timeline: Timeline) -> None:
     ends.set(linewidth=0.8, zorder=3)
     axes.set(xlim=(0, end), ylim=(len(ids) - 0.4, -0.6), yticks=[])
     axes.set(xlabel="simulated seconds", ylabel=f"{len(ids)} clients")
-
-
-def time_report(results: files.Place, sweep: str) -> list[str]:
-    """Write a sweep's simulated-time report and return the file paths.
-
-    It has a table of times to reach target scores, learning curves and a client activity chart.
-    """
-    folder = files.join(results, sweep)
-    rounds, runs = tuning.load_for_report(results, sweep)
-    table = time_to_target(rounds, runs=runs)
-    # This adds the columns with the notes on training effort, which `render_times` prints.
-    _footnotes.add_columns(table, rounds, runs, keys=(), trials=tuning.trial_counts(folder, runs))
-    # `show_table` and `draw_figure` save their results, and return the paths of the files.
-    written = show_table(results, f"{sweep}_time", table, render_times(table, runs), runs)
-    written += draw_figure(results, f"{sweep}_time", partial(time_curve, rounds))
-    run_ids = _timeline_runs(rounds)
-    written += draw_figure(results, f"{sweep}_activity", partial(activity_figure, folder, run_ids))
-    return written
-
-
-def _timeline_runs(rounds: pd.DataFrame) -> dict[str, str]:
-    """Return the run ID of each configuration's first seed, by the title of its activity panel."""
-    timed, keys = _timed(rounds)
-    # Sorting by the settings before the name puts methods with equal settings next to each other.
-    ordered = completed_rounds(timed).sort_values([*keys[1:], "name", "seed"])
-    first_seeds = ordered.drop_duplicates(keys).head(MAX_TIMELINES)
-    shown = first_seeds[["run_id", *keys]].itertuples(index=False)
-    return {_label(keys, values): run_id for run_id, *values in shown}

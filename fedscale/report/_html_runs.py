@@ -1,0 +1,162 @@
+"""The HTML report's data on single runs: their curves, costs, per-client scores and graphs.
+
+`runs_data` is the entry point. The keys of its dictionaries are the names that the script in
+`page.html` reads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import pandas as pd
+
+from fedscale.records import _baselines, files
+from fedscale.report import _finals, legends
+from fedscale.report._html_topologies import MAX_NODES, Sites, topologies
+from fedscale.report._html_values import is_missing, json_value
+from fedscale.report.tables import run_names
+
+SECONDS = ["train_seconds", "merge_seconds", "measure_seconds"]
+"""The columns of `rounds` that add up to a round's compute time."""
+MAX_CLIENT_SCORES = 1001
+"""A run with more evaluated clients than this is summarized by evenly spaced quantiles."""
+
+
+class Tables(NamedTuple):
+    """The result tables of one sweep, with the rows that the report shows."""
+
+    runs: pd.DataFrame
+    """One row per run."""
+    rounds: pd.DataFrame
+    """One row per run and round."""
+    evaluated: pd.DataFrame
+    """The rows of `rounds` that have a score, since not every round is evaluated."""
+    clients: pd.DataFrame
+    """One row per run, evaluation and client."""
+
+
+def runs_data(
+    place: files.Place,
+    tables: Tables,
+    metrics: Sequence[str],
+    score_name: str,
+    varying_settings: Sequence[Mapping[Any, Any]],
+) -> list[dict[str, Any]]:
+    """Return the page's data for each run of a sweep.
+
+    Args:
+        place: the sweep's folder.
+        tables: its results.
+        metrics: the columns of `rounds` to plot as curves.
+        score_name: the name of the task's main metric, such as "accuracy".
+        varying_settings: for each row of `runs`, the settings that not all runs share.
+    """
+    runs, rounds, evaluated, clients = tables
+    # Each of the following dicts is indexed by run ID.
+    curves = _columns_by_run(evaluated[["run_id", *metrics]])
+    num_until_best = _finals.until_best(evaluated)["run_id"].value_counts().to_dict()
+    costs = _columns_by_run(_cumulative_costs(rounds).loc[evaluated.index])
+    client_scores = _client_scores(clients, score_name)
+    sites = _sites(clients, score_name)
+    networks = topologies(place, runs, sites)
+
+    # A run's name is its label if it is a baseline, and otherwise its method.
+    named_runs = runs.assign(name=run_names(runs)).to_dict("records")
+    entries = []
+    for run, settings in zip(named_runs, varying_settings, strict=True):
+        run_id = run["run_id"]
+        entries.append(
+            {
+                "id": run_id,
+                "name": legends.name(run["name"]),
+                "reference": run["label"] != "",  # whether the run is a baseline
+                "seed": int(run["seed"]),
+                "status": run["status"],
+                "reason": json_value(run["reason"]),  # why the run did not complete
+                "seconds": json_value(run["seconds"]),
+                # These are the run's own settings, as opposed to the sweep's "common" ones.
+                "own": {
+                    key: json_value(value)
+                    for key, value in settings.items()
+                    if not is_missing(value)
+                },
+                # "rounds" has the x values of the curves, and "metrics" has their y values.
+                "rounds": costs.get(run_id, {"round": []}),
+                "metrics": curves.get(run_id, {}),
+                # The page takes the run's result from this many first points of a curve.
+                "reported": num_until_best.get(run_id, 0),
+                "clients": client_scores.get(run_id, []),
+                "sites": sites.get(run_id, {}),
+                "network": networks.get(run_id),
+            }
+        )
+    return entries
+
+
+def _columns_by_run(rows: pd.DataFrame) -> dict[str, dict[str, list[Any]]]:
+    """Convert result rows to a JSON-serializable dict of the form {run ID: {column: values}}."""
+    # Each column is converted once, and is then divided by the row positions of each run.
+    values = {name: [*map(json_value, rows[name])] for name in rows.columns if name != "run_id"}
+    return {
+        str(run_id): {name: [column[i] for i in indices] for name, column in values.items()}
+        for run_id, indices in rows.groupby("run_id").indices.items()
+    }
+
+
+def _cumulative_costs(rounds: pd.DataFrame) -> pd.DataFrame:
+    """Return each run's cumulative bytes sent, compute time and simulated time at every round."""
+    # Stored baselines, which `own_rows` leaves out, have no compute times.
+    is_timed = rounds.index.isin(_baselines.own_rows(rounds).index)
+    spent = pd.DataFrame(
+        {
+            "run_id": rounds["run_id"],
+            "bytes": rounds["bytes_sent"].fillna(0),
+            "seconds": rounds[SECONDS].fillna(0).sum(axis=1).where(is_timed),
+        }
+    )
+    # The simulated time is already cumulative. `filter` omits its column if there is none.
+    return rounds.filter(["run_id", "round", "sim_seconds"]).join(
+        spent.groupby("run_id", sort=False).cumsum()
+    )
+
+
+def _client_scores(clients: pd.DataFrame, metric: str) -> dict[str, list[float]]:
+    """Return each run's sorted per-client scores at its last evaluation."""
+    # The metric "precision" has the name of a setting, the floating-point precision. `load` renames
+    # such a metric's column, in this case to "precision_metric".
+    renamed = f"{metric}_metric"
+    column = renamed if renamed in clients else metric
+    # `reindex` selects the two columns, and fills a missing one with NaN instead of raising an
+    # error. If the metric was not recorded, `dropna` thus leaves no rows.
+    scored = _last_evaluation(clients).reindex(columns=["run_id", column]).dropna()
+    by_run = {}
+    for run_id, rows in scored.groupby("run_id"):
+        # The ranks are evenly spaced from the worst client to the best.
+        num_kept = min(len(rows), MAX_CLIENT_SCORES)
+        ranks = np.linspace(0, len(rows) - 1, num_kept).round().astype(int)
+        by_run[str(run_id)] = [*map(json_value, np.sort(rows[column])[ranks])]
+    return by_run
+
+
+def _sites(clients: pd.DataFrame, metric: str) -> dict[str, Sites]:
+    """Return the named clients of each run that has few enough to draw."""
+    named = clients[clients["client_name"].notna() & (clients["data.clients"] <= MAX_NODES)]
+    last = _last_evaluation(named)
+    local_score = f"{metric}_own"  # the column with the score on a client's local test data
+    columns = last.reindex(columns=["run_id", "client", "client_name", local_score])
+    # `data.test_client` holds out a client, whose samples become the test set. The scores of such a
+    # run say nothing about the data of the named clients, so they are not shown.
+    if "data.test_client" in last:
+        has_held_out_client = last["data.test_client"].fillna("") != ""
+        columns.loc[has_held_out_client, local_score] = np.nan
+    sites: dict[str, Sites] = {}
+    for run_id, client, name, score in columns.itertuples(index=False):
+        sites.setdefault(run_id, {})[int(client)] = name, json_value(score)
+    return sites
+
+
+def _last_evaluation(clients: pd.DataFrame) -> pd.DataFrame:
+    """Select the rows of each run's last evaluated round."""
+    return clients[clients["round"] == clients.groupby("run_id")["round"].transform("max")]
