@@ -753,6 +753,7 @@ RENAMED_NAMES: dict[str, str] = {
     "regimes.ssdfl.formation:form": "regimes.ssdfl.formation:form_groups",
     "regimes.ssdfl.formation:groups": "regimes.ssdfl.formation:build_groups",
     "regimes.ssdfl.formation:numbers": "regimes.ssdfl.formation:bound_constants",
+    "report._export.arrangement:capitalize": "report._export._titles:capitalize",
     "report.axes:count_along": "report.axes:set_integer_axis",
     "report.axes:places": "report.axes:x_positions",
     "report.axes:scale": "report.axes:set_x_scale",

@@ -21,7 +21,8 @@ from typing import Any
 from fedscale.install import DISTRIBUTION
 from fedscale.records import _caveats, loading, store, tuning
 from fedscale.report._export import citations, markup
-from fedscale.report._export.arrangement import STORED_NOTE, Arrangement
+from fedscale.report._export._titles import STORED_NOTE
+from fedscale.report._export.arrangement import Arrangement
 from fedscale.report._export.sweeps import VALIDATION, Run, Sweeps, inheritance_note
 from fedscale.report._export.typesetting import Cell, TextTable
 
@@ -36,6 +37,75 @@ _PACKAGES = {
 """The packages whose versions the caption states, and their printed names."""
 _EDGE = "*"
 """The mark after a tuned value that lies at the edge of its search range."""
+
+
+def table(grid: Arrangement, repeat: bool = False) -> TextTable:
+    """Return a table with one row per configuration and tuned setting.
+
+    Args:
+        grid: the arrangement of the main table. Its rows and columns are tuples with the values of
+            the settings `grid.row_keys` and `grid.column_keys`. `grid.cells` maps a (row, column)
+            pair to the runs of that configuration, one per seed.
+        repeat: whether every row must stand alone, as in a CSV file. Each row then repeats the
+            cells that describe its configuration, and has the runs' warnings in a further column.
+    """
+    keys = [*grid.row_keys, *grid.column_keys]
+    trial_seconds = _trial_seconds(grid.sweeps)
+    # `run.selection` is the result of `--tune` that chose the run's hyperparameters, or None.
+    is_tuned = any(run.selection for run in grid.runs)
+    has_warnings_column = repeat and bool(warnings(grid.runs))
+
+    rows: list[list[str]] = []
+    for (row, column), runs in grid.cells.items():
+        name_cells = _name_cells(grid, keys, row + column, runs)
+        run_cells = _run_cells(runs, has_warnings_column)
+        if is_tuned:
+            # The seeds of a configuration share one search, so its first run stands for all.
+            search_cells, settings = _tuning_cells(runs[0], trial_seconds)
+            rows += _tuned_rows(name_cells, settings, [*search_cells, *run_cells], repeat)
+        else:
+            rows.append([*name_cells, *run_cells])
+
+    # The stubs are the headings of the leading columns, which name a row.
+    stubs = [grid.titles.of_key(key, heading=True) for key in keys]
+    headings = []
+    if is_tuned:
+        stubs.append("Tuned setting")
+        headings += ["Value", "Search range", "Trials", "Tuning time"]
+    headings += ["Seeds", "Time per run"]
+    if has_warnings_column:
+        headings.append("Warnings")
+    return TextTable(
+        stubs=stubs,
+        headings=[(heading,) for heading in headings],  # Each heading has a single level.
+        rows=[[Cell(text) for text in texts] for texts in rows],
+        caption=" ".join(_caption(grid)),
+        notes=list(_warning_notes(grid)),
+    )
+
+
+def _trial_seconds(loaded: Sweeps) -> dict[str, float]:
+    """Return the duration of every validation run that is still stored, by run ID."""
+    seconds: dict[str, float] = {}
+    tuned_sweeps = {run.settings["sweep"] for run in loaded.runs if run.selection}
+    for name in tuned_sweeps:
+        with suppress(store.StoreError):
+            # The trials of the sweep NAME are stored in the folder NAME-validation.
+            trials = loading.load(store.join(loaded.results, name + VALIDATION), "runs")
+            timed = trials.dropna(subset="seconds")
+            seconds.update(zip(timed["run_id"], timed["seconds"], strict=True))
+    return seconds
+
+
+def _name_cells(
+    grid: Arrangement, keys: Sequence[str], values: Sequence[Any], runs: Sequence[Run]
+) -> list[str]:
+    """Return the title of a configuration's value for each key, with the method's citations."""
+    names = [*map(grid.titles.of_value, keys, values)]
+    if "method" in keys:
+        papers = sources(grid.sweeps, runs, ["method"])
+        names[keys.index("method")] += "".join(markup.cite(paper.key) for paper in papers)
+    return names
 
 
 def sources(loaded: Sweeps, runs: Iterable[Run], keys: Iterable[str]) -> list[citations.Source]:
@@ -54,49 +124,35 @@ def sources(loaded: Sweeps, runs: Iterable[Run], keys: Iterable[str]) -> list[ci
     return [*dict.fromkeys(source for source in found if source.key)]
 
 
-def table(grid: Arrangement, repeat: bool = False) -> TextTable:
-    """Return a table with one row per configuration and tuned setting.
+def _run_cells(runs: Sequence[Run], with_warnings: bool) -> list[str]:
+    """Return the cells for a configuration's seeds, time per run and, optionally, warnings."""
+    completed = [run for run in runs if run.is_completed]
+    cells = [_seed_ranges([run.row["seed"] for run in completed]), _mean_time(completed)]
+    if with_warnings:
+        cells.append("; ".join(warnings(runs)))
+    return cells
 
-    Args:
-        grid: the arrangement of the main table. Its rows and columns are tuples with the values of
-            the settings `grid.row_keys` and `grid.column_keys`. `grid.cells` maps a (row, column)
-            pair to the runs of that configuration, one per seed.
-        repeat: whether every row must stand alone, as in a CSV file. Each row then repeats the
-            cells that describe its configuration, and has the runs' warnings in a further column.
+
+def _tuning_cells(run: Run, trial_seconds: dict[str, float]) -> tuple[list[str], list[list[str]]]:
+    """Return the cells that describe how a run was tuned, with dashes if it was not.
+
+    Returns:
+        The cells [number of trials, tuning time], and a list that has the cells [key, value, search
+        range] for each tuned setting.
     """
-    keys = [*grid.row_keys, *grid.column_keys]
-    seconds = _trial_seconds(grid.sweeps)
-    # `run.selection` is the result of `--tune` that chose the run's hyperparameters, or None.
-    is_tuned = any(run.selection for run in grid.runs)
-    has_warnings_column = repeat and bool(warnings(grid.runs))
-
-    rows: list[list[str]] = []
-    for (row, column), runs in grid.cells.items():
-        name_cells = _name_cells(grid, keys, row + column, runs)
-        run_cells = _run_cells(runs, has_warnings_column)
-        if is_tuned:
-            # The seeds of a configuration share one search, so its first run stands for all.
-            search_cells, settings = _tuning(runs[0], seconds)
-            rows += _tuned_rows(name_cells, settings, [*search_cells, *run_cells], repeat)
-        else:
-            rows.append([*name_cells, *run_cells])
-
-    # The stubs are the headings of the leading columns, which name a row.
-    stubs = [grid.key_title(key, heading=True) for key in keys]
-    headings = []
-    if is_tuned:
-        stubs.append("Tuned setting")
-        headings += ["Value", "Search range", "Trials", "Tuning time"]
-    headings += ["Seeds", "Time per run"]
-    if has_warnings_column:
-        headings.append("Warnings")
-    return TextTable(
-        stubs=stubs,
-        headings=[(heading,) for heading in headings],  # Each heading has a single level.
-        rows=[[Cell(text) for text in texts] for texts in rows],
-        caption=" ".join(_caption(grid)),
-        notes=list(_warning_notes(grid)),
-    )
+    no_settings = [["–", "–", "–"]]
+    selection = run.selection
+    if selection is None:
+        return ["–", "–"], no_settings
+    times = [trial_seconds[run_id] for run_id in {*selection.trial_runs} if run_id in trial_seconds]
+    num_trials = len(selection.best)  # `best` lists the best score after each trial.
+    search_cells = [str(num_trials), _duration(sum(times)) if times else "–"]
+    settings = []
+    for key, value in selection.chosen.items():
+        mark = _EDGE if key in selection.at_edge else ""
+        search_range = markup.plain(selection.ranges.get(key, "–"))
+        settings.append([markup.plain(key), _number(value) + mark, search_range])
+    return search_cells, settings or no_settings
 
 
 def _tuned_rows(
@@ -114,86 +170,6 @@ def _tuned_rows(
         else:
             rows.append([""] * len(leading) + setting_cells + [""] * len(trailing))
     return rows
-
-
-def _run_cells(runs: Sequence[Run], with_warnings: bool) -> list[str]:
-    """Return the cells for a configuration's seeds, time per run and, optionally, warnings."""
-    completed = [run for run in runs if run.is_completed]
-    cells = [_seeds([run.row["seed"] for run in completed]), _mean_time(completed)]
-    if with_warnings:
-        cells.append("; ".join(warnings(runs)))
-    return cells
-
-
-def _name_cells(
-    grid: Arrangement, keys: Sequence[str], values: Sequence[Any], runs: Sequence[Run]
-) -> list[str]:
-    """Return the title of a configuration's value for each key, with the method's citations."""
-    names = [*map(grid.value_title, keys, values)]
-    if "method" in keys:
-        papers = sources(grid.sweeps, runs, ["method"])
-        names[keys.index("method")] += "".join(markup.cite(paper.key) for paper in papers)
-    return names
-
-
-def warnings(runs: Iterable[Run]) -> list[str]:
-    """Return the distinct warnings of runs, such as those of one configuration's seeds."""
-    texts = _distinct_texts([*runs], "warnings")
-    # A run stores its warnings as one text, such as "local.lr=10: cause; remedy; rounds: cause".
-    # A semicolon starts a new warning only if "KEY: " or "KEY=VALUE: " follows it.
-    separator = r"; (?=[\w.]+(?:=[^\s;]+)?: )"
-    parts = (part for text in texts for part in re.split(separator, text))
-    return [*dict.fromkeys(map(markup.plain, parts))]
-
-
-def _warning_notes(grid: Arrangement) -> Iterator[str]:
-    """Yield each warning once, with the configurations whose runs gave it."""
-    keys = [*grid.row_keys, *grid.column_keys]
-    titles_by_warning: dict[str, list[str]] = {}
-    for (row, column), runs in grid.cells.items():
-        for text in warnings(runs):
-            titles_by_warning.setdefault(text, []).append(grid.title(keys, row + column))
-    for text, titles in titles_by_warning.items():
-        concerns_all = len(titles) > 1 and len(titles) == len(grid.cells)
-        subject = "all rows" if concerns_all else "; ".join(titles)
-        yield f"Warning for {subject}: {text.rstrip('.')}."
-
-
-def _tuning(run: Run, seconds: dict[str, float]) -> tuple[list[str], list[list[str]]]:
-    """Return the cells that describe how a run was tuned, with dashes if it was not.
-
-    `seconds` is the result of `_trial_seconds`.
-
-    Returns:
-        The cells [number of trials, tuning time], and a list that has the cells [key, value, search
-        range] for each tuned setting.
-    """
-    no_settings = [["–", "–", "–"]]
-    selection = run.selection
-    if selection is None:
-        return ["–", "–"], no_settings
-    times = [seconds[run_id] for run_id in {*selection.trial_runs} if run_id in seconds]
-    num_trials = len(selection.best)  # `best` lists the best score after each trial.
-    search_cells = [str(num_trials), _duration(sum(times)) if times else "–"]
-    settings = []
-    for key, value in selection.chosen.items():
-        mark = _EDGE if key in selection.at_edge else ""
-        search_range = markup.plain(selection.ranges.get(key, "–"))
-        settings.append([markup.plain(key), _number(value) + mark, search_range])
-    return search_cells, settings or no_settings
-
-
-def _trial_seconds(loaded: Sweeps) -> dict[str, float]:
-    """Return the duration of every validation run that is still stored, by run ID."""
-    seconds: dict[str, float] = {}
-    tuned_sweeps = {run.settings["sweep"] for run in loaded.runs if run.selection}
-    for name in tuned_sweeps:
-        with suppress(store.StoreError):
-            # The trials of the sweep NAME are stored in the folder NAME-validation.
-            trials = loading.load(store.join(loaded.results, name + VALIDATION), "runs")
-            timed = trials.dropna(subset="seconds")
-            seconds.update(zip(timed["run_id"], timed["seconds"], strict=True))
-    return seconds
 
 
 def _caption(grid: Arrangement) -> Iterator[str]:
@@ -229,15 +205,6 @@ def _caption(grid: Arrangement) -> Iterator[str]:
             yield markup.plain(f"{title}: {', '.join(texts)}.")
 
 
-def _unimproved_titles(grid: Arrangement) -> Iterator[str]:
-    """Yield the name of each configuration whose search found nothing better than its start."""
-    keys = [*grid.row_keys, *grid.column_keys]
-    for (row, column), runs in grid.cells.items():
-        selection = runs[0].selection
-        if selection and selection.is_unimproved:
-            yield grid.title(keys, row + column)
-
-
 def _citation_sentences(grid: Arrangement) -> Iterator[str]:
     """Yield sentences such as "Data: CIFAR-10.", with a citation after each name."""
     papers_for = partial(sources, grid.sweeps, grid.runs)
@@ -255,6 +222,15 @@ def _citation_sentences(grid: Arrangement) -> Iterator[str]:
             yield f"{title}: {', '.join(paper.title + markup.cite(paper.key) for paper in papers)}."
 
 
+def _unimproved_titles(grid: Arrangement) -> Iterator[str]:
+    """Yield the name of each configuration whose search found nothing better than its start."""
+    keys = [*grid.row_keys, *grid.column_keys]
+    for (row, column), runs in grid.cells.items():
+        selection = runs[0].selection
+        if selection and selection.is_unimproved:
+            yield grid.titles.of_position(keys, row + column)
+
+
 def _software_versions(runs: Sequence[Run]) -> list[str]:
     """Return texts such as "PyTorch 2.5.1 and 2.9.0"."""
     recorded = [json.loads(text) for text in _distinct_texts(runs, "versions")]
@@ -263,6 +239,31 @@ def _software_versions(runs: Sequence[Run]) -> list[str]:
         if found := {versions[package] for versions in recorded if package in versions}:
             texts.append(f"{title} {' and '.join(sorted(found))}")
     return texts
+
+
+def _warning_notes(grid: Arrangement) -> Iterator[str]:
+    """Yield each warning once, with the configurations whose runs gave it."""
+    keys = [*grid.row_keys, *grid.column_keys]
+    titles_by_warning: dict[str, list[str]] = {}
+    for (row, column), runs in grid.cells.items():
+        for text in warnings(runs):
+            titles_by_warning.setdefault(text, []).append(
+                grid.titles.of_position(keys, row + column)
+            )
+    for text, titles in titles_by_warning.items():
+        concerns_all = len(titles) > 1 and len(titles) == len(grid.cells)
+        subject = "all rows" if concerns_all else "; ".join(titles)
+        yield f"Warning for {subject}: {text.rstrip('.')}."
+
+
+def warnings(runs: Iterable[Run]) -> list[str]:
+    """Return the distinct warnings of runs, such as those of one configuration's seeds."""
+    texts = _distinct_texts([*runs], "warnings")
+    # A run stores its warnings as one text, such as "local.lr=10: cause; remedy; rounds: cause".
+    # A semicolon starts a new warning only if "KEY: " or "KEY=VALUE: " follows it.
+    separator = r"; (?=[\w.]+(?:=[^\s;]+)?: )"
+    parts = (part for text in texts for part in re.split(separator, text))
+    return [*dict.fromkeys(map(markup.plain, parts))]
 
 
 def _distinct_texts(runs: Sequence[Run], column: str) -> list[str]:
@@ -275,7 +276,7 @@ def _number(value: object) -> str:
     return f"{value:.4g}" if isinstance(value, float) else markup.plain(value)
 
 
-def _seeds(seeds: Sequence[int]) -> str:
+def _seed_ranges(seeds: Sequence[int]) -> str:
     """Write sorted seeds as "0–4, 7"."""
     starts = [seed for seed in seeds if seed - 1 not in seeds]
     ends = [seed for seed in seeds if seed + 1 not in seeds]

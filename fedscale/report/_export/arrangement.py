@@ -1,4 +1,4 @@
-"""Arrange runs into rows and columns, one configuration per cell, and name them for print.
+"""Arrange runs into rows and columns, with one configuration per cell.
 
 This is the layout of a `fedscale.compare` table, in which the user chooses the keys of the rows and
 of the columns. With the row keys ["method"] and the column keys ["data.alpha"], the cell
@@ -16,54 +16,20 @@ from typing import Any
 
 from fedscale.config import ConfigError
 from fedscale.config._matching import matches
-from fedscale.report._export import citations, markup, sweeps
+from fedscale.report._export import citations, sweeps
+from fedscale.report._export._titles import SELECTOR_SUFFIXES, STORED, Titles
 from fedscale.report._export.sweeps import Run, Sweeps
-from fedscale.report.tables import HASH
 
 Position = tuple[Any, ...]
 """The values of the row keys or of the column keys; None where a run lacks the setting."""
 _Cells = dict[tuple[Position, Position], list[Run]]
 """The runs of each cell, by row and column."""
-STORED = "†"
-"""The mark after a method whose results come with a benchmark, so the user did not train it."""
-STORED_NOTE = (
-    f"{STORED} Stored result of the benchmark, from "
-    f"{citations.SOFTWARE.title}{markup.cite(citations.SOFTWARE.key)}."
-)
-_TITLES = {
-    "data.name": "dataset",
-    "data.partition": "partition",
-    "backbone.name": "model",
-    "graph.name": "topology",
-    "merge.name": "aggregation rule",
-    "regime.name": "protocol",
-    "local.name": "local update",
-    "server.name": "server optimizer",
-    "local.lr": "learning rate",
-    "server.lr": "server learning rate",
-    "local.epochs": "local epochs",
-    "local.steps": "local steps",
-    "data.test_client": "held-out client",
-    "case": "setting",
-}
-_GREEK = {"alpha": "α", "beta": "β", "gamma": "γ", "delta": "δ", "epsilon": "ε", "eta": "η"}
-_GREEK |= {"lam": "λ", "mu": "μ", "rho": "ρ", "sigma": "σ", "tau": "τ"}
-_SELECTOR_SUFFIXES = (".name", ".partition")
-"""The endings of the keys that choose a component, such as `merge.name`."""
-_CLIENT_KEY = sweeps.CLIENT
-"""The key "client", by which a table shows the results of each client separately."""
 _CONDITION_PREFIXES = (
     *("data.", "backbone.", "graph.", "attack.", "task.", "privacy.", "rounds", "eval_every"),
     *("early_stopping.", "warm_start."),
     *("regime.participation", "regime.clients_per_round"),
 )
 """Prefixes of the experimental conditions, the settings that compared runs ought to share."""
-
-
-def capitalize(text: str) -> str:
-    """Capitalize a first letter that is Latin; a Greek symbol would change its meaning."""
-    first = text[:1]
-    return first.upper() + text[1:] if first.isascii() else text
 
 
 class Arrangement:
@@ -73,6 +39,7 @@ class Arrangement:
         sweeps: the loaded runs, together with the user's display names.
         rows, columns: their positions, in the order in which they are printed.
         cells: the runs of each (row, column) that has any, in the order of their seeds.
+        titles: the printed names of the keys, their values, the rows and the columns.
     """
 
     def __init__(
@@ -99,6 +66,7 @@ class Arrangement:
         self._order = order
         self._distinct = distinct
         keys = [*row_keys, *column_keys]
+        self.titles = Titles(loaded, keys)
         for key in keys:
             loaded.check_key(key)  # This raises a ConfigError if no run has the key.
             if keys.count(key) > 1:
@@ -125,6 +93,10 @@ class Arrangement:
         by_id = {_recorded(run, "run_id"): run for run in all_runs}
         return list(by_id.values())
 
+    def row_title(self, row: Position) -> str:
+        """Return a row's full name, such as "FedProx, μ = 0.1"."""
+        return self.titles.of_position(self.row_keys, row)
+
     def without_clients(self) -> Arrangement:
         """Return the same table without the key "client", so that each cell holds whole runs."""
         # `by_client` maps each client's name to its metrics. It is filled only if the table has the
@@ -134,8 +106,8 @@ class Arrangement:
         # The entries of any one client therefore cover all runs.
         first_client = self.sweeps.runs[0].client
         runs = [run for run in self.sweeps.runs if run.client == first_client]
-        row_keys = [key for key in self.row_keys if key != _CLIENT_KEY]
-        column_keys = [key for key in self.column_keys if key != _CLIENT_KEY]
+        row_keys = [key for key in self.row_keys if key != sweeps.CLIENT]
+        column_keys = [key for key in self.column_keys if key != sweeps.CLIENT]
         if not row_keys and not column_keys:
             row_keys = ["method"]
         whole = replace(self.sweeps, runs=runs)
@@ -193,7 +165,7 @@ class Arrangement:
             "method": [*citations.METHODS],
             "sweep": [*self.sweeps.names],
             "benchmark": [*citations.BENCHMARKS],
-            _CLIENT_KEY: [*self.sweeps.by_client],  # the clients' names
+            sweeps.CLIENT: [*self.sweeps.by_client],  # the clients' names
         }
 
         def rank(key: str, value: Any) -> tuple[Any, ...]:
@@ -253,88 +225,12 @@ class Arrangement:
         # Rows that show the choice of a component, as `attack.name` does, explain differences in
         # all its settings, here `attack.*`.
         shown_components = {
-            _component(row_key) for row_key in self.row_keys if row_key.endswith(_SELECTOR_SUFFIXES)
+            _component(row_key) for row_key in self.row_keys if row_key.endswith(SELECTOR_SUFFIXES)
         }
         # Only a tuned run has a `selection`, whose `chosen` holds the tuned values by key.
         tuned_keys = {name for run in runs if run.selection for name in run.selection.chosen}
         explained = {*self.row_keys, *shown_components, *tuned_keys}
         return key in explained or _component(key) in explained
-
-    # The remaining methods produce printed names, which are built from the parts up. For a row with
-    # method="fedprox" and local.mu=0.1:
-    # - `key_title` names a key, here "μ";
-    # - `value_title` names a value, here "FedProx" or "0.1";
-    # - `term` combines the two where that is necessary, here to "μ = 0.1";
-    # - `title` joins the terms of all keys, here to "FedProx, μ = 0.1".
-    # At each step, `label` lets a display name that the user has chosen replace the default one.
-
-    def label(self, name: str, default: str) -> str:
-        """Return the user's label for a method, key, value or quantity, or else `default`."""
-        labels = self.sweeps.legend.labels
-        # `markup.label` allows formulas, whereas `markup.plain` makes the text literal.
-        return markup.label(labels[name]) if name in labels else markup.plain(default)
-
-    def key_title(self, key: str, heading: bool = False) -> str:
-        """Return a setting's name in print, such as "α" for data.alpha."""
-        title = _short_title(key)
-        other_keys = {*self.row_keys, *self.column_keys} - {key}
-        # For example, `data.alpha` and `regime.alpha` are both "α", so their full keys are printed.
-        is_ambiguous = title in map(_short_title, other_keys)
-        if is_ambiguous:
-            return self.label(key, key)
-        return self.label(key, capitalize(title) if heading else title)
-
-    def value_title(self, key: str, value: Any) -> str:
-        """Return a setting's value in print, such as "FedAvg"."""
-        if value is None:
-            return "–"
-        # The values of "client" and "data.test_client" are clients' names, which are printed as
-        # they are, even if a dataset or a method has the same name.
-        if key.endswith(_CLIENT_KEY):
-            return self.label(str(value), str(value) or "–")
-        if isinstance(value, bool):
-            return self.label(str(value), "yes" if value else "no")
-        if key == "method" and value.endswith(STORED):
-            return self._name_title(key, value.removesuffix(STORED)) + STORED
-        return self._name_title(key, f"{value:g}" if isinstance(value, float) else str(value))
-
-    def _name_title(self, key: str, full_name: str) -> str:
-        """Return the user's label for a value of `key`, or else its published or short name."""
-        short_name = self._short_name(full_name)
-        # `source` looks up the paper behind a name. Its `title` is the published spelling, such as
-        # "FedAvg" for "fedavg", or the name itself if there is none.
-        default = self.sweeps.source(key, short_name).title or "–"
-        # The user may have attached the label to the full or to the short name.
-        if full_name in self.sweeps.legend.labels:
-            return self.label(full_name, default)
-        return self.label(short_name, default)
-
-    def _short_name(self, full_name: str) -> str:
-        """Shorten a custom component's "file.py:Class" to "Class", and a hash to 8 characters."""
-        class_names = self.sweeps.legend.parts  # {"file.py:Class": "Class"}
-        if full_name in class_names:
-            return class_names[full_name]
-        if HASH.fullmatch(full_name):
-            return full_name[:8]
-        return full_name
-
-    def term(self, key: str, value: Any) -> str:
-        """Return a value that can stand alone, such as "α = 0.1" or "FedAvg"."""
-        title = self.value_title(key, value)
-        if value in (None, "none"):
-            return f"no {self.key_title(key)}"
-        if _is_self_explanatory(key, value):
-            return title
-        separator = ": " if isinstance(value, bool) else " = "
-        return self.key_title(key) + separator + title
-
-    def title(self, keys: Sequence[str], position: Position, separator: str = ", ") -> str:
-        """Return the name of a row or column, such as "FedProx, μ = 0.1"."""
-        pairs = [*zip(keys, position, strict=True)]
-        # Settings that the runs lack are left out, unless no name would remain.
-        present = [(key, value) for key, value in pairs if value is not None]
-        shown = present or pairs
-        return separator.join(self.term(key, value) for key, value in shown)
 
 
 def _recorded(run: Run, field: str) -> Any:
@@ -351,24 +247,6 @@ def _is_condition(key: str) -> bool:
     """Return whether a setting is an experimental condition that a caption can usefully name."""
     is_hash = key.endswith((".code", "sha256"))
     return key.startswith(_CONDITION_PREFIXES) and not is_hash
-
-
-def _short_title(key: str) -> str:
-    """Return a key's entry in `_TITLES`, or else a title that is derived from the key.
-
-    For example, `local.mu` gives "μ", `local.batch_size` gives "batch size", and `attack.name`
-    gives "attack".
-    """
-    component, _, last_part = key.rpartition(".")
-    name = component if last_part == "name" else last_part
-    return _TITLES.get(key) or _GREEK.get(name, name.replace("_", " "))
-
-
-def _is_self_explanatory(key: str, value: Any) -> bool:
-    """Return whether a value is printed without its key, as "FedAvg" is but "0.1" is not."""
-    if key == "data.alpha":  # Its value is a number, or the name of a partition such as IID.
-        return isinstance(value, str)
-    return key.endswith(("method", "benchmark", "sweep", "case", _CLIENT_KEY, *_SELECTOR_SUFFIXES))
 
 
 def _natural_rank(value: Any) -> tuple[int, float, str]:

@@ -48,6 +48,11 @@ class Run:
     """Where the values in `selection` were tuned, unless that was in the run's own sweep."""
 
     @property
+    def id(self) -> str:
+        """The run ID, which identifies the run's records in all result tables."""
+        return str(self.row["run_id"])
+
+    @property
     def is_completed(self) -> bool:
         """Whether the run has a result."""
         return bool(self.row["status"] == "completed")
@@ -103,6 +108,11 @@ class Sweeps:
             note = "own data" if key == "data.name" else "other data"
             return citations.Source(f"{value} ({note})")
         return citations.source(key, value)
+
+    @property
+    def is_adaptive(self) -> bool:
+        """Whether a sweep used `--until`, which adds seeds until its comparisons are decided."""
+        return self.adaptive_comparisons > 0
 
     @cached_property
     def _own_data(self) -> set[tuple[str, object]]:
@@ -199,7 +209,7 @@ def _completed_rounds(
 ) -> pd.DataFrame:
     """Concatenate the completed runs' rows from the `rounds_tables` of the sweeps `names`."""
     # A run that several sweeps share is taken from the last one in which it has completed.
-    sweep_of_run = {run.row["run_id"]: run.settings["sweep"] for run in runs if run.is_completed}
+    sweep_of_run = {run.id: run.settings["sweep"] for run in runs if run.is_completed}
     parts = [
         rounds[rounds["run_id"].map(sweep_of_run) == name].dropna(axis=1, how="all")
         for name, rounds in zip(names, rounds_tables, strict=True)

@@ -1,0 +1,143 @@
+"""The sentences of a `fedscale.compare` caption that describe the experiment.
+
+Tables and figures share these sentences, which are written in `markup`. The `grid` holds the
+table's runs, and `grid.sweeps` their results. `grid.row_keys` and `grid.column_keys` name the
+settings that the table itself shows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import pandas as pd
+
+from fedscale.records import _caveats
+from fedscale.report import _experiment, _finals, _subsets, scores
+from fedscale.report._export import _clients, markup
+from fedscale.report._export._titles import STORED_NOTE
+from fedscale.report._export.arrangement import Arrangement
+from fedscale.report._export.sweeps import Run, inheritance_note
+from fedscale.report._export.values import Value
+
+_SETTING_PHRASES = {
+    "data.name": "{}",
+    "data.clients": "{} clients",
+    "data.alpha": "α = {}",
+    "data.test_client": "{} held out",
+}
+"""How a caption states each of these settings if all runs share it."""
+
+
+def describe_experiment(grid: Arrangement) -> str:
+    """Return the benchmark, data, model, graph or sampling, and budget that the runs share."""
+    runs = grid.runs
+    setup = [
+        pattern.format(grid.titles.of_value(key, runs[0].settings[key]))
+        for key, pattern in _SETTING_PHRASES.items()
+        if _is_shared_setting(runs, key)
+    ]
+    if "method" not in (*grid.row_keys, *grid.column_keys):
+        methods = dict.fromkeys(run.settings["method"] for run in runs)
+        setup.insert(0, " or ".join(grid.titles.of_value("method", name) for name in methods))
+    settings = pd.DataFrame([run.settings for run in runs])
+    # These phrases describe the model, the graph or sampling, and the budget. The lambda
+    # formats a name in them without knowing its setting, so it passes "" as the key.
+    setup += _experiment.phrases(settings, lambda name: grid.titles.of_value("", name))
+    text = ", ".join(setup)
+    if benchmark := _common_benchmark(runs):
+        return f"Benchmark {markup.plain(benchmark)}: {text}"
+    return text
+
+
+def _is_shared_setting(runs: Sequence[Run], key: str) -> bool:
+    """Return whether all runs give the setting `key` the same value, other than 0 or ""."""
+    return bool(runs[0].settings.get(key)) and len({run.settings.get(key) for run in runs}) == 1
+
+
+def _common_benchmark(runs: Sequence[Run]) -> str:
+    """Return the name of the benchmark to which all runs belong, or "" if there is none."""
+    # Only a run on a benchmark has the setting "overridden", which is "" if it has changed nothing.
+    # The key "benchmark" cannot tell, because other runs store their preset size under it.
+    are_all_on_benchmarks = all("overridden" in run.settings for run in runs)
+    if not are_all_on_benchmarks:
+        return ""
+    names = {run.settings["benchmark"] for run in runs}
+    return names.pop() if len(names) == 1 else ""
+
+
+def about_evaluation(
+    grid: Arrangement,
+    quantities: Sequence[Value],
+    run_records: pd.DataFrame,
+    *,
+    last: int,
+    num_seeds: int,
+    final: bool,
+) -> Iterator[str]:
+    """Yield the sentences that say when, and on which samples, the runs were evaluated.
+
+    Args:
+        grid: the table's runs.
+        quantities: what the table shows, such as the accuracy.
+        run_records: the rows of the `runs` table that belong to these runs.
+        last: the number of last evaluations whose mean is a run's final value.
+        num_seeds: the usual number of seeds in a cell.
+        final: whether the runs' final values are shown, as opposed to curves.
+    """
+    runs = grid.runs
+    # This is a phrase such as "Final evaluation" or "Mean of the last 3 evaluations".
+    evaluation = _finals.reported_round(grid.sweeps.rounds, last).capitalize()
+    seeds = f"mean ± standard deviation over {num_seeds} seeds" if num_seeds > 1 else "one seed"
+    split = scores.split_name(grid.sweeps.rounds)
+    yield f"{evaluation if final else 'Evaluated'} on the {split} set; {seeds}."
+    if split == "test" and any(run.settings.get("data.test_client") for run in runs):
+        yield "A held-out client does not train, and its samples are the test set."
+    if grid.sweeps.by_client:  # The table shows per-client scores, which need explaining.
+        yield from _clients.caption(grid.sweeps, quantities)
+    # These sentences say that the runs use only a subset of a dataset, or evaluate only a
+    # sample of the clients. Each is "" if it does not apply.
+    subset_note = _subsets.caption(run_records)
+    client_sample_note = scores.client_sample_note(grid.sweeps.rounds)
+    for note in (subset_note, client_sample_note):
+        if note:
+            yield markup.plain(note)  # `plain` returns one line of literal text.
+
+
+def about_settings(grid: Arrangement) -> Iterator[str]:
+    """Yield the sentences on settings that were tuned, were changed, or differ between runs."""
+    runs = grid.runs
+    tuned = [run.selection is not None for run in runs]
+    if any(tuned):
+        subject = "Hyperparameters" if all(tuned) else "Some rows' hyperparameters"
+        yield f"{subject} were tuned on validation data."
+        yield from inheritance_note(runs)  # It names the source of values tuned elsewhere.
+    if changed := _overridden_keys(runs, [*grid.row_keys, *grid.column_keys]):
+        yield markup.plain(f"Changed from the benchmark: {', '.join(changed)}.")
+    # These are settings of the experiment, such as `rounds`, that differ without being shown.
+    if unequal := grid.unequal_conditions():
+        more = " and other settings" if len(unequal) > 4 else ""
+        yield markup.plain(f"The compared runs differ in {', '.join(unequal[:4])}{more}.")
+
+
+def _overridden_keys(runs: Sequence[Run], shown: Sequence[str]) -> list[str]:
+    """Return the untuned settings, other than `shown`, in which runs deviate from a benchmark."""
+    # A run on a benchmark has the setting "overridden", a text with the keys in which it departs
+    # from the benchmark, such as "local.lr rounds". `selection.chosen` has the tuned keys.
+    changed = {
+        key
+        for run in runs
+        for key in run.settings.get("overridden", "").split()
+        if not (run.selection and key in run.selection.chosen)
+    }
+    return sorted(changed - {*shown})
+
+
+def about_stored_results(grid: Arrangement) -> Iterator[str]:
+    """Yield the sentences on results that came with a benchmark, if the table has any."""
+    runs = grid.runs
+    if not any(run.is_stored for run in runs):
+        return
+    yield STORED_NOTE  # This explains the mark after the names of those methods.
+    yield from grid.sweeps.stored_notes()  # These remarks were saved with the results.
+    # Some benchmarks also need a caveat on how their stored results were tuned.
+    yield from _caveats.sentences(run.settings["benchmark"] for run in runs)

@@ -1,0 +1,133 @@
+"""Draw a panel of learning curves: a quantity against the round or a running total.
+
+`FigureData` has the figure's lines and their styles, and a `Panel` names the quantity to draw.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import pandas as pd
+from matplotlib.artist import Artist
+from matplotlib.axes import Axes
+from matplotlib.ticker import MaxNLocator
+
+from fedscale.report import axes as scales
+from fedscale.report import canvas
+from fedscale.report._export import markup, values
+from fedscale.report._export._figure_data import (
+    LINE_WIDTH,
+    MARKERS,
+    ROUND,
+    FigureData,
+    Panel,
+    is_stored,
+    wrapped,
+)
+from fedscale.report._export.arrangement import Position
+from fedscale.report._export.values import Value
+
+
+def draw(data: FigureData, axes: Axes, panel: Panel) -> dict[Position, Artist]:
+    """Draw each row's mean and standard deviation over training; return the legend handles.
+
+    The x axis is not a setting here, so every row of the table is a line of its own.
+    """
+    quantity = panel.quantity
+    rounds = data.grid.sweeps.rounds
+    # `overall` has the x and y of each record in `rounds` in which both were measured.
+    overall = pd.DataFrame({"x": _progress(data), "y": values.by_round(quantity, rounds)}).dropna()
+    # `heading` chooses a unit, such as MB. It returns the number by which to divide the values,
+    # and an axis title that names the unit. All curves of the panel use these units.
+    y_unit, y_title = data.summary.heading(quantity, [overall["y"].max()])
+    x_unit, x_title = _progress_heading(data, overall["x"])
+
+    handles: dict[Position, Artist] = {}
+    plotted = overall
+    for row, column in data.panel_samples(panel):
+        runs = data.grid.cells[row, column]  # A cell has one run per seed.
+        # In a table of results by client, a curve shows the values of its cell's client instead
+        # of the overall ones. In any other table, `client` is None.
+        client = runs[0].client
+        if client is not None:
+            plotted = overall.assign(y=_client_values(data, quantity, client))
+        completed_ids = [run.id for run in runs if run.is_completed]
+        mean, std = _over_seeds(plotted, rounds, completed_ids)
+        if len(mean):
+            handles[row] = _draw_curve(
+                data, axes, line=row, x=mean["x"] / x_unit, y=mean["y"] / y_unit, std=std / y_unit
+            )
+
+    # If the curves show different clients, the last client's values decide the y scale.
+    _scale_axes(data, axes, quantity, plotted["y"])
+    axes.set(xlabel=markup.to_plot(x_title), ylabel=wrapped(y_title))
+    return handles
+
+
+def _progress(data: FigureData) -> pd.Series:
+    """Return the x coordinate of each per-round record: its round or a running total."""
+    if data.x == ROUND:
+        return data.grid.sweeps.rounds["round"]
+    total = values.parse(data.x, data.grid.sweeps.rounds)  # This looks up a quantity by its name.
+    return values.by_round(total, data.grid.sweeps.rounds)
+
+
+def _progress_heading(data: FigureData, x: pd.Series) -> tuple[float, str]:
+    """Return the unit and the title of the curves' x axis, whose coordinates are `x`."""
+    if data.x == ROUND:
+        return 1.0, data.grid.titles.label(ROUND, default="Round")  # The user may have renamed it.
+    total = values.parse(data.x, data.grid.sweeps.rounds)
+    return data.summary.heading(total, [x.max()])
+
+
+def _client_values(data: FigureData, quantity: Value, client: str) -> pd.Series:
+    """Return one client's own value of a quantity for each per-round record."""
+    client_rounds = data.grid.sweeps.rounds_of(client, quantity.column)
+    return values.by_round(quantity, client_rounds)
+
+
+def _over_seeds(
+    points: pd.DataFrame, rounds: pd.DataFrame, run_ids: Sequence[str]
+) -> tuple[pd.DataFrame, pd.Series]:
+    """Return the mean of "x" and "y" and the standard deviation of "y" over runs, by round.
+
+    The two frames share their index: `points.loc[7]` was computed from the record `rounds.loc[7]`,
+    which has that point's run ID and round. `points` may lack some of the records.
+    """
+    record_is_selected = rounds["run_id"].isin(run_ids)
+    selected_points = points[record_is_selected[points.index]]
+    by_round = selected_points.groupby(rounds["round"])  # pandas matches the two by their index.
+    # A mean over fewer seeds in some rounds would bend the curve, so those rounds are left out.
+    has_all_seeds = by_round["y"].count() == len(run_ids)
+    return by_round.mean()[has_all_seeds], by_round["y"].std()[has_all_seeds].fillna(0)
+
+
+def _draw_curve(
+    data: FigureData, axes: Axes, line: Position, x: pd.Series, y: pd.Series, std: pd.Series
+) -> Artist:
+    """Draw one line's curve and its band, and return the curve for the legend."""
+    style = data.style_of(line) | {
+        "linewidth": LINE_WIDTH,
+        "marker": MARKERS[data.lines.index(line) % len(MARKERS)],
+        "markersize": 3,
+        "markevery": math.ceil(len(x) / 8),  # at most eight markers
+    }
+    # Beside stored baselines, the sweep's own methods are drawn thicker and on top.
+    if any(map(is_stored, data.lines)):
+        style |= canvas._emphasis(is_own=not is_stored(line), width=LINE_WIDTH)
+    (curve,) = axes.plot(x, y, **style)
+    alpha = canvas._FAINT if is_stored(line) else 0.13
+    axes.fill_between(x, y - std, y + std, linewidth=0, color=style["color"], alpha=alpha)
+    return curve
+
+
+def _scale_axes(data: FigureData, axes: Axes, quantity: Value, y: pd.Series) -> None:
+    """Choose the limits, ticks and scale of a panel of curves with the y coordinates `y`."""
+    if quantity.is_score:
+        canvas._zoom_if_crowded(axes)  # With many curves, this cuts off the low early scores.
+    if data.x == ROUND:
+        axes.xaxis.set_major_locator(MaxNLocator(5, integer=True, steps=[1, 2, 5, 10]))
+    # Other quantities, such as the loss, get a logarithmic axis if they span a wide range.
+    if not (quantity.is_score or quantity.is_cost) and scales.is_wide(y):
+        axes.set_yscale("log")

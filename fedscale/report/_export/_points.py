@@ -1,0 +1,141 @@
+"""Draw a panel of final values against one of the table's settings.
+
+`FigureData` has the figure's lines and their styles, and a `Panel` names the quantity to draw.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+from matplotlib.artist import Artist
+from matplotlib.axes import Axes
+
+from fedscale.report import axes as scales
+from fedscale.report._export import markup
+from fedscale.report._export._figure_data import (
+    LINE_WIDTH,
+    MARKERS,
+    FigureData,
+    Panel,
+    drawn_length,
+    wrapped,
+)
+from fedscale.report._export._samples import Samples
+from fedscale.report._export.arrangement import Position
+
+
+def draw(data: FigureData, axes: Axes, panel: Panel) -> dict[Position, Artist]:
+    """Draw the final values against the setting on the x axis; return the legend handles.
+
+    A line that lacks the setting is drawn as a horizontal level. With μ on the x axis, FedProx
+    is a series of points and FedAvg is a level.
+    """
+    all_samples = data.panel_samples(panel)
+    samples = {cell: sample for cell, sample in all_samples.items() if sample.by_seed}
+    unit, title = data.summary.heading(panel.quantity, [sample.mean for sample in samples.values()])
+    level_by_line, point_samples = _levels_and_points(data, samples)
+
+    # The x coordinate of a number is the number itself, and that of a category is its index.
+    settings = dict.fromkeys(_x_setting(data, row, column) for row, column in point_samples)
+    is_numeric = all(type(setting) in (int, float) for setting in settings)
+    places = {
+        setting: float(setting if is_numeric else index) for index, setting in enumerate(settings)
+    }
+
+    handles: dict[Position, Artist] = {}
+    for line in data.lines:
+        if line in level_by_line:
+            level = level_by_line[line] / unit
+            color = data.style_of(line)["color"]
+            handles[line] = axes.axhline(level, linewidth=1, color=color, linestyle="--")
+        by_setting = {
+            _x_setting(data, row, column): sample
+            for (row, column), sample in point_samples.items()
+            if data.line_of(row) == line
+        }
+        if by_setting:
+            handles[line] = _error_bars(
+                data,
+                axes,
+                line,
+                x=[places[setting] for setting in by_setting],
+                mean=np.array([sample.mean for sample in by_setting.values()]) / unit,
+                std=np.array([sample.std for sample in by_setting.values()]) / unit,
+                is_numeric=is_numeric,
+            )
+
+    if is_numeric:
+        scales.set_x_scale(axes, list(places.items()))
+    else:
+        _label_categories(data, axes, places)
+    x_title = data.grid.titles.of_key(data.x, heading=True)
+    axes.set(xlabel=markup.to_plot(x_title), ylabel=wrapped(title))
+    return handles
+
+
+def _levels_and_points(data: FigureData, samples: Samples) -> tuple[dict[Position, float], Samples]:
+    """Return the mean of each line that is drawn as a level, and the samples of all others."""
+    if data.x not in data.grid.row_keys:  # The setting varies by column, so no row lacks it.
+        return {}, samples
+    level_by_line = {}
+    point_samples = {}
+    for (row, column), sample in samples.items():
+        if _x_setting(data, row, column) is None:
+            level_by_line[data.line_of(row)] = sample.mean
+        else:
+            point_samples[row, column] = sample
+    if not point_samples:  # All rows lack the setting, and become the points of one category.
+        return {}, samples
+    return level_by_line, point_samples
+
+
+def _x_setting(data: FigureData, row: Position, column: Position) -> Any:
+    """Return a cell's value of the setting on the x axis, which is a row or a column key."""
+    keys = [*data.grid.row_keys, *data.grid.column_keys]
+    return (row + column)[keys.index(data.x)]
+
+
+def _error_bars(
+    data: FigureData,
+    axes: Axes,
+    line: Position,
+    x: Sequence[float],
+    mean: np.ndarray,
+    std: np.ndarray,
+    is_numeric: bool,
+) -> Artist:
+    """Draw one line's points with their error bars, and return the points for the legend."""
+    index = data.lines.index(line)
+    style = data.style_of(line)
+    shift = 0.0
+    if not is_numeric:
+        # The markers of a category are not connected to the next one's. They stand side by
+        # side in a band of width 0.5: two lines are shifted by −0.125 and +0.125.
+        style["linestyle"] = ""
+        shift = 0.5 * ((index + 0.5) / len(data.lines) - 0.5)
+    bars = axes.errorbar(
+        [place + shift for place in x],
+        mean,
+        yerr=np.nan_to_num(std),
+        marker=MARKERS[index % len(MARKERS)],
+        markersize=3.5,
+        linewidth=LINE_WIDTH,
+        capsize=2,
+        **style,
+    )
+    return bars.lines[0]
+
+
+def _label_categories(data: FigureData, axes: Axes, places: Mapping[Any, float]) -> None:
+    """Write the name of each category at its place on the x axis."""
+    titles = [data.grid.titles.of_value(data.x, setting) for setting in places]
+    # The names share a width of 36 characters. Wrapping does not break long words, so the names
+    # may need more. Beyond 48 characters they would overlap, and are rotated.
+    names = [wrapped(title, width=36 // len(places)) for title in titles]
+    axes.set_xticks(list(places.values()), names)
+    if max(map(drawn_length, names)) * len(places) > 48:
+        rotated_names = [wrapped(title, width=18) for title in titles]
+        axes.set_xticklabels(rotated_names, rotation=35, ha="right", rotation_mode="anchor")
+    axes.set_xlim(-0.5, len(places) - 0.5)
