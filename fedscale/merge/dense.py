@@ -45,187 +45,6 @@ WEIGHTS, SAMPLES, ORDER, DIRECTIONS = range(4)
 noise and labels, the order of the student's batches, and Co-Boosting's perturbations."""
 
 
-def draw_generator(cnn: Cnn, width: int, rng: np.random.Generator) -> Params:
-    """Return random initial parameters for the image generator of data-free distillation.
-
-    A linear layer produces 2·width feature maps at a quarter of the image size. Three 3×3
-    convolutions map them to 2·width, width and finally the image's channels. Weights are drawn from
-    N(0, 0.02²) and BatchNorm scales from N(1, 0.02²); biases are zero.
-    """
-    quarter = -(-cnn.image_size // 4)  # The division rounds up.
-    shapes: dict[str, tuple[int, ...]] = {
-        "input.weight": (2 * width * quarter**2, NOISE_DIM),
-        "norm1.weight": (2 * width,),
-        "conv1.weight": (2 * width, 2 * width, 3, 3),
-        "norm2.weight": (2 * width,),
-        "conv2.weight": (width, 2 * width, 3, 3),
-        "norm3.weight": (width,),
-        "conv3.weight": (cnn.channels, width, 3, 3),
-    }
-    generator: Params = {}
-    for name, shape in shapes.items():
-        values = rng.normal(1.0 if name.startswith("norm") else 0.0, 0.02, shape)
-        generator[name] = torch.tensor(values, dtype=cnn.dtype, device=cnn.device)
-        bias = torch.zeros(shape[0], dtype=cnn.dtype, device=cnn.device)
-        generator[name.replace("weight", "bias")] = bias
-    return generator
-
-
-def generate(generator: Params, z: Tensor, cnn: Cnn) -> Tensor:
-    """Generate one synthetic image, with values from −1 to 1, for each noise vector in `z`.
-
-    The images have the input shape of `cnn`. The generator uses batch normalization, so `z` should
-    have at least two rows.
-    """
-    quarter = -(-cnn.image_size // 4)  # Both divisions round up.
-    half = -(-cnn.image_size // 2)
-    x = F.linear(z, generator["input.weight"], generator["input.bias"])
-    x = _norm(x.view(len(z), -1, quarter, quarter), generator, "norm1")
-    x = _conv(F.interpolate(x, size=(half, half)), generator, "conv1")
-    x = F.leaky_relu(_norm(x, generator, "norm2"), 0.2)
-    x = _conv(F.interpolate(x, size=(cnn.image_size, cnn.image_size)), generator, "conv2")
-    x = F.leaky_relu(_norm(x, generator, "norm3"), 0.2)
-    return torch.tanh(_conv(x, generator, "conv3"))
-
-
-def _conv(x: Tensor, generator: Params, name: str) -> Tensor:
-    x = x.contiguous(memory_format=torch.channels_last)
-    return F.conv2d(x, generator[f"{name}.weight"], generator[f"{name}.bias"], padding=1)
-
-
-def _norm(x: Tensor, generator: Params, name: str) -> Tensor:
-    scale = generator[f"{name}.weight"]
-    shift = generator[f"{name}.bias"]
-    return F.batch_norm(x, None, None, scale, shift, training=True)
-
-
-def select_teachers(payload: Params, samples: Sequence[int]) -> tuple[Params, Tensor]:
-    """Choose the teachers for distillation: the models of all clients that have training data.
-
-    Return their parameters and their ensemble weights, which are all equal.
-    """
-    clients = [client for client, count in enumerate(samples) if count > 0]
-    chosen = {name: value[clients] for name, value in payload.items()}
-    return chosen, torch.full_like(chosen["head.bias"][:, 0], 1 / len(clients))
-
-
-def ensemble(cnn: Cnn, payload: Params, images: Tensor, weights: Tensor) -> Tensor:
-    """Return the weighted sum of the client models' logits for `images`, as (images, classes)."""
-    return torch.einsum("c,cbk->bk", weights, cnn.logits(payload, images))
-
-
-def generator_loss(teacher: Tensor, student: Tensor, labels: Tensor, hard: bool = False) -> Tensor:
-    """Return the loss that trains the image generator in data-free distillation (DENSE).
-
-    It is the teacher's cross-entropy on the target labels, minus the KL divergence between teacher
-    and student on the images for which they predict different classes.
-
-    The paper's BatchNorm term is omitted because the client models have no BatchNorm layers.
-
-    Args:
-        teacher: logits of the ensemble.
-        student: logits of the student.
-        labels: (B,) the target classes of the generated images.
-        hard: whether to weight each image's cross-entropy by its difficulty, as in Co-Boosting.
-            The difficulty is 1 minus the teacher's probability of the label.
-    """
-    errors = CLASSES.losses(teacher, labels)
-    if hard:
-        errors = errors * (1 - teacher.softmax(1).gather(1, labels[:, None])[:, 0]).detach()
-    divergence = F.kl_div(
-        student.log_softmax(1), teacher.log_softmax(1), reduction="none", log_target=True
-    )
-    differ = student.argmax(1) != teacher.argmax(1)
-    return errors.mean() - (differ * divergence.sum(1)).mean()
-
-
-def distillation_loss(student: Tensor, teacher: Tensor, temperature: float) -> Tensor:
-    """Return the KL divergence between the teacher's and the student's softened predictions.
-
-    Both sets of logits are divided by `temperature`, and the loss is multiplied by its square.
-    """
-    s, t = ((logits / temperature).log_softmax(1) for logits in (student, teacher))
-    return temperature**2 * F.kl_div(s, t, reduction="batchmean", log_target=True)
-
-
-def synthesise(
-    cnn: Cnn,
-    payload: Params,
-    weights: Tensor,
-    student: Params,
-    *,
-    steps: int,
-    width: int,
-    batch: int,
-    seed: int,
-    epoch: int,
-    hard: bool = False,
-) -> tuple[Tensor, Tensor]:
-    """Train a new generator and return one batch of synthetic (images, labels) for distillation.
-
-    The labels are drawn uniformly. Adam optimizes both the generator and its input noise, and the
-    images of the step with the lowest `generator_loss` are returned.
-    """
-    generator = draw_generator(cnn, width, seeds.stream(seed, "generator", epoch, WEIGHTS))
-    rng = seeds.stream(seed, "generator", epoch, SAMPLES)
-    noise = torch.tensor(
-        rng.standard_normal((batch, NOISE_DIM)), dtype=cnn.dtype, device=cnn.device
-    )
-    labels = torch.tensor(rng.integers(cnn.num_classes, size=batch), device=cnn.device)
-    leaves = {**generator, "noise": noise}  # the tensors to optimize
-    # This optimizer is functional: `init` returns its state, and `update` works in place, given a
-    # learning rate per tensor and the step number.
-    optimizer = Adam(beta1=GENERATOR_BETAS[0], beta2=GENERATOR_BETAS[1])
-    moments = optimizer.init(leaves)
-    rates = dict.fromkeys(leaves, GENERATOR_LR)
-    best_images = torch.empty(0)
-    lowest_loss = float("inf")
-    for step in range(steps):
-        trainable = {name: value.requires_grad_() for name, value in leaves.items()}
-        images = generate(trainable, trainable["noise"], cnn)
-        teacher = ensemble(cnn, payload, images, weights)
-        loss = generator_loss(teacher, cnn.logits(student, images)[0], labels, hard)
-        grads = torch.autograd.grad(loss, list(trainable.values()))
-        if step == 0 or float(loss.detach()) < lowest_loss:
-            best_images = images.detach()
-            lowest_loss = float(loss.detach())
-        with torch.no_grad():
-            optimizer.update(
-                leaves, dict(zip(leaves, grads, strict=True)), moments, rates, step + 1
-            )
-    return best_images.contiguous(), labels
-
-
-def train_student(
-    cnn: Cnn,
-    student: Params,
-    moments: Payload,
-    lessons: DistillationBatches,
-    *,
-    lr: float,
-    temperature: float,
-) -> None:
-    """Train the student model in place, with one SGD step per (images, teacher logits) batch."""
-    optimizer = SGD(momentum=MOMENTUM)
-    rates = dict.fromkeys(student, lr)
-    for images, teacher in lessons:
-        params = {name: value.detach().requires_grad_() for name, value in student.items()}
-        loss = distillation_loss(cnn.logits(params, images)[0], teacher, temperature)
-        grads = torch.autograd.grad(loss, list(params.values()))
-        # `moments` holds the momentum buffers. SGD does not use the last argument, the step number.
-        optimizer.update(student, dict(zip(student, grads, strict=True)), moments, rates, 1)
-
-
-def shuffle_batches(total: int, batch: int, limit: int, *, seed: int, epoch: int) -> list[Tensor]:
-    """Shuffle `total` sample indices and split them into mini-batches of size `batch`.
-
-    At most `limit` batches are returned; 0 means no limit.
-    """
-    order = torch.from_numpy(seeds.stream(seed, "generator", epoch, ORDER).permutation(total))
-    batches = list(order.split(batch))
-    return batches[:limit] if limit else batches
-
-
 def distil(
     cnn: Cnn,
     payload: Params,
@@ -291,3 +110,184 @@ def distil(
             teacher_batches = ((x[rows], y[rows]) for rows in batches)
         train_student(cnn, student, moments, teacher_batches, lr=lr, temperature=temperature)
     return student
+
+
+def select_teachers(payload: Params, samples: Sequence[int]) -> tuple[Params, Tensor]:
+    """Choose the teachers for distillation: the models of all clients that have training data.
+
+    Return their parameters and their ensemble weights, which are all equal.
+    """
+    clients = [client for client, count in enumerate(samples) if count > 0]
+    chosen = {name: value[clients] for name, value in payload.items()}
+    return chosen, torch.full_like(chosen["head.bias"][:, 0], 1 / len(clients))
+
+
+def synthesise(
+    cnn: Cnn,
+    payload: Params,
+    weights: Tensor,
+    student: Params,
+    *,
+    steps: int,
+    width: int,
+    batch: int,
+    seed: int,
+    epoch: int,
+    hard: bool = False,
+) -> tuple[Tensor, Tensor]:
+    """Train a new generator and return one batch of synthetic (images, labels) for distillation.
+
+    The labels are drawn uniformly. Adam optimizes both the generator and its input noise, and the
+    images of the step with the lowest `generator_loss` are returned.
+    """
+    generator = draw_generator(cnn, width, seeds.stream(seed, "generator", epoch, WEIGHTS))
+    rng = seeds.stream(seed, "generator", epoch, SAMPLES)
+    noise = torch.tensor(
+        rng.standard_normal((batch, NOISE_DIM)), dtype=cnn.dtype, device=cnn.device
+    )
+    labels = torch.tensor(rng.integers(cnn.num_classes, size=batch), device=cnn.device)
+    leaves = {**generator, "noise": noise}  # the tensors to optimize
+    # This optimizer is functional: `init` returns its state, and `update` works in place, given a
+    # learning rate per tensor and the step number.
+    optimizer = Adam(beta1=GENERATOR_BETAS[0], beta2=GENERATOR_BETAS[1])
+    moments = optimizer.init(leaves)
+    rates = dict.fromkeys(leaves, GENERATOR_LR)
+    best_images = torch.empty(0)
+    lowest_loss = float("inf")
+    for step in range(steps):
+        trainable = {name: value.requires_grad_() for name, value in leaves.items()}
+        images = generate(trainable, trainable["noise"], cnn)
+        teacher = ensemble(cnn, payload, images, weights)
+        loss = generator_loss(teacher, cnn.logits(student, images)[0], labels, hard)
+        grads = torch.autograd.grad(loss, list(trainable.values()))
+        if step == 0 or float(loss.detach()) < lowest_loss:
+            best_images = images.detach()
+            lowest_loss = float(loss.detach())
+        with torch.no_grad():
+            optimizer.update(
+                leaves, dict(zip(leaves, grads, strict=True)), moments, rates, step + 1
+            )
+    return best_images.contiguous(), labels
+
+
+def draw_generator(cnn: Cnn, width: int, rng: np.random.Generator) -> Params:
+    """Return random initial parameters for the image generator of data-free distillation.
+
+    A linear layer produces 2·width feature maps at a quarter of the image size. Three 3×3
+    convolutions map them to 2·width, width and finally the image's channels. Weights are drawn from
+    N(0, 0.02²) and BatchNorm scales from N(1, 0.02²); biases are zero.
+    """
+    quarter = -(-cnn.image_size // 4)  # The division rounds up.
+    shapes: dict[str, tuple[int, ...]] = {
+        "input.weight": (2 * width * quarter**2, NOISE_DIM),
+        "norm1.weight": (2 * width,),
+        "conv1.weight": (2 * width, 2 * width, 3, 3),
+        "norm2.weight": (2 * width,),
+        "conv2.weight": (width, 2 * width, 3, 3),
+        "norm3.weight": (width,),
+        "conv3.weight": (cnn.channels, width, 3, 3),
+    }
+    generator: Params = {}
+    for name, shape in shapes.items():
+        values = rng.normal(1.0 if name.startswith("norm") else 0.0, 0.02, shape)
+        generator[name] = torch.tensor(values, dtype=cnn.dtype, device=cnn.device)
+        bias = torch.zeros(shape[0], dtype=cnn.dtype, device=cnn.device)
+        generator[name.replace("weight", "bias")] = bias
+    return generator
+
+
+def generate(generator: Params, z: Tensor, cnn: Cnn) -> Tensor:
+    """Generate one synthetic image, with values from −1 to 1, for each noise vector in `z`.
+
+    The images have the input shape of `cnn`. The generator uses batch normalization, so `z` should
+    have at least two rows.
+    """
+    quarter = -(-cnn.image_size // 4)  # Both divisions round up.
+    half = -(-cnn.image_size // 2)
+    x = F.linear(z, generator["input.weight"], generator["input.bias"])
+    x = _norm(x.view(len(z), -1, quarter, quarter), generator, "norm1")
+    x = _conv(F.interpolate(x, size=(half, half)), generator, "conv1")
+    x = F.leaky_relu(_norm(x, generator, "norm2"), 0.2)
+    x = _conv(F.interpolate(x, size=(cnn.image_size, cnn.image_size)), generator, "conv2")
+    x = F.leaky_relu(_norm(x, generator, "norm3"), 0.2)
+    return torch.tanh(_conv(x, generator, "conv3"))
+
+
+def _conv(x: Tensor, generator: Params, name: str) -> Tensor:
+    x = x.contiguous(memory_format=torch.channels_last)
+    return F.conv2d(x, generator[f"{name}.weight"], generator[f"{name}.bias"], padding=1)
+
+
+def _norm(x: Tensor, generator: Params, name: str) -> Tensor:
+    scale = generator[f"{name}.weight"]
+    shift = generator[f"{name}.bias"]
+    return F.batch_norm(x, None, None, scale, shift, training=True)
+
+
+def ensemble(cnn: Cnn, payload: Params, images: Tensor, weights: Tensor) -> Tensor:
+    """Return the weighted sum of the client models' logits for `images`, as (images, classes)."""
+    return torch.einsum("c,cbk->bk", weights, cnn.logits(payload, images))
+
+
+def generator_loss(teacher: Tensor, student: Tensor, labels: Tensor, hard: bool = False) -> Tensor:
+    """Return the loss that trains the image generator in data-free distillation (DENSE).
+
+    It is the teacher's cross-entropy on the target labels, minus the KL divergence between teacher
+    and student on the images for which they predict different classes.
+
+    The paper's BatchNorm term is omitted because the client models have no BatchNorm layers.
+
+    Args:
+        teacher: logits of the ensemble.
+        student: logits of the student.
+        labels: (B,) the target classes of the generated images.
+        hard: whether to weight each image's cross-entropy by its difficulty, as in Co-Boosting.
+            The difficulty is 1 minus the teacher's probability of the label.
+    """
+    errors = CLASSES.losses(teacher, labels)
+    if hard:
+        errors = errors * (1 - teacher.softmax(1).gather(1, labels[:, None])[:, 0]).detach()
+    divergence = F.kl_div(
+        student.log_softmax(1), teacher.log_softmax(1), reduction="none", log_target=True
+    )
+    differ = student.argmax(1) != teacher.argmax(1)
+    return errors.mean() - (differ * divergence.sum(1)).mean()
+
+
+def shuffle_batches(total: int, batch: int, limit: int, *, seed: int, epoch: int) -> list[Tensor]:
+    """Shuffle `total` sample indices and split them into mini-batches of size `batch`.
+
+    At most `limit` batches are returned; 0 means no limit.
+    """
+    order = torch.from_numpy(seeds.stream(seed, "generator", epoch, ORDER).permutation(total))
+    batches = list(order.split(batch))
+    return batches[:limit] if limit else batches
+
+
+def train_student(
+    cnn: Cnn,
+    student: Params,
+    moments: Payload,
+    lessons: DistillationBatches,
+    *,
+    lr: float,
+    temperature: float,
+) -> None:
+    """Train the student model in place, with one SGD step per (images, teacher logits) batch."""
+    optimizer = SGD(momentum=MOMENTUM)
+    rates = dict.fromkeys(student, lr)
+    for images, teacher in lessons:
+        params = {name: value.detach().requires_grad_() for name, value in student.items()}
+        loss = distillation_loss(cnn.logits(params, images)[0], teacher, temperature)
+        grads = torch.autograd.grad(loss, list(params.values()))
+        # `moments` holds the momentum buffers. SGD does not use the last argument, the step number.
+        optimizer.update(student, dict(zip(student, grads, strict=True)), moments, rates, 1)
+
+
+def distillation_loss(student: Tensor, teacher: Tensor, temperature: float) -> Tensor:
+    """Return the KL divergence between the teacher's and the student's softened predictions.
+
+    Both sets of logits are divided by `temperature`, and the loss is multiplied by its square.
+    """
+    s, t = ((logits / temperature).log_softmax(1) for logits in (student, teacher))
+    return temperature**2 * F.kl_div(s, t, reduction="batchmean", log_target=True)

@@ -2,63 +2,56 @@
 
 Weng et al. 2024, "Probabilistic Federated Prompt-Tuning with Non-IID and Imbalanced Data".
 
-A client's prompts form an unordered set, so PFPT matches prompts instead of averaging them. Every
-received prompt starts as a candidate φ_i for the result. Each client assigns each of its prompts
-w_l to a different candidate, so as to maximize the total of
-
-    score[l, i] = log N(w_l; φ_i, diag s(φ_i)²) + log Bern(c_i; b(φ_i)).
-
-s(φ_i) is the candidate's vector of standard deviations, and b(φ_i) is the probability that a client
-uses the candidate. Each is the sigmoid of a small network's output. c_i is 1 if the client's
-current assignment uses candidate i, and 0 otherwise. The Bernoulli term is therefore log b(φ_i) for
-a used candidate and log(1 − b(φ_i)) for an unused one.
-
-The file has three parts, each of which calls the next:
+A client's prompts form an unordered set, so PFPT matches prompts instead of averaging them, and the
+number of prompts can change in every round. Three steps lead to the result:
 
 1. The component `PFPT` and its helpers take the prompts out of the engine's data structures.
 2. `merge_neighbourhoods` loops over the receiving clients and collects each one's prompt sets.
-3. The function `merge` is the algorithm for one receiver. It alternates between assigning the
-   prompts and training the candidates and the networks, and returns the candidates in use.
+3. The function `merge`, from `_pfpt_matching`, matches the prompt sets of one receiver.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from typing import Annotated, Any, ClassVar
 
 from pydantic import Field
 
-from fedscale import seeds
-from fedscale.compat.decorators import backward_compatible
-from fedscale.lazy import F, torch
+from fedscale.lazy import torch
+from fedscale.merge._pfpt_matching import (
+    HIDDEN,
+    LEARNING_RATE,
+    Layers,
+    assign,
+    initial_networks,
+    log_densities,
+    merge,
+    scores,
+)
 from fedscale.merge.base import Merge, require_prompts, require_stateless_training
 from fedscale.part import Clients, Near, RunSettings
 from fedscale.payload import PROMPT_COUNTS, Payload
 
-LEARNING_RATE = 1e-3
-"""Adam's learning rate for the candidates and the two networks."""
-HIDDEN = 128
-"""The hidden units of each network."""
+# The definitions from `_pfpt_matching` are part of this module's public interface.
+__all__ = [
+    "HIDDEN",
+    "LEARNING_RATE",
+    "PFPT",
+    "Layers",
+    "TooManyPromptsError",
+    "assign",
+    "initial_networks",
+    "log_densities",
+    "merge",
+    "merge_neighbourhoods",
+    "scores",
+]
+
 _FROZEN_PROMPT_LR = 1e-4
 """At or below this learning rate, the prompts barely change in the short rounds of a small run.
 
 The small presets train their prompts at this rate if they have no prompt pool.
 """
-
-Layers = Sequence["torch.Tensor"]
-"""The parameters of a two-layer network for prompts of width d: the first layer's weight (128, d)
-and bias (128,), and the second layer's weight (outputs, 128) and bias (outputs,)."""
-
-
-def _num_selected(run: RunSettings) -> int:
-    """Return how many prompts each image selects from a prompt pool, or 0 if there is no pool.
-
-    Without a pool, every image uses all of a client's prompts.
-    """
-    # `selects` is the pair (prompts per image, weight of the pool's similarity loss).
-    num_selected: int = run.prompts.selects[0]
-    return num_selected
 
 
 class PFPT(Merge):
@@ -162,6 +155,16 @@ class PFPT(Merge):
         return _merge_for_each(self, neighbourhood, support)
 
 
+def _num_selected(run: RunSettings) -> int:
+    """Return how many prompts each image selects from a prompt pool, or 0 if there is no pool.
+
+    Without a pool, every image uses all of a client's prompts.
+    """
+    # `selects` is the pair (prompts per image, weight of the pool's similarity loss).
+    num_selected: int = run.prompts.selects[0]
+    return num_selected
+
+
 def _merge_for_each(rule: PFPT, neighbourhood: Near, support: torch.Tensor) -> Payload:
     """Aggregate separately for each receiver, whose senders are marked in its row of `support`."""
     # Every receiver is also a sender. This finds its position in the sorted IDs of the senders.
@@ -192,32 +195,6 @@ def _merge_once_for_all(rule: PFPT, neighbourhood: Near, support: torch.Tensor) 
     return merged.at([0] * len(neighbourhood.ids))  # This repeats row 0 for every receiver.
 
 
-def _merged_payload(
-    rule: PFPT,
-    neighbourhood: Near,
-    support: torch.Tensor,
-    prompts: torch.Tensor,
-    counts: torch.Tensor,
-    own_rows: list[int],
-) -> Payload:
-    """Call `merge_neighbourhoods` with the run's settings, and return its result as a payload.
-
-    `prompts` and `counts` have one row per sender. `own_rows` has each receiver's row in them.
-    """
-    merged_prompts, merged_counts = merge_neighbourhoods(
-        support,
-        prompts,
-        counts,
-        loops=rule.loops,
-        limit=rule.limit,
-        seed=neighbourhood.run.seed,
-        round=neighbourhood.step.round,
-        clients=own_rows,
-        senders=neighbourhood.senders.tolist(),
-    )
-    return Payload({"prompts": merged_prompts, PROMPT_COUNTS: merged_counts})
-
-
 def _trained_rows(
     pool: torch.Tensor, received: torch.Tensor, selected: int, limit: int
 ) -> torch.Tensor:
@@ -244,6 +221,32 @@ def _trained_rows(
     num_kept = max(num_within_limit, selected)  # An image must still find enough prompts.
     farthest_first = distances.argsort(descending=True, stable=True)
     return farthest_first[:num_kept].sort().values
+
+
+def _merged_payload(
+    rule: PFPT,
+    neighbourhood: Near,
+    support: torch.Tensor,
+    prompts: torch.Tensor,
+    counts: torch.Tensor,
+    own_rows: list[int],
+) -> Payload:
+    """Call `merge_neighbourhoods` with the run's settings, and return its result as a payload.
+
+    `prompts` and `counts` have one row per sender. `own_rows` has each receiver's row in them.
+    """
+    merged_prompts, merged_counts = merge_neighbourhoods(
+        support,
+        prompts,
+        counts,
+        loops=rule.loops,
+        limit=rule.limit,
+        seed=neighbourhood.run.seed,
+        round=neighbourhood.step.round,
+        clients=own_rows,
+        senders=neighbourhood.senders.tolist(),
+    )
+    return Payload({"prompts": merged_prompts, PROMPT_COUNTS: merged_counts})
 
 
 class TooManyPromptsError(ValueError):
@@ -287,7 +290,7 @@ def merge_neighbourhoods(
         TooManyPromptsError: a client holds more than `limit`.
         ValueError: the arguments are inconsistent, or prompts are not finite or too large.
     """
-    _check(support, prompts, counts, clients, loops, limit)
+    _check_arguments(support, prompts, counts, clients, loops, limit)
     sizes = counts.tolist()
     aggregated = []
     client_ids = senders or range(len(prompts))
@@ -310,203 +313,7 @@ def merge_neighbourhoods(
     return _pad(aggregated, prompts)
 
 
-def _pad(
-    aggregated: list[torch.Tensor], prompts: torch.Tensor
-) -> tuple[torch.Tensor, torch.Tensor]:
-    """Stack prompt sets of different sizes with zero padding; also return each set's size."""
-    sizes = torch.tensor(
-        [len(part) for part in aggregated], dtype=torch.int64, device=prompts.device
-    )
-    longest = max((len(part) for part in aggregated), default=0)
-    padded = prompts.new_zeros(len(aggregated), longest, prompts.shape[2])
-    for row, part in zip(padded, aggregated, strict=True):
-        row[: len(part)] = part
-    return padded, sizes
-
-
-def merge(
-    sets: Sequence[torch.Tensor], *, loops: int, seed: int, round: int, client: int
-) -> torch.Tensor:
-    """Merge several clients' prompt sets into one set by PFPT's probabilistic matching.
-
-    Every input prompt starts as a candidate. The candidates are optimized, and those matched to at
-    least one input prompt are returned.
-
-    The computation uses float64, because Adam would amplify rounding errors in tiny gradients.
-
-    Args:
-        sets: one non-empty (prompts, width) tensor per client.
-        loops: the number of matching iterations.
-        seed, round: the run's seed and the communication round.
-        client: the aggregating client, which seeds the networks together with `seed` and `round`.
-
-    Returns:
-        The merged prompts, which are at least as many as in the largest input set.
-
-    Raises:
-        ValueError: prompts so large that scores overflow.
-    """
-    client_sets = [prompts.detach().cpu().double() for prompts in sets]
-    candidates = torch.cat(client_sets).requires_grad_()
-    # `scale` is the network of the standard deviations s, and `use` that of the probability b.
-    scale, use = initial_networks(candidates.shape[1], seed=seed, round=round, client=client)
-    optimizer = torch.optim.Adam([candidates, *scale, *use], lr=LEARNING_RATE, fused=True)
-    try:
-        # `matches[k]` has the index of the candidate that is assigned to each prompt of set k. The
-        # authors draw the first assignment at random. Here, it is the best one when all c_i are 0.
-        with torch.no_grad():
-            matches = [
-                assign(scores(prompts, candidates, None, scale, use)) for prompts in client_sets
-            ]
-        # As in the authors' code, each iteration visits the clients in turn. A client takes one
-        # Adam step on the scores of its assignment, and is then reassigned by the scores from
-        # before that step.
-        for _ in range(loops):
-            for k, prompts in enumerate(client_sets):
-                with torch.no_grad():
-                    scores_before_step = scores(prompts, candidates, matches[k], scale, use)
-                optimizer.zero_grad()
-                with torch.enable_grad():
-                    _assigned_loss(prompts, candidates[matches[k]], scale, use).backward()
-                optimizer.step()
-                matches[k] = assign(scores_before_step)
-    except FloatingPointError as error:
-        magnitude = max(float(prompts.abs().max()) for prompts in client_sets)
-        raise ValueError(
-            f"client {client} received prompts with values up to {magnitude:g} in round {round}, "
-            "which overflow PFPT's matching scores; lower local.prompt_lr"
-        ) from error
-    used_indices = torch.cat(matches).unique()
-    return candidates.detach()[used_indices].to(sets[0])
-
-
-def _assigned_loss(
-    prompts: torch.Tensor, assigned: torch.Tensor, scale: Layers, use: Layers
-) -> torch.Tensor:
-    """Return the negative total score of prompts at their `assigned` candidates, up to a constant.
-
-    Only these candidates have a gradient, so the backward pass can skip all others.
-    """
-    # For a prompt w at its candidate φ, the negative score is ‖(w − φ) / s‖² / 2 + Σ log s − log b.
-    # The authors' code multiplies the term log b by the client's number of prompts, which this
-    # implementation does not do.
-    log_s = F.logsigmoid(_apply(assigned, scale))
-    distance = ((prompts - assigned) * torch.exp(-log_s)).square().sum() / 2
-    return distance + log_s.sum() - F.logsigmoid(_apply(assigned, use)).sum()
-
-
-@backward_compatible("_signatures.assign")
-def assign(scores: torch.Tensor) -> torch.Tensor:
-    """Match a client's prompts one-to-one to candidate prompts, maximizing the total score.
-
-    `scores` has shape (prompts, candidates). Return the index of each prompt's candidate.
-
-    Raises:
-        FloatingPointError: a score is not finite.
-    """
-    from scipy.optimize import linear_sum_assignment
-
-    if not scores.isfinite().all():
-        raise FloatingPointError
-    _, candidate_indices = linear_sum_assignment(scores.numpy(), maximize=True)
-    return torch.from_numpy(candidate_indices)
-
-
-def scores(
-    prompts: torch.Tensor,
-    candidates: torch.Tensor,
-    columns: torch.Tensor | None,
-    scale: Layers,
-    use: Layers,
-) -> torch.Tensor:
-    """Score how well each of a client's n prompts matches each of I candidate global prompts.
-
-    Each of the (n, I) scores is a log-likelihood with two terms: a Gaussian density of the prompt
-    around the candidate, and a Bernoulli term for whether the client currently uses the candidate.
-
-    Args:
-        prompts: (n, d) the client's prompts.
-        candidates: (I, d) the candidate prompts.
-        columns: (n,) the client's current assignment, or None before the first one. For each
-            prompt, it has the index of its candidate, which is a column of the scores.
-        scale: the network that predicts a candidate's standard deviations.
-        use: the network that predicts the probability that a client uses a candidate.
-    """
-    log_s = F.logsigmoid(_apply(candidates, scale))
-    logit = _apply(candidates, use)[:, 0]
-    taken = torch.zeros(len(candidates), dtype=torch.bool)
-    if columns is not None:
-        taken[columns] = True
-    density = log_densities(prompts, candidates, log_s)
-    # This adds log b for the taken candidates, and log(1 − b) = log sigmoid(−logit) for the others.
-    return density + F.logsigmoid(torch.where(taken, logit, -logit))
-
-
-@backward_compatible("_signatures.log_densities")
-def log_densities(
-    prompts: torch.Tensor, candidates: torch.Tensor, log_s: torch.Tensor
-) -> torch.Tensor:
-    """Return each prompt's log-density under a diagonal Gaussian around each candidate prompt.
-
-    `log_s` holds the log standard deviations. The result has shape (prompts, candidates).
-    """
-    # With the precision p = 1 / s² and sums over the d dimensions, the log-density is
-    #     −Σ p (w − φ)² / 2 − Σ log s − (d / 2) log 2π
-    #     = Σ w φ p − Σ w² p / 2 − (Σ φ² p / 2 + Σ log s + (d / 2) log 2π).
-    # The first two sums are matrix products over all pairs, and the bracket is a constant for each
-    # candidate. Subtracting a common centre leaves w − φ unchanged, but reduces the cancellation
-    # between these terms.
-    centre = candidates.detach().mean(0)
-    w = prompts - centre  # (prompts, d)
-    phi = candidates - centre  # (candidates, d)
-    d = phi.shape[1]
-    precision = torch.exp(-2 * log_s)
-    phi_p = phi * precision
-    constant = (phi * phi_p).sum(1) / 2 + log_s.sum(1) + d / 2 * math.log(2 * math.pi)
-    return w @ phi_p.T - w.square() @ precision.T / 2 - constant
-
-
-def initial_networks(width: int, *, seed: int, round: int, client: int) -> tuple[Layers, Layers]:
-    """Initialize PFPT's two float64 MLPs, which take a candidate prompt of size d = `width`.
-
-    One predicts the candidate's standard deviations (d-128-d), and the other the probability that a
-    client uses the candidate (d-128-1).
-
-    Weights and biases are uniform in ±1/√(inputs of the layer); ReLU lies between the layers.
-    """
-    rng = seeds.stream(seed, "pfpt", round, client)
-
-    def uniform(shape: tuple[int, ...], bound: float) -> torch.Tensor:
-        return torch.from_numpy(rng.uniform(-bound, bound, shape)).requires_grad_()
-
-    def layer(inputs: int, outputs: int) -> tuple[torch.Tensor, torch.Tensor]:
-        bound = inputs**-0.5
-        weight = uniform((outputs, inputs), bound)
-        bias = uniform((outputs,), bound)
-        return weight, bias
-
-    def network(outputs: int) -> Layers:
-        return (*layer(width, HIDDEN), *layer(HIDDEN, outputs))
-
-    return network(outputs=width), network(outputs=1)
-
-
-def _apply(x: torch.Tensor, layers: Layers) -> torch.Tensor:
-    """Apply the MLP with weights `layers` to each row of `x` and return the logits."""
-    weight, bias, last_weight, last_bias = layers
-    return F.linear(F.relu(F.linear(x, weight, bias)), last_weight, last_bias)
-
-
-def _check_finite(sets: dict[int, torch.Tensor], round: int) -> None:
-    for client, prompts in sets.items():
-        if not prompts.isfinite().all():
-            raise ValueError(
-                f"the prompts of client {client} in round {round} are not finite; training may "
-                "have diverged, so lower local.prompt_lr"
-            )
-
-
-def _check(
+def _check_arguments(
     support: torch.Tensor,
     prompts: torch.Tensor,
     counts: torch.Tensor,
@@ -552,3 +359,26 @@ def _check(
                 f"counts: client {sender} has {int(counts[sender])} prompts, which is out of range "
                 f"for the prompts tensor; pass a count from 1 to {prompts.shape[1]}"
             )
+
+
+def _check_finite(sets: dict[int, torch.Tensor], round: int) -> None:
+    for client, prompts in sets.items():
+        if not prompts.isfinite().all():
+            raise ValueError(
+                f"the prompts of client {client} in round {round} are not finite; training may "
+                "have diverged, so lower local.prompt_lr"
+            )
+
+
+def _pad(
+    aggregated: list[torch.Tensor], prompts: torch.Tensor
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """Stack prompt sets of different sizes with zero padding; also return each set's size."""
+    sizes = torch.tensor(
+        [len(part) for part in aggregated], dtype=torch.int64, device=prompts.device
+    )
+    longest = max((len(part) for part in aggregated), default=0)
+    padded = prompts.new_zeros(len(aggregated), longest, prompts.shape[2])
+    for row, part in zip(padded, aggregated, strict=True):
+        row[: len(part)] = part
+    return padded, sizes
