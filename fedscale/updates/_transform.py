@@ -28,110 +28,6 @@ if TYPE_CHECKING:
     from fedscale.data.partitioning import Partition
 
 
-class Hooks(Protocol):
-    """The engine's context managers for calling a method of a component (`Part`)."""
-
-    @property
-    def seed_hook(self) -> Callable[..., AbstractContextManager[None]]:
-        """`seed_hook(part, name, clients)` seeds the random generators inside its block.
-
-        The seed depends on `name`, so that different uses get different random numbers.
-        """
-
-    @property
-    def attribute_errors(self) -> Callable[..., AbstractContextManager[None]]:
-        """`attribute_errors(part, method)` adds a custom component's name to an exception."""
-
-
-def parameters(sent: Sequence[str]) -> list[str]:
-    """Return the sorted names of the trainable parameters among the tensors that clients send."""
-    # The prefix `SENT` ("sent.") marks state that is communicated but not trained, such as buffers.
-    return sorted(name for name in sent if not name.startswith(SENT))
-
-
-def statistics(sent: Sequence[str]) -> list[str]:
-    """Return the sorted names of the feature statistics, e.g. Gram matrices, that clients send."""
-    # Some methods fit a classifier in closed form from these statistics, instead of training it.
-    return sorted(name for name in sent if name.startswith(f"{STATS}."))
-
-
-def has_server(run: RunSettings, step: Step) -> bool:
-    """Return whether clients upload to a server in this round, instead of to their peers."""
-    # `run.regime` is the communication protocol, and `step` is its plan for one round. A protocol
-    # that otherwise gossips can have rounds with a server.
-    return bool(run.regime.server) or step.phase == "server"
-
-
-def flat_row(payload: Payload, names: list[str], row: int) -> torch.Tensor:
-    """Return one client's tensors `names` as a single vector."""
-    return torch.cat([payload[name][row].reshape(-1) for name in names])
-
-
-@dataclass
-class Outgoing:
-    """The updates of a group of clients on their way through a run's transforms.
-
-    Attributes:
-        clients: the group, with the clients' `ids`, the mask `active` and the round's `step`.
-        before, after: the clients' tensors before training, and with all changes so far. Each is a
-            `Payload`, which is a dict of tensors with one row per client.
-        sent: the names of the tensors that the clients send.
-        sent_in: a function that returns these names for another round.
-        hooks: the context managers in which a transform calls custom code.
-        cache: values that a transform keeps for the whole run.
-        warnings: the run's warnings for the user, to which a transform may add.
-        altered: a mask of the clients whose updates `replace` or a compressor has changed.
-        changed: the tensors that the transforms have modified.
-        parameter_bytes: the size of one client's compressed parameters; None without compression.
-        audience: the number of copies of each client's compressed parameters that count as traffic;
-            None means one per message of this round. Compressed gossip needs more, because the
-            peers that may mix with a client in a later round must get every change too.
-    """
-
-    clients: Clients
-    before: Payload
-    after: Payload
-    sent: Sequence[str]
-    sent_in: Callable[[Step], list[str]]
-    hooks: Hooks
-    cache: dict[str, Any]
-    warnings: set[str]
-    altered: np.ndarray
-    changed: Payload = field(default_factory=Payload)
-    parameter_bytes: float | None = None
-    audience: np.ndarray | None = None
-
-    def store(self, entries: Payload) -> None:
-        """Overwrite some of the clients' tensors."""
-        self.changed |= entries
-        self.after |= entries
-
-    def replace(
-        self,
-        part: Part,
-        names: list[str],
-        selected: np.ndarray,
-        change: Callable[[torch.Tensor, int], torch.Tensor],
-    ) -> None:
-        """Replace the update of each client in the mask `selected` by `change(update, client ID)`.
-
-        `names` has either only parameters or only feature statistics. For parameters, the update is
-        their flattened change during this round. For statistics, it is their flattened value.
-        `part` is the transform that makes the change.
-        """
-        if not names or not selected.any():
-            return
-        values = flatten(self.after, names)  # (clients, values per client)
-        are_statistics = bool(statistics(names))
-        # Seeding by the first name gives parameters and statistics different random numbers.
-        with self.hooks.seed_hook(part, names[0], self.clients):
-            for row in np.flatnonzero(selected).tolist():
-                start = 0 if are_statistics else flat_row(self.before, names, row)
-                values[row] = start + change(values[row] - start, int(self.clients.ids[row]))
-        self.store(unflatten(values, self.after, names))
-        self.altered = self.altered | selected
-
-
 class UpdateTransform(Part):
     """The base of components that act on updates, such as privacy, attacks and compression.
 
@@ -247,6 +143,86 @@ class UpdateTransform(Part):
         )
 
 
+@dataclass
+class Outgoing:
+    """The updates of a group of clients on their way through a run's transforms.
+
+    Attributes:
+        clients: the group, with the clients' `ids`, the mask `active` and the round's `step`.
+        before, after: the clients' tensors before training, and with all changes so far. Each is a
+            `Payload`, which is a dict of tensors with one row per client.
+        sent: the names of the tensors that the clients send.
+        sent_in: a function that returns these names for another round.
+        hooks: the context managers in which a transform calls custom code.
+        cache: values that a transform keeps for the whole run.
+        warnings: the run's warnings for the user, to which a transform may add.
+        altered: a mask of the clients whose updates `replace` or a compressor has changed.
+        changed: the tensors that the transforms have modified.
+        parameter_bytes: the size of one client's compressed parameters; None without compression.
+        audience: the number of copies of each client's compressed parameters that count as traffic;
+            None means one per message of this round. Compressed gossip needs more, because the
+            peers that may mix with a client in a later round must get every change too.
+    """
+
+    clients: Clients
+    before: Payload
+    after: Payload
+    sent: Sequence[str]
+    sent_in: Callable[[Step], list[str]]
+    hooks: Hooks
+    cache: dict[str, Any]
+    warnings: set[str]
+    altered: np.ndarray
+    changed: Payload = field(default_factory=Payload)
+    parameter_bytes: float | None = None
+    audience: np.ndarray | None = None
+
+    def store(self, entries: Payload) -> None:
+        """Overwrite some of the clients' tensors."""
+        self.changed |= entries
+        self.after |= entries
+
+    def replace(
+        self,
+        part: Part,
+        names: list[str],
+        selected: np.ndarray,
+        change: Callable[[torch.Tensor, int], torch.Tensor],
+    ) -> None:
+        """Replace the update of each client in the mask `selected` by `change(update, client ID)`.
+
+        `names` has either only parameters or only feature statistics. For parameters, the update is
+        their flattened change during this round. For statistics, it is their flattened value.
+        `part` is the transform that makes the change.
+        """
+        if not names or not selected.any():
+            return
+        values = flatten(self.after, names)  # (clients, values per client)
+        are_statistics = bool(statistics(names))
+        # Seeding by the first name gives parameters and statistics different random numbers.
+        with self.hooks.seed_hook(part, names[0], self.clients):
+            for row in np.flatnonzero(selected).tolist():
+                start = 0 if are_statistics else flat_row(self.before, names, row)
+                values[row] = start + change(values[row] - start, int(self.clients.ids[row]))
+        self.store(unflatten(values, self.after, names))
+        self.altered = self.altered | selected
+
+
+class Hooks(Protocol):
+    """The engine's context managers for calling a method of a component (`Part`)."""
+
+    @property
+    def seed_hook(self) -> Callable[..., AbstractContextManager[None]]:
+        """`seed_hook(part, name, clients)` seeds the random generators inside its block.
+
+        The seed depends on `name`, so that different uses get different random numbers.
+        """
+
+    @property
+    def attribute_errors(self) -> Callable[..., AbstractContextManager[None]]:
+        """`attribute_errors(part, method)` adds a custom component's name to an exception."""
+
+
 class Transform(UpdateTransform):
     """Change each client's model update after training, before privacy, attacks and compression.
 
@@ -310,3 +286,27 @@ def count_honest(run: Any, clients: range) -> int:
     if all(transform._faulty(run) is None for transform in transforms(run)):
         return len(clients)
     return len(clients) - int(is_faulty(run, np.arange(clients.start, clients.stop)).sum())
+
+
+def parameters(sent: Sequence[str]) -> list[str]:
+    """Return the sorted names of the trainable parameters among the tensors that clients send."""
+    # The prefix `SENT` ("sent.") marks state that is communicated but not trained, such as buffers.
+    return sorted(name for name in sent if not name.startswith(SENT))
+
+
+def statistics(sent: Sequence[str]) -> list[str]:
+    """Return the sorted names of the feature statistics, e.g. Gram matrices, that clients send."""
+    # Some methods fit a classifier in closed form from these statistics, instead of training it.
+    return sorted(name for name in sent if name.startswith(f"{STATS}."))
+
+
+def has_server(run: RunSettings, step: Step) -> bool:
+    """Return whether clients upload to a server in this round, instead of to their peers."""
+    # `run.regime` is the communication protocol, and `step` is its plan for one round. A protocol
+    # that otherwise gossips can have rounds with a server.
+    return bool(run.regime.server) or step.phase == "server"
+
+
+def flat_row(payload: Payload, names: list[str], row: int) -> torch.Tensor:
+    """Return one client's tensors `names` as a single vector."""
+    return torch.cat([payload[name][row].reshape(-1) for name in names])

@@ -24,18 +24,10 @@ from typing import Annotated, Any, ClassVar
 import numpy as np
 from pydantic import Field
 
-from fedscale.graphs.rounds import round_edges
 from fedscale.lazy import torch
-from fedscale.part import (
-    Clients,
-    Fraction,
-    Near,
-    RunSettings,
-    Step,
-    has_custom_hook,
-    overrides_hook,
-)
+from fedscale.part import Clients, Fraction, Near, RunSettings, Step, overrides_hook
 from fedscale.payload import Payload
+from fedscale.updates._audience import count_possible_neighbours
 from fedscale.updates._transform import (
     Hooks,
     Outgoing,
@@ -199,7 +191,7 @@ class Compression(UpdateTransform):
                 models[row] += flat_row(outgoing.before, residual_names, row)
         # The server knows the model from before training, so only the difference from it is
         # compressed. This call overwrites `models` with what the server decodes.
-        errors = self._approximate(outgoing, models, outgoing.before, names, active)
+        errors = self._compress_rows_in_place(outgoing, models, outgoing.before, names, active)
         # `unflatten` splits the rows into tensors with the shapes of those in `outgoing.after`.
         outgoing.store(unflatten(models, outgoing.after, names))
         # `altered` is the mask of the changed updates. Compression can lengthen an update, so
@@ -220,21 +212,21 @@ class Compression(UpdateTransform):
         # `inside` selects the names with a prefix and removes that prefix.
         old_estimates = outgoing.before.inside(ESTIMATE)
         # This turns each sender's row of `values` from x into the new x̂.
-        self._approximate(outgoing, values, old_estimates, names, is_sending)
+        self._compress_rows_in_place(outgoing, values, old_estimates, names, is_sending)
         _store_rows(outgoing, values, [f"{ESTIMATE}.{name}" for name in names], is_sending)
 
         # The engine normally counts one copy of the correction per message as traffic. If the
         # neighbours change between rounds, however, a later neighbour needs every correction to x̂,
         # including this one. Setting `audience` makes the engine count a copy for each of them.
         if "neighbours" not in outgoing.cache:  # This dict lasts for the whole run.
-            outgoing.cache["neighbours"] = _possible_neighbours(
+            outgoing.cache["neighbours"] = count_possible_neighbours(
                 outgoing.clients.run, outgoing.warnings
             )
         neighbour_counts = outgoing.cache["neighbours"]
         if neighbour_counts is not None:
             outgoing.audience = np.maximum(num_messages, neighbour_counts[ids] * is_sending)
 
-    def _approximate(
+    def _compress_rows_in_place(
         self,
         outgoing: Outgoing,
         values: torch.Tensor,
@@ -345,50 +337,6 @@ def _store_rows(
     outgoing.store(unflatten(values, outgoing.before, names))
 
 
-def _possible_neighbours(run: RunSettings, warnings: set[str]) -> np.ndarray | None:
-    """Return for each client the number of peers that may receive its model in any round.
-
-    The result is None if every round has the same neighbours.
-    """
-    # A protocol with a custom `steps` method may connect any clients, whatever the graph.
-    if run.graph is None or has_custom_hook(run.regime, "steps"):
-        return _all_other_clients(run, warnings)
-
-    # `offers` is the set of the protocol's properties. This one means that it samples no clients.
-    all_participate = "all clients" in run.regime.offers
-    edges = round_edges(run).pairs  # (edges, 2) client IDs
-    # A protocol with `cycles`, such as SSD-FL, keeps one graph, but a round may use only the edges
-    # within clusters. `link_drop` is the probability that an edge fails in a round.
-    has_fixed_graph = run.regime.cycles or not run.graph.resample
-    uses_every_edge = all_participate and not run.regime.cycles and not run.graph.link_drop
-    if has_fixed_graph and uses_every_edge:
-        return None
-    if has_fixed_graph:
-        # A round uses only some edges, but any neighbour in the graph may be used in a later one.
-        return np.bincount(edges.ravel(), minlength=run.data.clients)  # each client's degree
-    # The graph is drawn anew in every round, so any client may become a neighbour. The exception is
-    # a graph that always comes out the same, such as a complete graph, and is always used in full.
-    if uses_every_edge and _is_same_in_every_round(run, edges):
-        return None
-    return _all_other_clients(run, warnings)
-
-
-def _is_same_in_every_round(run: RunSettings, edges: np.ndarray) -> bool:
-    """Return whether the graph of every round has exactly the given edges."""
-    draws = (round_edges(run, round).pairs for round in range(1, run.rounds + 1))
-    return all(np.array_equal(edges, pairs) for pairs in draws)
-
-
-def _all_other_clients(run: RunSettings, warnings: set[str]) -> np.ndarray:
-    """Return the neighbour counts of a complete graph, and add a warning about the traffic."""
-    warnings.add(
-        "neighbours can change between rounds, so compressed messages go to all other clients; "
-        "set graph.resample=false to save bytes"
-    )
-    population = run.data.clients
-    return np.full(population, population - 1)
-
-
 class Sparsifier(Compression):
     """Base class of compressors that send a fixed fraction of a model update's coordinates."""
 
@@ -408,7 +356,7 @@ class Sparsifier(Compression):
         return sparse_bytes(self.kept(count), count)
 
 
-def _keep(update: torch.Tensor, indices: np.ndarray | torch.Tensor) -> torch.Tensor:
+def _zero_except(update: torch.Tensor, indices: np.ndarray | torch.Tensor) -> torch.Tensor:
     """Return a copy of `update` that is zero outside `indices`."""
     index = torch.as_tensor(indices).to(update.device, non_blocking=True)
     return torch.zeros_like(update).index_copy_(0, index, update.index_select(0, index))
@@ -434,12 +382,12 @@ class TopK(Sparsifier):
         """
         k = self.kept(len(update))
         if update.is_cuda:
-            return _keep(update, update.abs().argsort(descending=True, stable=True)[:k])
+            return _zero_except(update, update.abs().argsort(descending=True, stable=True)[:k])
         magnitudes = update.abs().numpy()  # On a CPU, selection is much faster than sorting.
         kth_largest = np.partition(magnitudes, -k)[-k]
         larger = np.flatnonzero(magnitudes > kth_largest)
         tied = np.flatnonzero(magnitudes == kth_largest)
-        return _keep(update, np.append(larger, tied)[:k])
+        return _zero_except(update, np.append(larger, tied)[:k])
 
 
 class RandK(Sparsifier):
@@ -462,7 +410,7 @@ class RandK(Sparsifier):
         """
         count = len(update)
         k = self.kept(len(update))
-        sparse = _keep(update, rng.choice(count, k, replace=False, shuffle=False))
+        sparse = _zero_except(update, rng.choice(count, k, replace=False, shuffle=False))
         return sparse if self.error_feedback else sparse * (count / k)
 
 

@@ -4,7 +4,7 @@ Each client's update is clipped after local training. In central DP, a trusted s
 noise to the average. In local DP, every client adds noise to its own update.
 
 `Privacy` has the settings and the accounting, followed by the methods that the engine calls before
-a run, on the sending clients and on the receivers. `_Mechanism` clips and noises one vector.
+a run, on the sending clients and on the receivers. `Mechanism` clips and noises one vector.
 
 Clients can release two things, which are clipped and noised separately: their model updates, and
 feature statistics such as Gram matrices, from which some methods fit the classifier in closed form.
@@ -20,33 +20,22 @@ import numpy as np
 from pydantic import Field
 
 from fedscale.lazy import torch
-from fedscale.part import (
-    ConfigError,
-    Near,
-    NotNegative,
-    Positive,
-    RunSettings,
-    Step,
-    has_custom_hook,
-)
-from fedscale.payload import BUFFERS, Payload
+from fedscale.part import Near, NotNegative, Positive, RunSettings, Step
+from fedscale.payload import Payload
 from fedscale.regimes.base import Regime, cohort_size
 from fedscale.regimes.server import Server
 from fedscale.steps.mixing import SparseVector
 from fedscale.updates import accounting
 from fedscale.updates._guarantee import hide_client_data, require_guarantee, require_public_schedule
+from fedscale.updates._leaks import require_fixed_personalized_layers, require_protected_message
+from fedscale.updates._mechanism import ROUNDING as ROUNDING  # a released name
+from fedscale.updates._mechanism import UNBOUNDED as UNBOUNDED  # a released name
+from fedscale.updates._mechanism import Mechanism, clip_to_norm, l2_norm
 from fedscale.updates._transform import Hooks, Outgoing, UpdateTransform, parameters, statistics
 from fedscale.updates.checks import custom_hooks
 from fedscale.updates.vectors import flatten, unflatten
 
-ROUNDING = 1 + 1e-6
-"""The factor by which float32 rounding can make a clipped update exceed its bound."""
-
 # These are the texts of warnings.
-UNBOUNDED = (
-    "clip_update() returned updates that are longer than the clip norm or not finite, so they were "
-    "scaled to that L2 norm or set to zero; return vectors whose L2 norm is at most the bound"
-)
 TOO_MUCH_NOISE = (
     "the privacy noise of this run is larger than all its updates together, so the model may learn "
     "little; use more clients per round, a smaller model or a larger privacy.epsilon"
@@ -55,96 +44,6 @@ CLIP_TOO_LARGE = (
     "the updates are so much shorter than privacy.clip that the noise swamps them; lower "
     "privacy.clip, or set privacy.name=adaptive with a server"
 )
-
-
-def _releases(run: RunSettings, round: int) -> tuple[int, int]:
-    """Return upper bounds on the (training rounds, feature-statistics rounds) up to `round`."""
-    protocol: Any = run.regime  # The communication protocol plans the rounds, and counts them.
-    # `custom_hooks` returns those of the named methods that a user's subclass overrides.
-    plans_own_rounds = custom_hooks(protocol, "steps", "_cohort_step")
-    if plans_own_rounds:
-        # The counts that such a subclass inherits from a built-in protocol may be too low. The base
-        # class `Regime` is asked instead. It returns (round, round), which is always safe.
-        return Regime._releases(protocol, run, round)
-    return protocol._releases(run, round)
-
-
-def count_releases(run: RunSettings, round: int) -> int:
-    """Return the number of noisy releases of a client's data by the end of `round`.
-
-    The privacy accountant composes this many Gaussian mechanisms. Each local training and each
-    computation of feature statistics is one release; averaging noisy models costs no privacy. A
-    custom communication protocol is assumed to use the data in every round.
-    """
-    training_rounds, statistics_rounds = _releases(run, round)
-    num_updates = training_rounds if run.trains else 0  # Some methods do not train at all.
-    # Clients send feature statistics only if the classifier head is fitted from them.
-    num_statistics = statistics_rounds if run.head.from_statistics else 0
-    return int(num_updates + num_statistics)
-
-
-def _norm(update: torch.Tensor) -> torch.Tensor:
-    norm: torch.Tensor = torch.linalg.vector_norm(update, dtype=torch.float64)
-    return norm
-
-
-def _clip(update: torch.Tensor, norm: torch.Tensor, bound: float) -> torch.Tensor:
-    """Scale an update of L2 norm `norm` down to `bound`, without waiting for a GPU."""
-    return update * torch.where(norm > bound, torch.div(bound, norm), 1)
-
-
-class _Mechanism:
-    """Clips clients' flattened updates or statistics to the L2 norm `bound`, and may add noise."""
-
-    def __init__(
-        self,
-        privacy: Privacy,
-        outgoing: Outgoing,
-        bound: float,
-        multiplier: float,
-        rngs: dict[int, np.random.Generator],
-    ) -> None:
-        """Prepare the mechanism for one group of clients.
-
-        Args:
-            privacy: the component whose `clip_update` and `sample_noise` methods are used.
-            outgoing: the group's messages, which also collect warnings for the user.
-            bound: the clip norm.
-            multiplier: the standard deviation of the noise, divided by the clip norm.
-            rngs: the random generators of the clients that add noise, by client ID. The vectors of
-                all other clients are only clipped.
-        """
-        self.privacy = privacy
-        self.outgoing = outgoing
-        self.bound = bound
-        self.noise_std = bound * multiplier
-        self.rngs = rngs
-        self.has_custom_clip = bool(custom_hooks(privacy, "clip_update"))
-        self.norms: dict[int, torch.Tensor] = {}
-        """The norm before clipping of each vector that `protect` has received, by client ID."""
-
-    def protect(self, update: torch.Tensor, client: int) -> torch.Tensor:
-        """Return one client's vector after clipping and, if it has a generator, with noise."""
-        bound = self.bound
-        hooks = self.outgoing.hooks
-        self.norms[client] = _norm(update)
-        if self.has_custom_clip:
-            # `_call` runs `clip_update(update, bound)` and checks the shape of the result. With
-            # `hooks`, it adds the component's name to any error.
-            update = self.privacy._call(hooks, "clip_update", update, bound)
-            # The result of a custom method may still be too long or not finite.
-            norm = float(_norm(update))
-            is_within_bound = norm <= bound * ROUNDING  # False for NaN
-            if not is_within_bound:
-                is_finite = norm < math.inf
-                update = update * (bound / norm) if is_finite else torch.zeros_like(update)
-                self.outgoing.warnings.add(UNBOUNDED)
-        else:
-            update = _clip(update, self.norms[client], bound)
-        if client not in self.rngs:
-            return update
-        rng = self.rngs[client]
-        return update + self.noise_std * self.privacy._call(hooks, "sample_noise", update, rng)
 
 
 class _Release(NamedTuple):
@@ -196,7 +95,7 @@ class Privacy(UpdateTransform):
 
     def clip_update(self, update: torch.Tensor, bound: float) -> torch.Tensor:
         """Scale one client's flattened update down so that its L2 norm is at most `bound`."""
-        return _clip(update, _norm(update), bound)
+        return clip_to_norm(update, l2_norm(update), bound)
 
     def sample_noise(self, like: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
         """Return standard Gaussian noise for the flattened update `like`.
@@ -337,21 +236,7 @@ class Privacy(UpdateTransform):
     def _check_message(self, run: RunSettings, sent: Sequence[str]) -> None:
         """Raise a ConfigError if a tensor named in `sent` would bypass clipping and noise."""
         super()._check_message(run, sent)
-        # `parameters` selects the names of trained parameters, and `statistics` those of feature
-        # statistics.
-        covered = [*parameters(sent), *self._protected]
-        if run.head.from_statistics:
-            covered += statistics(sent)
-        if leaks := [name for name in sent if name not in covered]:
-            remedy = "keep it on the client by naming it kept.* instead of sent.*"
-            if leaks[0].startswith(BUFFERS):
-                remedy = (
-                    "keep BatchNorm local with merge.name=fedbn, or use a model without buffers"
-                )
-            raise ConfigError(
-                f"{self.as_setting}: {leaks[0]} would leave the clients unprotected, because "
-                f"differential privacy does not clip this tensor or add noise to it; {remedy}"
-            )
+        require_protected_message(self, run, sent, also_protected=self._protected)
 
     def _needs_average(self, run: RunSettings) -> str:
         """Return the reason why this run needs the default averaging, or "" if it does not.
@@ -374,7 +259,7 @@ class Privacy(UpdateTransform):
         clients = outgoing.clients
         run: Any = clients.run
         self._check_message(run, outgoing.sent)
-        self._check_personalized_layers(outgoing)
+        require_fixed_personalized_layers(self, outgoing)
         if not self.multiplier(run):
             outgoing.warnings.add(
                 "updates are clipped but get no noise, so there is no privacy guarantee; set "
@@ -393,33 +278,12 @@ class Privacy(UpdateTransform):
         # set new marks, and `_on_arrival` clips the updates of only those clients again.
         outgoing.altered = np.zeros(len(clients.ids), bool)
 
-    def _check_personalized_layers(self, outgoing: Outgoing) -> None:
-        """Raise a ConfigError if the layers that stay on the clients differ from round 1's.
-
-        A component chooses these layers in its `not_sent` hook.
-        """
-        run: Any = outgoing.clients.run
-        step = outgoing.clients.step
-        if not any(has_custom_hook(part, "not_sent") for part in run.parts):
-            return
-        # `first_step` is a plan with this round's aggregation weights and active clients, but with
-        # the round number 1. `mixing` and `cohort` are the sparse forms of `weights` and `active`.
-        first_step = Step(round=1, weights=step.mixing, active=step.cohort)
-        # `sent_in` returns the names of the tensors that the clients would send under a plan.
-        sent_in_first_round = parameters(outgoing.sent_in(first_step))
-        if sent_in_first_round != parameters(outgoing.sent):
-            raise ConfigError(
-                f"{self.as_setting}: the set of personalized layers returned by not_sent "
-                "changes between rounds, so a layer trained without clipping or noise could "
-                "be sent later; keep the same layers local in every round"
-            )
-
     def _protect_updates(self, outgoing: Outgoing, rngs: dict[int, np.random.Generator]) -> None:
         """Clip the sampled clients' model updates, and add noise for the clients in `rngs`."""
         clients = outgoing.clients
         bound = self._bound(outgoing.before)
         multiplier = self._update_multiplier(clients.run)
-        mechanism = _Mechanism(self, outgoing, bound, multiplier, rngs)
+        mechanism = Mechanism(self, outgoing, bound, multiplier, rngs)
         # `replace` flattens the change in the named tensors for each client in the mask
         # `clients.active`, and replaces that update with `mechanism.protect(update, client ID)`.
         outgoing.replace(self, parameters(outgoing.sent), clients.active, mechanism.protect)
@@ -436,7 +300,7 @@ class Privacy(UpdateTransform):
         """Clip every client's feature statistics, and add noise for the clients in `rngs`."""
         clients = outgoing.clients
         bound = self._statistics_bound()
-        mechanism = _Mechanism(self, outgoing, bound, self.multiplier(clients.run), rngs)
+        mechanism = Mechanism(self, outgoing, bound, self.multiplier(clients.run), rngs)
         everyone = np.ones(len(clients.ids), bool)
         outgoing.replace(self, statistics(list(outgoing.after)), everyone, mechanism.protect)
 
@@ -455,7 +319,7 @@ class Privacy(UpdateTransform):
             variance_reduction = self._expected_cohort(run) ** 2
         else:  # The clients' independent draws are averaged.
             variance_reduction = cohort_size(run)
-        training_rounds, _ = _releases(run, run.regime.total(run))
+        training_rounds, _ = _release_bounds(run, run.regime.total(run))
         return self._update_multiplier(run) * math.sqrt(
             size / (variance_reduction * max(1, training_rounds))
         )
@@ -499,7 +363,7 @@ class Privacy(UpdateTransform):
         if not self.is_central(outgoing.clients.run):
             return
         bound = self._bound(outgoing.before)
-        clipping_only = _Mechanism(self, outgoing, bound, multiplier=0, rngs={})
+        clipping_only = Mechanism(self, outgoing, bound, multiplier=0, rngs={})
         outgoing.replace(self, parameters(outgoing.sent), outgoing.altered, clipping_only.protect)
 
     def _before_merge(self, neighbourhood: Near, hooks: Hooks) -> Payload:
@@ -566,3 +430,29 @@ class GaussianPrivacy(Privacy):
     """The Gaussian mechanism on clipped client updates, with Rényi accounting."""
 
     key: ClassVar[str] = "gaussian"
+
+
+def count_releases(run: RunSettings, round: int) -> int:
+    """Return the number of noisy releases of a client's data by the end of `round`.
+
+    The privacy accountant composes this many Gaussian mechanisms. Each local training and each
+    computation of feature statistics is one release; averaging noisy models costs no privacy. A
+    custom communication protocol is assumed to use the data in every round.
+    """
+    training_rounds, statistics_rounds = _release_bounds(run, round)
+    num_updates = training_rounds if run.trains else 0  # Some methods do not train at all.
+    # Clients send feature statistics only if the classifier head is fitted from them.
+    num_statistics = statistics_rounds if run.head.from_statistics else 0
+    return int(num_updates + num_statistics)
+
+
+def _release_bounds(run: RunSettings, round: int) -> tuple[int, int]:
+    """Return upper bounds on the (training rounds, feature-statistics rounds) up to `round`."""
+    protocol: Any = run.regime  # The communication protocol plans the rounds, and counts them.
+    # `custom_hooks` returns those of the named methods that a user's subclass overrides.
+    plans_own_rounds = custom_hooks(protocol, "steps", "_cohort_step")
+    if plans_own_rounds:
+        # The counts that such a subclass inherits from a built-in protocol may be too low. The base
+        # class `Regime` is asked instead. It returns (round, round), which is always safe.
+        return Regime._releases(protocol, run, round)
+    return protocol._releases(run, round)
