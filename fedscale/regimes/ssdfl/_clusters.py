@@ -142,7 +142,7 @@ def form_clusters(
     Raises:
         ValueError: an option is unknown, or an argument has an invalid value or length.
     """
-    options = _rules(rule, rules)
+    options = _resolve_options(rule, rules)
     partitions = Partitions(graph, lazy)  # It analyzes and splits the clusters of this graph.
     # Only the bound for a whole cycle uses `tau_r` and `gradients`.
     by_cycle = options["accept"] == "cycle"
@@ -168,6 +168,28 @@ def form_clusters(
     return _select(partitions, inputs, options, candidates)
 
 
+def _resolve_options(rule: str, changes: dict[str, str]) -> dict[str, str]:
+    """Return the value of every option in `CHOICES`: that of `rule`, unless `changes` has one."""
+    if rule not in RULES:
+        raise ValueError(
+            f"rule={rule!r}: this clustering rule is unknown; choose from {', '.join(RULES)}"
+        )
+    options = {"threshold": "plain", "threshold_size": "network", **RULES[rule]}
+    for key, value in changes.items():
+        if key not in CHOICES:
+            raise ValueError(
+                f"{key}={value!r}: form_clusters() has no option of that name; choose from "
+                f"{', '.join(CHOICES)}"
+            )
+        if value not in CHOICES[key]:
+            raise ValueError(
+                f"{key}={value!r}: this clustering option does not accept that value; choose from "
+                f"{', '.join(CHOICES[key])}"
+            )
+        options[key] = value
+    return options
+
+
 def _candidates(
     partitions: Partitions, inputs: ScoreInputs, options: dict[str, str]
 ) -> list[dict[str, Any]]:
@@ -181,7 +203,7 @@ def _candidates(
     current, isolated = partitions.start()
     if not current:
         return []
-    linked_count = sum(len(part.devices) for part in current)
+    num_linked_clients = sum(len(part.devices) for part in current)
     singletons = [partitions.part((device,)) for device in isolated]
     scale = _conductance_scale(partitions)
     score = cycle_score if options["accept"] == "cycle" else stationarity_score
@@ -189,7 +211,9 @@ def _candidates(
     rows: list[dict[str, Any]] = []
     while True:
         thresholds = [
-            threshold(inputs, size=len(part.devices), devices=linked_count, clusters=len(current))
+            threshold(
+                inputs, size=len(part.devices), devices=num_linked_clients, clusters=len(current)
+            )
             for part in current
         ]
         passing = [
@@ -215,7 +239,7 @@ def _candidates(
             return rows
         if all(passing) and stops_when_feasible:
             return rows
-        current = _split_one(partitions, inputs, options, current, passing, linked_count)
+        current = _split_one(partitions, inputs, options, current, passing, num_linked_clients)
 
 
 def _conductance_scale(partitions: Partitions) -> float:
@@ -243,12 +267,12 @@ def _split_one(
     options: dict[str, str],
     current: list[Subgraph],
     passing: list[bool],
-    linked_count: int,
+    num_linked_clients: int,
 ) -> list[Subgraph]:
     """Return the next clustering, in which two halves replace one of the `current` clusters.
 
-    `passing` says whether each cluster reaches its threshold, and `linked_count` is the number of
-    clients in all of them.
+    `passing` says whether each cluster reaches its threshold, and `num_linked_clients` is the
+    number of clients in all of them.
     """
     # Sort by conductance. After rounding, values that differ only by floating-point noise are
     # equal, and the smallest client ID decides.
@@ -258,19 +282,19 @@ def _split_one(
         to_split = next(part for part in ascending if part.devices in failing)
         halves = partitions.split(to_split, options["split"])
     else:
-        to_split, halves = _algorithm2(
-            partitions, inputs, options["split"], ascending, linked_count
+        to_split, halves = _split_by_algorithm2(
+            partitions, inputs, options["split"], ascending, num_linked_clients
         )
     unsplit = [part for part in current if part is not to_split]
     return sorted([*unsplit, *halves], key=lambda part: part.devices[0])
 
 
-def _algorithm2(
+def _split_by_algorithm2(
     partitions: Partitions,
     inputs: ScoreInputs,
     split: str,
     ascending: list[Subgraph],
-    linked_count: int,
+    num_linked_clients: int,
 ) -> tuple[Subgraph, tuple[Subgraph, Subgraph]]:
     """Return the next cluster to split and its halves, by Algorithm 2 of the SSD-FL paper.
 
@@ -282,7 +306,7 @@ def _algorithm2(
     def reaches_threshold(half: Subgraph) -> bool:
         """Compare only the conductance, without the spectral gap of `_meets_threshold`."""
         limit = threshold(
-            inputs, size=len(half.devices), devices=linked_count, clusters=len(ascending)
+            inputs, size=len(half.devices), devices=num_linked_clients, clusters=len(ascending)
         )
         return scale * half.phi >= limit - TIE_TOLERANCE
 
@@ -344,25 +368,3 @@ def _best_row(rows: list[dict[str, Any]], accept: str) -> tuple[dict[str, Any], 
             "with the fewest clusters is used; a lower learning rate can make it finite"
         ]
     return best, []
-
-
-def _rules(rule: str, changes: dict[str, str]) -> dict[str, str]:
-    """Return the value of every option in `CHOICES`: that of `rule`, unless `changes` has one."""
-    if rule not in RULES:
-        raise ValueError(
-            f"rule={rule!r}: this clustering rule is unknown; choose from {', '.join(RULES)}"
-        )
-    options = {"threshold": "plain", "threshold_size": "network", **RULES[rule]}
-    for key, value in changes.items():
-        if key not in CHOICES:
-            raise ValueError(
-                f"{key}={value!r}: form_clusters() has no option of that name; choose from "
-                f"{', '.join(CHOICES)}"
-            )
-        if value not in CHOICES[key]:
-            raise ValueError(
-                f"{key}={value!r}: this clustering option does not accept that value; choose from "
-                f"{', '.join(CHOICES[key])}"
-            )
-        options[key] = value
-    return options

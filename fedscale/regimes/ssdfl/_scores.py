@@ -3,7 +3,8 @@
 SSD-FL repeats a cycle of two phases: clients first train within their clusters, and then gossip
 over the whole graph. A clustering is acceptable if each cluster's conductance reaches `threshold`.
 Acceptable clusterings can be ranked by one of two convergence bounds: `stationarity_score` covers
-the first phase, and `cycle_score` the whole cycle.
+the first phase, and `cycle_score` the whole cycle. `make_score_inputs`, at the end of the file,
+validates the constants that all three need.
 
 The symbols and equation numbers are those of the paper, which calls clients devices.
 """
@@ -59,69 +60,6 @@ class ScoreInputs:
     gram: np.ndarray | None
 
 
-def make_score_inputs(
-    partitions: Partitions,
-    *,
-    labels: Sequence[np.ndarray] | None = None,
-    samples: Sequence[np.ndarray] | None = None,
-    optimizers: Sequence[heterogeneity.Optimizer] | None = None,
-    eta: float,
-    tau_a: int,
-    tau_r: int = 1,
-    B: float,
-    gamma: float | Sequence[float],
-    tolerance: float = 10.0,
-    loss: float | Sequence[float] = math.log(10),
-    with_tau_a: bool = False,
-    per_cluster: bool = False,
-    gradients: np.ndarray | None = None,
-    cycle: bool = False,
-) -> ScoreInputs:
-    """Validate and collect the constants of SSD-FL's convergence bounds.
-
-    The arguments that are not listed below become the attributes of `ScoreInputs` with the same
-    names.
-
-    Args:
-        partitions: the communication graph, with a cache of results for each cluster.
-        labels, samples: each client's class labels and inputs, which give the `divergences`.
-        gradients: the clients' initial gradients, (clients, parameters).
-        cycle: whether to prepare for `cycle_score`, which needs the Gram matrix of `gradients`.
-
-    Raises:
-        ValueError: an argument has an invalid value or length.
-    """
-    n = partitions.devices  # the number of clients
-    for argument, per_client in (
-        ("labels", labels),
-        ("samples", samples),
-        ("optimizers", optimizers),
-    ):
-        if per_client is not None and len(per_client) != n:
-            raise ValueError(
-                f"{argument}: this list has {len(per_client)} entries, but the graph has {n} "
-                "clients; pass one entry per client"
-            )
-    divergences = None
-    if labels is not None or samples is not None:
-        # `partitions.links` lists the graph's edges, and the result has one value per edge.
-        divergences = heterogeneity.link_divergences(partitions.links, labels, samples)
-    return ScoreInputs(
-        eta=_positive("eta", eta),
-        tau_a=_count("tau_a", tau_a),
-        tau_r=_count("tau_r", tau_r),
-        B=_positive("B", B),
-        gamma=_per_device("gamma", gamma, n),
-        loss=_per_device("loss", loss, n),
-        tolerance=_positive("tolerance", tolerance),
-        with_tau_a=with_tau_a,
-        per_cluster=per_cluster,
-        optimizers=optimizers,
-        divergences=divergences,
-        gram=_gram(partitions, gradients) if cycle else None,
-    )
-
-
 def threshold(inputs: ScoreInputs, size: int, devices: int, clusters: int) -> float:
     """Return the minimum conductance that a cluster must have (Eq. 37 of the SSD-FL paper).
 
@@ -140,27 +78,6 @@ def threshold(inputs: ScoreInputs, size: int, devices: int, clusters: int) -> fl
     return math.sqrt(2 * inputs.eta + drift)
 
 
-def amplification(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -> float:
-    """Return a cluster's gradient noise factor: 1 + optimizer heterogeneity + data heterogeneity.
-
-    See Eqs. 38–41 of the SSD-FL paper. `part` is the cluster, and `part.devices` holds the IDs of
-    its clients.
-    """
-
-    def compute() -> float:
-        factor = 1.0
-        if inputs.optimizers is not None:
-            optimizers = [inputs.optimizers[device] for device in part.devices]
-            factor += heterogeneity.optimizer_score(optimizers)
-        if inputs.divergences is not None:
-            inner_edges = partitions.inside(part.devices)  # indices of the edges in the cluster
-            factor += heterogeneity.data_score(inputs.divergences[inner_edges])
-        return factor
-
-    # `remembered` calls `compute` once per cluster, and caches the result under the given name.
-    return partitions.remembered("amplification", part, compute)
-
-
 def stationarity_score(
     inputs: ScoreInputs, partitions: Partitions, parts: Sequence[Subgraph]
 ) -> float:
@@ -169,7 +86,41 @@ def stationarity_score(
     The bound (SSD-FL paper, Eq. 28) is evaluated at the initial model for each cluster in `parts`.
     It is +inf if the learning rate is too large for the bound to hold.
     """
-    return sum(_stationarity(inputs, partitions, part) for part in parts) / len(parts)
+    return sum(_initial_stationarity_bound(inputs, partitions, part) for part in parts) / len(parts)
+
+
+def _initial_stationarity_bound(
+    inputs: ScoreInputs, partitions: Partitions, part: Subgraph
+) -> float:
+    """Return a cluster's `stationarity_bound` for the `tau_a` steps from the initial model."""
+
+    def compute() -> float:
+        loss = float(inputs.loss[list(part.devices)].sum())
+        return stationarity_bound(inputs, partitions, part, loss, inputs.tau_a)
+
+    return partitions.remembered("stationarity", part, compute)
+
+
+def stationarity_bound(
+    inputs: ScoreInputs, partitions: Partitions, part: Subgraph, loss: float, instances: int
+) -> float:
+    """Bound a cluster's summed squared gradient norms by Eq. 28 of the SSD-FL paper.
+
+    Return +inf if the bound's denominator is not positive.
+
+    Args:
+        inputs: the constants of the bound.
+        partitions: the communication graph.
+        part: the cluster.
+        loss: the cluster's loss at the start of the intra-cluster phase.
+        instances: the number of training steps whose squared gradient norms are summed.
+    """
+    eta = inputs.eta
+    cluster_smoothness = smoothness(inputs, part)
+    noise_factor = amplification(inputs, partitions, part)
+    denominator = eta - noise_factor * eta * eta * cluster_smoothness / 2
+    numerator = loss + ALPHA * instances * eta * eta * cluster_smoothness / 2
+    return numerator / denominator if denominator > 0 else math.inf
 
 
 def cycle_score(inputs: ScoreInputs, partitions: Partitions, parts: Sequence[Subgraph]) -> float:
@@ -227,60 +178,11 @@ def cycle_score(inputs: ScoreInputs, partitions: Partitions, parts: Sequence[Sub
     return total if math.isfinite(total) else math.inf
 
 
-def gram_matrix(gradients: np.ndarray, groups: Sequence[Sequence[int]]) -> np.ndarray:
-    """Return all pairwise inner products of client gradients, after subtracting group means.
-
-    Args:
-        gradients: an array of shape (clients, parameters).
-        groups: disjoint lists of client IDs; the gradients of unlisted clients count as 0.
-    """
-    gram = np.zeros((len(gradients), len(gradients)))
-    for first in range(0, gradients.shape[1], _CHUNK_COLUMNS):
-        columns = gradients[:, first : first + _CHUNK_COLUMNS].astype(np.float64)
-        centred = np.zeros_like(columns)
-        for group in map(list, groups):
-            centred[group] = columns[group] - columns[group].mean(axis=0)
-        gram += centred @ centred.T
-    return gram
-
-
-def stationarity_bound(
-    inputs: ScoreInputs, partitions: Partitions, part: Subgraph, loss: float, instances: int
-) -> float:
-    """Bound a cluster's summed squared gradient norms by Eq. 28 of the SSD-FL paper.
-
-    Return +inf if the bound's denominator is not positive.
-
-    Args:
-        inputs: the constants of the bound.
-        partitions: the communication graph.
-        part: the cluster.
-        loss: the cluster's loss at the start of the intra-cluster phase.
-        instances: the number of training steps whose squared gradient norms are summed.
-    """
-    eta = inputs.eta
-    cluster_smoothness = smoothness(inputs, part)
-    noise_factor = amplification(inputs, partitions, part)
-    denominator = eta - noise_factor * eta * eta * cluster_smoothness / 2
-    numerator = loss + ALPHA * instances * eta * eta * cluster_smoothness / 2
-    return numerator / denominator if denominator > 0 else math.inf
-
-
 def smoothness(inputs: ScoreInputs, part: Subgraph) -> float:
     """Return the smoothness constant of a cluster's objective, Eq. 29 of the SSD-FL paper."""
     sqrt_size = math.sqrt(len(part.devices))
     gamma_eff = _effective_smoothness(inputs, part.devices, part.lambda_min)
     return gamma_eff + inputs.tau_a * inputs.B * sqrt_size
-
-
-def _stationarity(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -> float:
-    """Return a cluster's `stationarity_bound` for the `tau_a` steps from the initial model."""
-
-    def compute() -> float:
-        loss = float(inputs.loss[list(part.devices)].sum())
-        return stationarity_bound(inputs, partitions, part, loss, inputs.tau_a)
-
-    return partitions.remembered("stationarity", part, compute)
 
 
 def _effective_smoothness(inputs: ScoreInputs, devices: Sequence[int], lambda_min: float) -> float:
@@ -291,6 +193,27 @@ def _effective_smoothness(inputs: ScoreInputs, devices: Sequence[int], lambda_mi
     """
     largest_smoothness = float(inputs.gamma[list(devices)].max())
     return largest_smoothness + 1 + (1 - lambda_min) / inputs.eta
+
+
+def amplification(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -> float:
+    """Return a cluster's gradient noise factor: 1 + optimizer heterogeneity + data heterogeneity.
+
+    See Eqs. 38–41 of the SSD-FL paper. `part` is the cluster, and `part.devices` holds the IDs of
+    its clients.
+    """
+
+    def compute() -> float:
+        factor = 1.0
+        if inputs.optimizers is not None:
+            optimizers = [inputs.optimizers[device] for device in part.devices]
+            factor += heterogeneity.optimizer_score(optimizers)
+        if inputs.divergences is not None:
+            inner_edges = partitions.inside(part.devices)  # indices of the edges in the cluster
+            factor += heterogeneity.data_score(inputs.divergences[inner_edges])
+        return factor
+
+    # `remembered` calls `compute` once per cluster, and caches the result under the given name.
+    return partitions.remembered("amplification", part, compute)
 
 
 def _drift(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -> float:
@@ -318,13 +241,70 @@ def _drift(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -> float
     return partitions.remembered("drift", part, compute)
 
 
-def _count(name: str, value: int) -> int:
-    if not isinstance(value, Integral) or value < 1:
-        raise ValueError(f"{name}={value!r:.40}: this number of steps must be a positive integer")
-    return int(value)
+def make_score_inputs(
+    partitions: Partitions,
+    *,
+    labels: Sequence[np.ndarray] | None = None,
+    samples: Sequence[np.ndarray] | None = None,
+    optimizers: Sequence[heterogeneity.Optimizer] | None = None,
+    eta: float,
+    tau_a: int,
+    tau_r: int = 1,
+    B: float,
+    gamma: float | Sequence[float],
+    tolerance: float = 10.0,
+    loss: float | Sequence[float] = math.log(10),
+    with_tau_a: bool = False,
+    per_cluster: bool = False,
+    gradients: np.ndarray | None = None,
+    cycle: bool = False,
+) -> ScoreInputs:
+    """Validate and collect the constants of SSD-FL's convergence bounds.
+
+    The arguments that are not listed below become the attributes of `ScoreInputs` with the same
+    names.
+
+    Args:
+        partitions: the communication graph, with a cache of results for each cluster.
+        labels, samples: each client's class labels and inputs, which give the `divergences`.
+        gradients: the clients' initial gradients, (clients, parameters).
+        cycle: whether to prepare for `cycle_score`, which needs the Gram matrix of `gradients`.
+
+    Raises:
+        ValueError: an argument has an invalid value or length.
+    """
+    n = partitions.devices  # the number of clients
+    for argument, per_client in (
+        ("labels", labels),
+        ("samples", samples),
+        ("optimizers", optimizers),
+    ):
+        if per_client is not None and len(per_client) != n:
+            raise ValueError(
+                f"{argument}: this list has {len(per_client)} entries, but the graph has {n} "
+                "clients; pass one entry per client"
+            )
+    divergences = None
+    if labels is not None or samples is not None:
+        # `partitions.links` lists the graph's edges, and the result has one value per edge.
+        divergences = heterogeneity.link_divergences(partitions.links, labels, samples)
+    return ScoreInputs(
+        eta=_checked_positive("eta", eta),
+        tau_a=_checked_count("tau_a", tau_a),
+        tau_r=_checked_count("tau_r", tau_r),
+        B=_checked_positive("B", B),
+        gamma=_checked_per_client("gamma", gamma, n),
+        loss=_checked_per_client("loss", loss, n),
+        tolerance=_checked_positive("tolerance", tolerance),
+        with_tau_a=with_tau_a,
+        per_cluster=per_cluster,
+        optimizers=optimizers,
+        divergences=divergences,
+        gram=_checked_gram_matrix(partitions, gradients) if cycle else None,
+    )
 
 
-def _positive(name: str, value: float) -> float:
+def _checked_positive(name: str, value: float) -> float:
     if not (isinstance(value, Real) and value > 0 and math.isfinite(value)):
         raise ValueError(
             f"{name}={value!r:.40}: this constant of SSD-FL's convergence bound must be a finite "
@@ -333,7 +313,13 @@ def _positive(name: str, value: float) -> float:
     return float(value)
 
 
-def _per_device(name: str, values: float | Sequence[float], n: int) -> np.ndarray:
+def _checked_count(name: str, value: int) -> int:
+    if not isinstance(value, Integral) or value < 1:
+        raise ValueError(f"{name}={value!r:.40}: this number of steps must be a positive integer")
+    return int(value)
+
+
+def _checked_per_client(name: str, values: float | Sequence[float], n: int) -> np.ndarray:
     """Validate a scalar or one value per client, and return an array for all `n` clients."""
     array = np.asarray(values, dtype=np.float64)
     if array.shape not in ((), (n,)) or not (np.isfinite(array).all() and (array >= 0).all()):
@@ -344,7 +330,7 @@ def _per_device(name: str, values: float | Sequence[float], n: int) -> np.ndarra
     return np.broadcast_to(array, (n,))
 
 
-def _gram(partitions: Partitions, gradients: np.ndarray | None) -> np.ndarray:
+def _checked_gram_matrix(partitions: Partitions, gradients: np.ndarray | None) -> np.ndarray:
     """Validate the gradients, and return their Gram matrix, centred per connected component."""
     if gradients is None:
         raise ValueError(
@@ -360,3 +346,20 @@ def _gram(partitions: Partitions, gradients: np.ndarray | None) -> np.ndarray:
         )
     components, _isolated_clients = partitions.start()
     return gram_matrix(array, [component.devices for component in components])
+
+
+def gram_matrix(gradients: np.ndarray, groups: Sequence[Sequence[int]]) -> np.ndarray:
+    """Return all pairwise inner products of client gradients, after subtracting group means.
+
+    Args:
+        gradients: an array of shape (clients, parameters).
+        groups: disjoint lists of client IDs; the gradients of unlisted clients count as 0.
+    """
+    gram = np.zeros((len(gradients), len(gradients)))
+    for first in range(0, gradients.shape[1], _CHUNK_COLUMNS):
+        columns = gradients[:, first : first + _CHUNK_COLUMNS].astype(np.float64)
+        centred = np.zeros_like(columns)
+        for group in map(list, groups):
+            centred[group] = columns[group] - columns[group].mean(axis=0)
+        gram += centred @ centred.T
+    return gram

@@ -40,83 +40,6 @@ COLUMNS = (
 """The columns that these diagnostics add to the `rounds` table."""
 
 
-def measure_step(
-    clusters: Sequence[Sequence[int]],
-    eta: float,
-    step: Step,
-    before: Mapping[str, np.ndarray],
-    after: Mapping[str, np.ndarray],
-) -> dict[str, Any]:
-    """Measure how much the client models disagree and how far they moved in one round.
-
-    Args:
-        clusters: the client IDs of each cluster.
-        eta: the learning rate.
-        step: the communication round, which provides the mixing matrix.
-        before, after: the trainable parameters of all clients, before and after the round.
-
-    Returns:
-        A dict in which `gap` is a number, and the other values have one element per cluster:
-
-        - `gap`: the gap of all clients after the round.
-        - `start_gaps`, `cluster_gaps`: the cluster's gap before and after the round.
-        - `squares`: the squared norm of the gradient, which is estimated as the update / eta.
-        - `coupling`: the penalty on disagreement that Eq. 15 of the paper adds to the loss.
-    """
-    old = _stacked(before)  # (clients, parameters)
-    new = _stacked(after)
-    # Use the sparse mixing matrix if the step has one.
-    weights = step.weights if step.mixing.matrix is None else step.mixing.matrix
-    # With the mixing matrix W, the penalty of client m is ⟨θ_m, θ_m − (Wθ)_m⟩ / (2 eta), where θ is
-    # `old`. It is 0 if the client agrees with the weighted mean of its neighbours.
-    coupling = np.einsum("mp,mp->m", old, old - weights @ old) / (2 * eta)
-    squares = np.square((old - new) / eta).sum(axis=1)
-    groups = [list(cluster) for cluster in clusters]
-    return {
-        "gap": _gap(new),
-        "cluster_gaps": np.array([_gap(new[group]) for group in groups]),
-        "start_gaps": np.array([_gap(old[group]) for group in groups]),
-        "squares": np.array([squares[group].sum() for group in groups]),
-        "coupling": np.array([coupling[group].sum() for group in groups]),
-    }
-
-
-def _stacked(params: Mapping[str, np.ndarray]) -> np.ndarray:
-    """Return a matrix (clients, parameters) with each client's flattened model as a row."""
-    return np.concatenate([v.reshape(len(v), -1) for v in params.values()], 1, dtype=np.float64)
-
-
-def _gap(theta: np.ndarray) -> float:
-    return float(np.linalg.norm(theta - theta.mean(axis=0)))
-
-
-def _local_steps_per_round(run: RunSettings, client_stats: ClientStats) -> int:
-    """Return the largest number of SGD steps that a client takes in one round."""
-    regime: Any = run.regime
-    if regime.mix_after == "batch":  # Every mini-batch is a round of its own.
-        return 1
-    local = run.local
-    batches_per_epoch = max(1, math.ceil(max(client_stats["samples"]) / local.batch_size))
-    steps: int = local.epochs * batches_per_epoch
-    step_limit: int = local.steps or steps  # `local.steps=0` sets no limit.
-    return min(steps, step_limit)
-
-
-def _theorem_constants(
-    run: RunSettings, client_stats: ClientStats, training_rounds: int
-) -> dict[str, Any]:
-    """Return the constants of the paper's theorems, given the training rounds per cycle."""
-    # `bound_constants` takes the constants from the run's settings, or estimates them from
-    # measurements on the clients. The bounds in this file need neither the number of gossip rounds
-    # (`tau_r`) nor the clients' initial gradients, which serve to form the clusters.
-    constants = formation.bound_constants(run, client_stats)
-    del constants["tau_r"], constants["gradients"]
-    # The theorems' τ_a counts the training rounds of a cycle, which can exceed `regime.tau_a`. If
-    # every mini-batch is a round, `regime.tau_a=3` and `local.steps=5` give 15 training rounds.
-    constants["tau_a"] = training_rounds
-    return constants
-
-
 class Bounds:
     """Tracks model disagreement and gradient norms, and their bounds from the SSD-FL paper."""
 
@@ -309,6 +232,83 @@ class Bounds:
         return self.local_steps * gradient_weight
 
 
+def _theorem_constants(
+    run: RunSettings, client_stats: ClientStats, training_rounds: int
+) -> dict[str, Any]:
+    """Return the constants of the paper's theorems, given the training rounds per cycle."""
+    # `bound_constants` takes the constants from the run's settings, or estimates them from
+    # measurements on the clients. The bounds in this file need neither the number of gossip rounds
+    # (`tau_r`) nor the clients' initial gradients, which serve to form the clusters.
+    constants = formation.bound_constants(run, client_stats)
+    del constants["tau_r"], constants["gradients"]
+    # The theorems' τ_a counts the training rounds of a cycle, which can exceed `regime.tau_a`. If
+    # every mini-batch is a round, `regime.tau_a=3` and `local.steps=5` give 15 training rounds.
+    constants["tau_a"] = training_rounds
+    return constants
+
+
+def _local_steps_per_round(run: RunSettings, client_stats: ClientStats) -> int:
+    """Return the largest number of SGD steps that a client takes in one round."""
+    regime: Any = run.regime
+    if regime.mix_after == "batch":  # Every mini-batch is a round of its own.
+        return 1
+    local = run.local
+    batches_per_epoch = max(1, math.ceil(max(client_stats["samples"]) / local.batch_size))
+    steps: int = local.epochs * batches_per_epoch
+    step_limit: int = local.steps or steps  # `local.steps=0` sets no limit.
+    return min(steps, step_limit)
+
+
 def _finite_mean(values: Sequence[float]) -> float | None:
     mean = float(np.mean(values))
     return mean if math.isfinite(mean) else None
+
+
+def measure_step(
+    clusters: Sequence[Sequence[int]],
+    eta: float,
+    step: Step,
+    before: Mapping[str, np.ndarray],
+    after: Mapping[str, np.ndarray],
+) -> dict[str, Any]:
+    """Measure how much the client models disagree and how far they moved in one round.
+
+    Args:
+        clusters: the client IDs of each cluster.
+        eta: the learning rate.
+        step: the communication round, which provides the mixing matrix.
+        before, after: the trainable parameters of all clients, before and after the round.
+
+    Returns:
+        A dict in which `gap` is a number, and the other values have one element per cluster:
+
+        - `gap`: the gap of all clients after the round.
+        - `start_gaps`, `cluster_gaps`: the cluster's gap before and after the round.
+        - `squares`: the squared norm of the gradient, which is estimated as the update / eta.
+        - `coupling`: the penalty on disagreement that Eq. 15 of the paper adds to the loss.
+    """
+    old = _stacked(before)  # (clients, parameters)
+    new = _stacked(after)
+    # Use the sparse mixing matrix if the step has one.
+    weights = step.weights if step.mixing.matrix is None else step.mixing.matrix
+    # With the mixing matrix W, the penalty of client m is ⟨θ_m, θ_m − (Wθ)_m⟩ / (2 eta), where θ is
+    # `old`. It is 0 if the client agrees with the weighted mean of its neighbours.
+    coupling = np.einsum("mp,mp->m", old, old - weights @ old) / (2 * eta)
+    squares = np.square((old - new) / eta).sum(axis=1)
+    groups = [list(cluster) for cluster in clusters]
+    return {
+        "gap": _gap(new),
+        "cluster_gaps": np.array([_gap(new[group]) for group in groups]),
+        "start_gaps": np.array([_gap(old[group]) for group in groups]),
+        "squares": np.array([squares[group].sum() for group in groups]),
+        "coupling": np.array([coupling[group].sum() for group in groups]),
+    }
+
+
+def _stacked(params: Mapping[str, np.ndarray]) -> np.ndarray:
+    """Return a matrix (clients, parameters) with each client's flattened model as a row."""
+    return np.concatenate([v.reshape(len(v), -1) for v in params.values()], 1, dtype=np.float64)
+
+
+def _gap(theta: np.ndarray) -> float:
+    return float(np.linalg.norm(theta - theta.mean(axis=0)))
