@@ -95,8 +95,11 @@ class GossipStages(Stages[None]):
         # messages several times, and `_position.is_last` marks the last exchange of a round.
         if run.serves and step.round == run.total_steps and step._position.is_last:
             # The strings name methods of `ClientWorker`. Every worker's `snapshot` returns its
-            # trained models, and `finalize` combines them on worker 0.
-            return workers.pool.call(0, "finalize", *workers.call_all("snapshot"))
+            # trained models, which worker 0 combines.
+            snapshots = workers.call_all("snapshot")
+            model, report = workers.pool.call(0, "_finalize_measured", *snapshots, returns=2)
+            self.reports.append(report)
+            return model
         return {}
 
     def _group_size(self) -> int:

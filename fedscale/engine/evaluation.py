@@ -29,7 +29,9 @@ from torch import Tensor
 
 from fedscale import metrics
 from fedscale.algorithms._runtime.activity import Activity
+from fedscale.algorithms._runtime.backward import trainable_parameters
 from fedscale.algorithms._runtime.declarations import has_hook
+from fedscale.algorithms._runtime.effort import Effort
 from fedscale.algorithms._runtime.entries import LOGS
 from fedscale.algorithms._runtime.outcomes import Changes, Outcome, keep_largest, left_untrained
 from fedscale.data._client_splits import client_columns
@@ -185,7 +187,9 @@ class Evaluator:
             return [self._module_report(client, summary) for client in ids.tolist()]
         # `model_entries` selects the parameters and buffers, without the method's other state.
         report = self._stacked_report(ids, model_entries(block))
-        report["notes"] |= self._hook_columns(ids, block, all_equal)
+        if self._metrics_hook:
+            report["effort"] = Effort()  # The hook `metrics` may fine-tune a model.
+            report["notes"] |= self._hook_columns(ids, block, all_equal, report["effort"])
         return [report]
 
     def _stacked_report(self, ids: np.ndarray, models: Block) -> dict[str, Any]:
@@ -279,12 +283,18 @@ class Evaluator:
         # weights of any fine-tuning that the hook has done.
         report["prompts"] = blocks.prompt_counts(model_entries(self._state_of(client)))
         report["effort"] = activity.effort
+        # An ensemble is a larger model, even if no backward pass trains all its members together.
+        num_weights = sum(tensor.numel() for tensor in trainable_parameters(model.module).values())
+        if num_weights > self._num_model_weights:
+            activity.meter.count_weights(num_weights)
         # The hook may have logged several values under one name. Their mean joins the other metrics
         # in "notes", for the table of rounds. The last goes to "latest", for the table of clients.
         report["notes"] = report["notes"] | as_notes(activity.logged())
         report["latest"] = as_notes(activity.latest())
         if self._metrics_hook:
-            report["notes"] |= self._metrics_hook.columns(ids, lambda _: model.module)
+            report["notes"] |= self._metrics_hook.columns(
+                ids, lambda _: model.module, activity.effort
+            )
         return report
 
     def _module_of_client(self, client: int) -> tuple[ModuleModel, Activity]:
@@ -315,6 +325,11 @@ class Evaluator:
         return self.reader.store.read(np.array([client]))
 
     @cached_property
+    def _num_model_weights(self) -> int:
+        """The number of trainable weights in the run's model."""
+        return sum(rows[0].size for rows in blocks.trained(self.context.initial_model).values())
+
+    @cached_property
     def _batch_size(self) -> int:
         """The number of test samples per forward pass of a module."""
         # The learner, which runs stacked models, derives it from an example model and input.
@@ -322,11 +337,10 @@ class Evaluator:
         return max(1, int(self.context.learner.scored_at_once(example, self.tests.inputs[:1])))
 
     def _hook_columns(
-        self, ids: np.ndarray, block: Block, all_equal: bool
+        self, ids: np.ndarray, block: Block, all_equal: bool, effort: Effort
     ) -> dict[str, np.ndarray]:
         """Return the columns of an algorithm's `metrics` for the models in `block`."""
-        if self._metrics_hook is None:
-            return {}
+        assert self._metrics_hook is not None
         models = self._metrics_hook.runner.models  # It converts arrays to the algorithm's modules.
         stacked = broadcast(model_entries(block), len(ids))
 
@@ -338,7 +352,7 @@ class Evaluator:
 
         # If all clients have the same model and samples, one call of the hook may serve them all.
         is_shared = all_equal and not self.held_out
-        return self._metrics_hook.columns(ids, model_of, is_shared=is_shared)
+        return self._metrics_hook.columns(ids, model_of, effort, is_shared=is_shared)
 
     @cached_property
     def _metrics_hook(self) -> AlgorithmMetrics | None:

@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from fedscale.algorithms._runtime.effort import condition_warnings, ignored_conditions
+from fedscale.algorithms._runtime.effort import SCHEDULE, condition_warnings, ignored_conditions
 from fedscale.config import RunConfig
 from fedscale.config._early_stopping import Best
 from fedscale.data import partitioning, show
@@ -581,10 +581,14 @@ class RoundOrchestrator:
         # `samples` trained on, the names of the conditions that were `applied`, and those that the
         # algorithm's code has undone (`violated`). `self.past` accumulates these across resumes.
         effort = self.executor.effort
+        effort.add_rates(self.past.get("used_rates", ()), self.past.get("scheduled_rates", ()))
         applied = sorted({*self.past.get("applied", ()), *effort.applied})
+        if effort.has_constant_rate:  # The algorithm may have read the schedule, but not used it.
+            applied = [key for key in applied if key != SCHEDULE]
         violated = sorted({*self.past.get("violated", ()), *effort.violated})
         has_trained = self.past.get("has_trained", False) or effort.samples > 0
         self.past |= {"applied": applied, "violated": violated, "has_trained": has_trained}
+        self.past |= {"used_rates": effort.used_rates, "scheduled_rates": effort.scheduled_rates}
         if is_last and has_trained and self.config.algorithm is not None:
             self._warn(*condition_warnings(self.config, applied, violated))
 

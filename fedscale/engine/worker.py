@@ -24,6 +24,7 @@ import numpy as np
 import torch
 
 from fedscale import machine, metrics
+from fedscale.algorithms._runtime import backward
 from fedscale.algorithms._runtime.entries import WEIGHTS
 from fedscale.config import RunConfig
 from fedscale.data.partitioning import Partition
@@ -519,6 +520,16 @@ class ClientWorker:
                     with seed_hook(component, "finalize", clients):  # It seeds the random draws.
                         final_model |= get_hook(component, "finalize")(clients)
             return blocks.arrays(final_model)
+
+    def _finalize_measured(self, *snapshots: Rows) -> tuple[Block, StageReport]:
+        """Return the result of `finalize`, and a report of the backward passes that it took."""
+        report = StageReport()
+        meter = backward.BackwardMeter(report.effort)
+        # The meter assumes this size for a pass that shows it no data, such as a generator's.
+        meter.load(self.context.run.local.batch_size)
+        with backward.measuring():
+            backward.use_meter(meter)
+            return self.finalize(*snapshots), report
 
     # Evaluation. Every worker runs `evaluate`, and one worker then runs `summarize`.
 

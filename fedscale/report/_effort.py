@@ -35,9 +35,10 @@ _STEPS_TOLERANCE = 0.25
 """For steps, whose number also depends on the clients' incomplete last batches."""
 _SAMPLING_NOISE = 0.1
 """The least tolerance between runs with other seeds or partitions, whose clients differ in size."""
+_WEIGHT_DECAY = "optimizer.weight_decay"
 _TRAINING_SETTINGS = (
     *("local.batch_size", "local.lr_schedule", "local.decay", "local.warmup_rounds"),
-    *("local.random_crop", "local.random_flip", "optimizer.weight_decay"),
+    *("local.random_crop", "local.random_flip", _WEIGHT_DECAY),
 )
 """Conditions of the experiment that neither a row's name nor a measurement reveals."""
 _USUAL_BASELINES = ("fedavg", "dpsgd")
@@ -221,10 +222,15 @@ def _format_ratio(ratio: float) -> str:
     return f"{ratio:,.{decimals}f}"
 
 
-def ignored(runs: Iterable[Effort]) -> list[str]:
-    """Return the words for the conditions that any of a row's runs never applied."""
-    keys = dict.fromkeys(key for run in runs for key in run.ignored or ())
-    return [CONDITIONS.get(key, key) for key in keys]
+def departures(runs: Sequence[Effort]) -> Iterator[str]:
+    """Yield how a row's runs departed from their own settings, such as "ignores weight decay"."""
+    keys = [*dict.fromkeys(key for run in runs for key in run.ignored or ())]
+    # A method departs from a weight decay of 0 by having its own.
+    if _WEIGHT_DECAY in keys and runs[0].settings.get(_WEIGHT_DECAY) == 0:
+        keys.remove(_WEIGHT_DECAY)
+        yield "adds weight decay"
+    if keys:
+        yield f"ignores {' and '.join(CONDITIONS.get(key, key) for key in keys)}"
 
 
 def is_measured(runs: Iterable[Effort]) -> bool:

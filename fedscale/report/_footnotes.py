@@ -70,8 +70,7 @@ def compare(
         parts = [*_effort.differences(runs, rows[baseline], shown)]
         compared_with = baseline_title if parts else ""
         # A row that ignores a shared setting, such as weight decay, is marked in any case.
-        if ignored := _effort.ignored(runs):
-            parts.append(f"ignores {' and '.join(ignored)}")
+        parts += _effort.departures(runs)
         notes[row] = Note("; ".join(parts), compared_with, _effort.is_measured(runs))
     return notes
 

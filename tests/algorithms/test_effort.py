@@ -77,6 +77,8 @@ class Styled(fs.Algorithm):
             each = torch.vmap(torch.func.grad(loss), (None, 0, 0))(named, x[:, None], y[:, None])
             gradients = [value.mean(0) for value in each.values()]
         else:
+            if self.style == "penalty first":
+                (0 * model[0].weight.sum()).backward()
             self.loss(model, x, y).backward()
             if self.style == "separate penalty":
                 (0 * model[0].weight.sum()).backward()
@@ -92,6 +94,11 @@ class Styled(fs.Algorithm):
             return F.cross_entropy(model[3](model[:3](x)), y)
         if self.style == "features":
             return F.cross_entropy(model[3](fs.features(model, x)[0]), y)
+        if self.style == "penalty module":
+            penalty = sum(nn.MSELoss()(p, p.detach()) for p in model.parameters())
+            return F.cross_entropy(model(x), y) + penalty
+        if "learned input" in self.style:
+            return F.cross_entropy(model(x * torch.ones(6, requires_grad=True)), y)
         if self.style == "halves":
             return sum(F.cross_entropy(model(x[i::2]), y[i::2]) for i in range(2))
         return F.cross_entropy(model(x), y)
@@ -99,7 +106,8 @@ class Styled(fs.Algorithm):
 
 STYLES = "own optimizer", "given optimizer", "manual", "autograd.grad", "torch.func", "per sample"
 STYLES += "functions", "layers", "features", "halves", "own batches", "separate penalty"
-STYLES += ("functions on own batches",)
+STYLES += "functions on own batches", "penalty first", "penalty module"
+STYLES += "learned input", "learned input on own batches"
 
 
 @pytest.mark.parametrize(
@@ -133,6 +141,22 @@ class FineTuning(Plain):
         return client.model
 
 
+class InMetrics(Plain):
+    def metrics(self, client, model, loader):
+        return {"tuned_loss": client.train(copy.deepcopy(model), epochs=2).loss}
+
+
+class Ensemble(Plain):
+    """Two members that no backward pass trains together."""
+
+    class Sum(nn.ModuleList):
+        def forward(self, x):
+            return sum(member(x) for member in self)
+
+    def eval_model(self, client, message):
+        return self.Sum([client.model, copy.deepcopy(client.model)])
+
+
 class OnServer(Plain):
     def aggregate(self, server, updates):
         super().aggregate(server, updates)
@@ -145,6 +169,8 @@ class OnServer(Plain):
         (Longer, {}, 2 * SAMPLES, 0, WEIGHTS),
         (Wider, {}, 2 * SAMPLES, 0, 7 * 80 + 81 * 3),
         (FineTuning, {}, SAMPLES, 3 * SAMPLES, WEIGHTS),
+        (InMetrics, {}, SAMPLES, 2 * SAMPLES, WEIGHTS),
+        (Ensemble, {}, SAMPLES, 0, 2 * WEIGHTS),
         (OnServer, {}, SAMPLES + 7, 0, WEIGHTS),
         (Plain, {"optimizer.name": "sam"}, 2 * SAMPLES, 0, WEIGHTS),
         ("fedavg", {"optimizer.name": "sam"}, 2 * SAMPLES, 0, WEIGHTS),
@@ -155,6 +181,17 @@ class OnServer(Plain):
 )
 def test_more_training_is_measured_in_any_hook(method, keys, samples, finetuning, weights):
     assert effort(run(method, **KEYS | keys)) == ([samples] * 2, finetuning, weights, "")
+
+
+def test_distillation_on_the_server_is_measured():
+    images = torch.randint(256, (SAMPLES, 16, 16, 3), dtype=torch.uint8).numpy(), [0, 1] * 20
+    keys = {"data": (images, images), "data.clients": 2, "data.partition": "iid"}
+    keys |= {"local.epochs": 1, "local.batch_size": 10, "backbone.channels": "4-8"}
+    keys |= {"merge.epochs": 3, "merge.generator_steps": 2, "merge.generator_width": 4}
+    session = finish(tabular.start(fs.preset("dense", "offline", keys | {"cpus_per_worker": 1})))
+    # Each epoch generates one more batch, and the student trains on all batches so far.
+    generator, student = 3 * 2 * 10, (1 + 2 + 3) * 10
+    assert column(session, "gradient_samples") == [SAMPLES + generator + student]
 
 
 def test_training_on_an_asynchronous_server_is_measured():
@@ -204,7 +241,12 @@ def test_training_without_the_augmentation_is_recorded(augment):
 
 @pytest.mark.parametrize(
     "options, ignored",
-    [({}, ""), ({"weight_decay": 0}, "optimizer.weight_decay"), ({"lr": 0.1}, "local.lr_schedule")],
+    [
+        ({}, ""),
+        ({"weight_decay": 0}, "optimizer.weight_decay"),
+        ({"weight_decay": 1e-6}, "optimizer.weight_decay"),
+        ({"lr": 0.1}, "local.lr_schedule"),
+    ],
 )
 def test_parameter_groups_of_two_optimizers_can_override_a_condition(options, ignored):
     class Grouping(fs.Algorithm):
@@ -220,6 +262,50 @@ def test_parameter_groups_of_two_optimizers_can_override_a_condition(options, ig
 
     session = run(Grouping, **KEYS, **CONDITIONS)
     assert effort(session)[3] == ignored and column(session, "gradient_steps") == [12] * 2
+
+
+class Overriding(fs.Algorithm):
+    """Builds the run's optimizer, and may then change it or add another."""
+
+    change: str = ""
+
+    def client_update(self, client, message):
+        optimizer = client.optimizer(client.model.parameters())
+        (group,) = optimizer.param_groups
+        group |= {
+            "constant rate": {"lr": 0.1},
+            "scaled rate": {"lr": client.lr / 2},
+            "weight decay": {"weight_decay": 0.01},
+        }.get(self.change, {})
+        scale = torch.ones(1, requires_grad=True)
+        auxiliary = torch.optim.AdamW([scale], lr=0.001)
+        for x, y in client.loader():
+            optimizer.zero_grad()
+            client.loss(scale * client.model(x), y).backward()
+            if self.change == "auxiliary optimizer":
+                auxiliary.step()
+            optimizer.step()
+        return {"model": client.model.state_dict()}
+
+
+@pytest.mark.parametrize(
+    "change, ignored, warns",
+    [
+        ("constant rate", "local.lr_schedule", True),
+        ("scaled rate", "", False),
+        ("weight decay", "optimizer.weight_decay", False),
+        ("auxiliary optimizer", "", False),
+    ],
+)
+def test_overriding_the_given_optimizer_is_recorded_across_a_resume(
+    tmp_path, change, ignored, warns
+):
+    keys = KEYS | {"local.decay": 0.5, "eval_every": 1}
+    config = tabular.config("fedavg", algorithm=Overriding(change=change), **keys)
+    tabular.start(config, tmp_path).advance()
+    session = finish(tabular.start(config, tmp_path, resume=True))
+    assert session.run_record["ignored_conditions"] == ignored
+    assert bool(session.warnings) == warns
 
 
 def test_training_in_initialize_counts_once():

@@ -102,6 +102,13 @@ def test_every_format_has_the_mark_and_its_footnote(tmp_path):
     assert comparison.to_markdown().endswith(f"\n\nCompared with FedAvg: ᵃ {note}.\n")
 
 
+def test_weight_decay_in_a_run_without_any_is_called_added(tmp_path):
+    settings = {"optimizer.weight_decay": 0.0}
+    write(tmp_path, "fedavg", settings=settings)
+    write(tmp_path, "Mine", settings=settings, ignored="optimizer.weight_decay,local.lr_schedule")
+    assert notes(tmp_path) == {"Mine": "adds weight decay; ignores the learning rate schedule"}
+
+
 def test_a_named_baseline_replaces_the_usual_one(tmp_path):
     write(tmp_path, "fedavg")
     write(tmp_path, "fedsam", label="fedsam", gradient_samples=2000)

@@ -78,27 +78,13 @@ class Activity:
         """Record that samples were read from a dataset."""
         self.samples += samples
         # The meter normally takes a backward pass's batch size from the model's inputs. If it
-        # cannot observe them, it uses `unclaimed`, the size of the batch that was loaded last.
-        self.meter.unclaimed = samples
+        # cannot observe them, it uses the size of the batch that was loaded last.
+        self.meter.load(samples)
 
     def count_batch(self, samples: int) -> None:
         """Record that a batch was drawn from a loader."""
         self.count(samples)
         self.batches += torch.is_grad_enabled()
-
-    def record_step(self, conditions: Iterable[str], optimizer: torch.optim.Optimizer) -> None:
-        """Record which of the `conditions` a step of the run's optimizer has applied.
-
-        A condition is the key of an enabled setting, such as "optimizer.weight_decay", that every
-        method should honour for a fair comparison.
-        """
-        for key in conditions:
-            component, _, option = key.partition(".")
-            if component != "optimizer":
-                continue
-            # A parameter group can turn an option off, as with {"weight_decay": 0}.
-            if any(group.get(option, True) for group in optimizer.param_groups):
-                self.effort.applied.add(key)
 
     @property
     def effort(self) -> Effort:

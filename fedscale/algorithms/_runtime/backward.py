@@ -41,11 +41,13 @@ class _Forward:
     """An outermost module call, such as `model(x)`, as opposed to the calls of its layers.
 
     Attributes:
-        samples: the size of its batch, or 0 if its input comes from another trainable module.
+        samples: the size of its batch, or 0 if its input is not data.
+        first_input: the first tensor that it received, if any.
         parameters: its trainable parameters, by `id`.
     """
 
     samples: int
+    first_input: Tensor | None
     parameters: dict[int, Tensor]
 
 
@@ -63,10 +65,12 @@ class BackwardMeter:
     unclaimed: int = 0
     """The size of the batch that was loaded last, until a module receives data; then it is 0.
 
-    The hook's data loaders set it to 32, for example, when they yield 32 samples, and `watch`
-    resets it when the hook calls `model(x)`. If it is still positive in a backward pass, the hook
-    has processed the batch without a module, and so the fallback is needed.
+    `load` sets it to 32, for example, when a data loader yields 32 samples, and `watch` resets it
+    when the hook calls `model(x)`. If it is still positive in a backward pass, the hook may have
+    processed the batch without a module, and so the fallback is needed.
     """
+    assumed: int = 0
+    """The samples that were counted since the last `load` for passes in which no data was seen."""
     reached: dict[_Forward, None] = field(default_factory=dict)
     """The module calls through which the current backward pass has gone, as an ordered set."""
     functional_samples: int = 0
@@ -82,6 +86,11 @@ class BackwardMeter:
     `_call_module` stores it while the model's layers run, and `watch` takes it afterwards.
     """
 
+    def load(self, samples: int) -> None:
+        """Record that the hook has read a batch of this size."""
+        self.unclaimed = samples
+        self.assumed = 0
+
     def watch(self, module: nn.Module, inputs: Any, outputs: Any) -> None:
         """Prepare to count a module call whenever a backward pass reaches it."""
         tensors = [outputs] if isinstance(outputs, Tensor) else _tensors_in(outputs)
@@ -93,7 +102,12 @@ class BackwardMeter:
             self.first_node = None
         if not nodes:
             return
-        forward = _Forward(_batch_size(inputs), trainable_parameters(module))
+        input_tensors = [inputs] if isinstance(inputs, Tensor) else _tensors_in(inputs)
+        forward = _Forward(
+            samples=_batch_size(input_tensors[0]) if _is_data(module, input_tensors) else 0,
+            first_input=input_tensors[0] if input_tensors else None,
+            parameters=trainable_parameters(module),
+        )
         if forward.samples:  # The module has received data, so the fallback is not needed.
             self.unclaimed = 0
         for node in nodes:
@@ -102,7 +116,7 @@ class BackwardMeter:
     def count_first_layer(self, gradients: tuple[Tensor | None, ...]) -> None:
         """Count the batch of a layer that gets the data, given the gradient of its output."""
         if gradients[0] is not None:
-            self.functional_samples += _batch_size(gradients[0].detach())
+            self.functional_samples += _batch_size(gradients[0])
 
     def count_pass(self, outputs: Any) -> None:
         """Count a finished backward pass that started from `outputs`."""
@@ -111,19 +125,35 @@ class BackwardMeter:
         for forward in self.reached:
             samples += forward.samples
             parameters |= forward.parameters
-        self.reached.clear()
         if samples:  # The pass has gone through modules that received data.
-            self.count_samples(samples)
+            # Earlier passes on this batch, in which no data was seen, belonged to penalty terms.
+            self.count_samples(samples - self.assumed)
+            self.assumed = 0
         elif self.functional_samples:  # The fallback has found layers that received data.
             self.count_samples(self.functional_samples)
+        elif transformed := self._transformed_samples():
+            self.count_samples(transformed)
         else:  # The model is assumed to have processed the batch that was loaded last.
             self.count_samples(self.unclaimed)
+            self.assumed += self.unclaimed
+        self.reached.clear()
         self.functional_samples = 0
         # Under `functional_call`, a module's parameters may be tensors computed from other
         # weights, as in MAML. These are not leaf tensors, and do not count as additional weights.
         module_weights = sum([tensor.numel() for tensor in parameters.values() if tensor.is_leaf])
         # If that leaves no weights, the leaf tensors of the autograd graph are counted instead.
         self.count_weights(module_weights or sum(leaf.numel() for leaf in leaves_of(outputs)))
+
+    def _transformed_samples(self) -> int:
+        """Return the batch size of a pass like that of `model(x + learned)`, or 0 for other passes.
+
+        No module has received data then, but the model's input still has one row per sample.
+        """
+        # A backward pass reaches the module that was called first at its end.
+        for forward in reversed(self.reached):
+            if forward.parameters and forward.first_input is not None:
+                return _batch_size(forward.first_input)
+        return 0
 
     def count_samples(self, count: int) -> None:
         """Record a backward pass of `count` samples."""
@@ -231,13 +261,20 @@ def _tensors_in(value: Any) -> list[Tensor]:
     return [leaf for leaf in tree_leaves(value) if isinstance(leaf, Tensor)]
 
 
-def _batch_size(inputs: Any) -> int:
-    """Return the number of samples in a module's inputs, or 0 if they are not data."""
-    tensors = [inputs] if isinstance(inputs, Tensor) else _tensors_in(inputs)
-    # A tensor with a `grad_fn` is an intermediate result, whose samples are counted elsewhere.
-    if not tensors or any(tensor.grad_fn is not None for tensor in tensors):
-        return 0
-    first = tensors[0]
+def _is_data(module: nn.Module, inputs: list[Tensor]) -> bool:
+    """Return whether the tensors that a module has received are samples."""
+    for tensor in inputs:
+        if tensor.grad_fn is not None:  # This is an intermediate result.
+            return False
+        # A module without weights may compute a penalty, as in `nn.MSELoss()(weight, reference)`.
+        # For a model, in contrast, a parameter is a batch of learned synthetic samples.
+        if isinstance(tensor, nn.Parameter) and next(module.parameters(), None) is None:
+            return False
+    return bool(inputs)
+
+
+def _batch_size(first: Tensor) -> int:
+    """Return the number of samples in a batch, given its first tensor."""
     # A vector of integers is taken as a batch of IDs, and a vector of floats as a single sample.
     is_batch = first.ndim > 1 or (first.ndim == 1 and not first.is_floating_point())
     size = first.shape[0] if is_batch else 1

@@ -10,8 +10,8 @@ A condition counts as applied in any of these cases:
 - A hook clips the gradients to the run's norm.
 - An optimizer steps with the run's value, whether fedscale or a hook has created it.
 
-`ConditionWatcher.watching` detects the first two cases. `ConditionWatcher.record_own_step` detects
-the third for an optimizer that a hook has created.
+`ConditionWatcher.watching` detects the first two cases. Its methods `record_given_step` and
+`record_own_step` detect the third.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ from fedscale.local.base import Local
 from fedscale.local.optimizers import Adam, AdamW, Optimizer
 
 _SCHEDULE_SETTINGS = "decay", "warmup_rounds", "lr_schedule"
+_GROUP_OPTIONS = "weight_decay", "momentum"
+"""The conditions that each parameter group of a `torch.optim` optimizer has its own value of."""
 
 
 class _WatchedSetting:
@@ -144,12 +146,25 @@ class ConditionWatcher:
 
         return watched
 
+    def record_given_step(self, optimizer: torch.optim.Optimizer, effort: Effort) -> None:
+        """Record the conditions that a step of `client.optimizer()` has applied."""
+        for key in self.active:
+            component, _, option = key.partition(".")
+            if component != "optimizer":
+                continue
+            # The optimizer has the run's settings, unless all parameter groups override one.
+            if option in _GROUP_OPTIONS:
+                value = getattr(self.run.optimizer, option)
+                if all(group.get(option, value) != value for group in optimizer.param_groups):
+                    continue
+            effort.applied.add(key)
+
     def record_own_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Record the conditions that the step of an optimizer from the user's code has applied."""
         configured = self.run.optimizer  # The run's settings, which `optimizer` is compared with.
         applied = self.effort.applied
         for group in optimizer.param_groups:
-            for name in "weight_decay", "momentum":
+            for name in _GROUP_OPTIONS:
                 # If both optimizers lack the setting, as Adam lacks `momentum`, both values are
                 # None and match. That has no effect, because the condition is then not active.
                 if group.get(name) == vars(configured).get(name):

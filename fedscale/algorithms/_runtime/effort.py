@@ -20,7 +20,11 @@ LEARNING_RATE = "local.lr"
 """Tracked like a condition, although a method may have a rate of its own without being marked."""
 SCHEDULE = "local.lr_schedule"
 """The condition that stands for warm-up, decay and the schedule together."""
+WEIGHT_DECAY = "optimizer.weight_decay"
 ALL_CONDITIONS = frozenset({*CONDITIONS, LEARNING_RATE})
+
+Extremes = tuple[float, ...]
+"""The lowest and the highest of some numbers; only one if they are equal, and () without any."""
 
 
 @dataclass
@@ -32,12 +36,17 @@ class Effort:
         weights: the most trainable weights in one backward pass or optimizer step.
         applied: the keys of the conditions that were applied at least once.
         violated: those that were seen to be undone, even if they were applied at other times.
+            It also has `WEIGHT_DECAY` if an optimizer had weight decay although the run has none.
+        used_rates: the lowest and the highest learning rate with which an optimizer has stepped.
+        scheduled_rates: the lowest and the highest rate that the schedule gave for those steps.
     """
 
     samples: float = 0
     weights: int = 0
     applied: set[str] = field(default_factory=set)
     violated: set[str] = field(default_factory=set)
+    used_rates: Extremes = ()
+    scheduled_rates: Extremes = ()
 
     def add(self, other: Effort) -> None:
         """Include the effort of other calls."""
@@ -45,6 +54,18 @@ class Effort:
         self.weights = max(self.weights, other.weights)
         self.applied |= other.applied
         self.violated |= other.violated
+        if other.used_rates:
+            self.add_rates(other.used_rates, other.scheduled_rates)
+
+    def add_rates(self, used: Iterable[float], scheduled: Iterable[float]) -> None:
+        """Include the learning rates of optimizer steps, and what the schedule gave for them."""
+        self.used_rates = _extremes(*self.used_rates, *used)
+        self.scheduled_rates = _extremes(*self.scheduled_rates, *scheduled)
+
+    @property
+    def has_constant_rate(self) -> bool:
+        """Whether all optimizer steps had the same learning rate, while the schedule changed."""
+        return len(self.used_rates) == 1 and len(self.scheduled_rates) > 1
 
     @classmethod
     def total(cls, parts: Iterable[Effort]) -> Effort:
@@ -53,6 +74,10 @@ class Effort:
         for part in parts:
             total.add(part)
         return total
+
+
+def _extremes(*numbers: float) -> Extremes:
+    return tuple(sorted({min(numbers), max(numbers)})) if numbers else ()
 
 
 def active_conditions(run: Any) -> list[str]:
@@ -64,7 +89,7 @@ def active_conditions(run: Any) -> list[str]:
     is_scheduled = local.decay != 1 or local.warmup_rounds or local.lr_schedule != "constant"
     is_active = {
         "optimizer.name": type(optimizer) is not SGD,
-        "optimizer.weight_decay": optimizer.weight_decay,
+        WEIGHT_DECAY: optimizer.weight_decay,
         "optimizer.momentum": getattr(optimizer, "momentum", 0),
         "optimizer.max_grad_norm": optimizer.max_grad_norm,
         SCHEDULE: is_scheduled and training_rounds(run) > 1,
@@ -75,13 +100,16 @@ def active_conditions(run: Any) -> list[str]:
 
 
 def ignored_conditions(run: Any, applied: Collection[str], violated: Collection[str]) -> list[str]:
-    """Return the keys of the run's active conditions that its method did not apply."""
-    return [key for key in active_conditions(run) if key not in applied or key in violated]
+    """Return the keys of the conditions that the run's method did not apply, or has overridden."""
+    unapplied = [key for key in active_conditions(run) if key not in applied]
+    return [key for key in CONDITIONS if key in unapplied or key in violated]
 
 
 def condition_warnings(run: Any, applied: Collection[str], violated: Collection[str]) -> list[str]:
     """Return the warnings about the settings that an algorithm has ignored in a whole run."""
-    ignored = ignored_conditions(run, applied, violated)
+    # Weight decay that a method adds may be intended, so tables mark it, but the run does not warn.
+    active = active_conditions(run)
+    ignored = [key for key in ignored_conditions(run, applied, violated) if key in active]
     warnings = []
     if of_optimizer := [key for key in ignored if key.startswith("optimizer.")]:
         warnings.append(

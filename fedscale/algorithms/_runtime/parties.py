@@ -162,12 +162,24 @@ class Party:
         """The clients' learning rate in this round, after warm-up, decay and scheduling."""
         # `applied` lists the settings that the hook has followed; the run warns about the others.
         self._activity.effort.applied.update((LEARNING_RATE, SCHEDULE))
+        return self._scheduled_rate()
+
+    def _scheduled_rate(self) -> float:
         cache = self._setting.rates
         key = (self.round, self._step.cycle)
         if key not in cache:
             rates = current_rates(self._setting.run, self._step, [ORDINARY_WEIGHT])
             cache[key] = rates[ORDINARY_WEIGHT]
         return cache[key]
+
+    def _record_rate(self, optimizer: torch.optim.Optimizer) -> None:
+        """Record an optimizer's learning rate, to notice if it stays constant under a schedule."""
+        if SCHEDULE not in self._setting.conditions.active:
+            return
+        rate = optimizer.param_groups[0].get("lr")
+        # Some optimizers have no rate, and reading one from a tensor could wait for a GPU.
+        if isinstance(rate, int | float):
+            self._activity.effort.add_rates([float(rate)], [self._scheduled_rate()])
 
     @property
     def step(self) -> int:
@@ -626,10 +638,11 @@ class Client(Party):
             )
         finally:
             backward.use_meter(previous_meter)
-            # `unclaimed` is the size of the batch that was loaded last. The meter assumes this size
-            # for a backward pass whose batch it cannot observe. It is cleared because the last
-            # batch above has been counted, and has nothing to do with a later pass of the hook.
-            activity.meter.unclaimed = 0
+            # The meter assumes the size of the batch that was loaded last for a backward pass whose
+            # batch it cannot observe. The last batch above has nothing to do with a later pass.
+            activity.meter.load(0)
+        if self._is_in_client_update():
+            self._record_rate(optimizer)
 
         # `activity.steps` counts all optimizer steps of the hook. It has already grown during the
         # loop if the optimizer is from `torch.optim`, but not if it is a faster substitute.

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from fedscale.algorithms._runtime.effort import SCHEDULE
+from fedscale.algorithms._runtime.effort import SCHEDULE, WEIGHT_DECAY
 from fedscale.algorithms._runtime.parties import Party
 from fedscale.algorithms._runtime.rates import ORDINARY_WEIGHT, current_rates, is_earlier_rate
 from fedscale.algorithms._runtime.setting import Setting
@@ -46,15 +46,19 @@ class StepObserver:
         groups = optimizer.param_groups
         activity.steps += 1
         stepped = (p for group in groups for p in group["params"] if p.grad is not None)
-        activity.meter.count_weights(sum(parameter.numel() for parameter in stepped))
+        num_stepped = sum(parameter.numel() for parameter in stepped)
+        activity.meter.count_weights(num_stepped)
+        # A server's optimizer, or one for a few auxiliary weights, may have its own settings.
+        if party._is_in_client_update() and num_stepped > activity.effort.weights / 2:
+            self._record_overrides(party, optimizer)
 
         # 2. Record the applied conditions. Suppose that the run has a weight decay of 0.01.
         enabled_conditions = self.conditions.active
         is_built_by_fedscale = optimizer in activity.optimizers.values()
         if is_built_by_fedscale:
             # An optimizer from `client.optimizer()` was built with that weight decay. It counts as
-            # applied unless the hook has set it to 0 in all parameter groups.
-            activity.record_step(enabled_conditions, optimizer)
+            # applied unless the hook has set another value in all parameter groups.
+            self.conditions.record_given_step(optimizer, activity.effort)
             return
         # The hook has built the optimizer itself, as with `torch.optim.SGD(...)`. The weight decay
         # counts as applied only if a parameter group has the same value, 0.01.
@@ -72,6 +76,14 @@ class StepObserver:
         should_check_rate = activity.steps == 1 and SCHEDULE in enabled_conditions
         if should_check_rate and used_rate != built_rate:
             self._detect_restored_rate(party, built_rate, used_rate)
+
+    def _record_overrides(self, party: Party, optimizer: torch.optim.Optimizer) -> None:
+        """Record the rate of a step that trains the client's model, and any added weight decay."""
+        party._record_rate(optimizer)
+        if self.run.optimizer.weight_decay:
+            return
+        if any(group.get("weight_decay") for group in optimizer.param_groups):
+            party._activity.effort.violated.add(WEIGHT_DECAY)
 
     def _detect_restored_rate(self, party: Party, built_rate: Any, used_rate: Any) -> None:
         """Record it if a hook has undone the learning rate schedule by accident.

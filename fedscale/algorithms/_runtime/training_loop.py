@@ -121,7 +121,7 @@ def record_training(
     if not losses:
         return TrainResult(float("nan"), 0)
     # This marks the optimizer settings that the steps have followed, such as weight decay.
-    activity.record_step(setting.conditions.active, optimizer)
+    setting.conditions.record_given_step(optimizer, activity.effort)
 
     # `count_weights` does not add up its arguments, but keeps the largest one.
     activity.meter.count_weights(sum([tensor.numel() for tensor in trained]))

@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
+from fedscale.algorithms._runtime.effort import Effort
 from fedscale.algorithms._runtime.entries import CLIENT
 from fedscale.algorithms._runtime.loader import Loader, Samples
 from fedscale.algorithms._runtime.parties import Client
@@ -64,13 +65,18 @@ class AlgorithmMetrics:
     batch_size: int
 
     def columns(
-        self, ids: np.ndarray, model_of: Callable[[int], nn.Module], is_shared: bool = False
+        self,
+        ids: np.ndarray,
+        model_of: Callable[[int], nn.Module],
+        effort: Effort,
+        is_shared: bool = False,
     ) -> dict[str, np.ndarray]:
         """Return the columns of clients `ids`, with NaN for those without samples to evaluate.
 
         Args:
             ids: the IDs of the clients.
             model_of: returns the model of the client at a given position in `ids`.
+            effort: receives the counts of any training that the hook does.
             is_shared: whether all clients have the same model and the same samples.
         """
         columns: dict[str, np.ndarray] = {}
@@ -80,7 +86,7 @@ class AlgorithmMetrics:
                 continue
             # `error_context` adds the round and the client to the message of any error.
             with error_context(f"round {self.round}, evaluation", [client_id]):
-                values, is_identified = self._call_hook(client_id, model_of(place), samples)
+                values, is_identified = self._call_hook(client_id, model_of(place), samples, effort)
             # If the first call did not depend on its client, all other calls would repeat it.
             if is_shared and place == 0 and not is_identified:
                 return {name: np.full(len(ids), value, float) for name, value in values.items()}
@@ -90,7 +96,11 @@ class AlgorithmMetrics:
         return columns
 
     def _call_hook(
-        self, client_id: int, model: nn.Module, samples: tuple[Tensor | OnDemand, Tensor]
+        self,
+        client_id: int,
+        model: nn.Module,
+        samples: tuple[Tensor | OnDemand, Tensor],
+        effort: Effort,
     ) -> tuple[dict[str, float], bool]:
         """Return a client's metrics, and whether the hook read any `_IDENTIFYING_ATTRIBUTES`."""
         runner = self.runner
@@ -117,6 +127,7 @@ class AlgorithmMetrics:
         # client passes the same ID, so that equal models get equal results even from a random hook.
         seed_id = 0
         values = runner.hooks.call("metrics", client, seed_id, model.eval(), loader)
+        effort.add(client._activity.effort)
 
         # Passing the values through `client.log` validates their names and shapes.
         for name, value in values.items():
