@@ -12,10 +12,11 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.data.custom import arrays, columns, hub, torch_datasets
+from fedscale.data.custom import _per_client, arrays, columns, hub, torch_datasets
+from fedscale.data.custom._client_data import as_dataset
 from fedscale.data.custom._joining import join_clients
 from fedscale.data.custom._packing import InputArrays
-from fedscale.data.custom._per_client import ClientFinder, Clients, as_dataset
+from fedscale.data.custom._per_client import Clients
 from fedscale.data.custom.frame import Frame
 from fedscale.data.custom.listing import choose_splits
 from fedscale.data.custom.table import NO_CLIENTS, BadDataError, RawSplit, client_keys
@@ -30,39 +31,9 @@ SUPPORTED_OBJECTS = (
 )
 
 
-def _is_table(value: Any) -> bool:
-    """Return whether a value is a pandas, Polars or Arrow table, without converting it."""
-    library = type(value).__module__.partition(".")[0]
-    kind = type(value).__name__
-    return library in ("pandas", "polars", "pyarrow") and kind in ("DataFrame", "Table")
-
-
-def _is_array_tuple(value: Any) -> bool:
-    """Return whether a value is (samples, labels) or (samples, labels, clients)."""
-    if not isinstance(value, tuple) or len(value) not in (2, 3):
-        return False
-    return all(hasattr(member, "__len__") and not isinstance(member, str) for member in value)
-
-
-def _is_split(value: Any) -> bool:
-    """Return whether a Python object is a whole dataset split, with both samples and labels."""
-    if _is_array_tuple(value) or hub.is_dataset(value):
-        return True
-    return to_arrow(value) is not None or torch_datasets.is_dataset(value)
-
-
-def _is_stored_table(value: Any) -> bool:
-    """Return whether a value is a Hugging Face dataset without on-the-fly transforms."""
-    return hub.is_dataset(value) and not hub.is_transformed(value)
-
-
 def find_clients(value: Any) -> Clients | None:
     """Return each client's data if a Python object is divided among clients, or else None."""
-
-    def is_dataset(member: Any) -> bool:
-        return _is_table(member) or torch_datasets.is_dataset(member)
-
-    return ClientFinder(is_dataset).find(value)
+    return _per_client.find(value)
 
 
 def read_clients(clients: Clients) -> tuple[RawSplit, RawSplit | None]:
@@ -128,6 +99,25 @@ def read_object(value: Any, client: str = "") -> tuple[RawSplit, RawSplit | None
     raise BadDataError(
         f"this {type(value).__name__} is not a supported dataset; pass {SUPPORTED_OBJECTS}"
     )
+
+
+def _is_split(value: Any) -> bool:
+    """Return whether a Python object is a whole dataset split, with both samples and labels."""
+    if _is_array_tuple(value) or hub.is_dataset(value):
+        return True
+    return to_arrow(value) is not None or torch_datasets.is_dataset(value)
+
+
+def _is_array_tuple(value: Any) -> bool:
+    """Return whether a value is (samples, labels) or (samples, labels, clients)."""
+    if not isinstance(value, tuple) or len(value) not in (2, 3):
+        return False
+    return all(hasattr(member, "__len__") and not isinstance(member, str) for member in value)
+
+
+def _is_stored_table(value: Any) -> bool:
+    """Return whether a value is a Hugging Face dataset without on-the-fly transforms."""
+    return hub.is_dataset(value) and not hub.is_transformed(value)
 
 
 def _from_arrays(value: Any, client: str) -> RawSplit:

@@ -1,0 +1,131 @@
+"""Recognize the data of one client among Python objects.
+
+A client has either one sample set or several splits, each of which is a sample set:
+
+- `is_sample_set`: a table, a dataset, a loader, (x, y), {"x": x, "y": y} or list(zip(x, y)).
+- `has_splits`: (train, test) or {"train": train, "test": test}.
+
+`_per_client` applies these two tests to the entries of the lists and dictionaries that users pass.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from fedscale.data.custom import torch_datasets
+from fedscale.data.custom.arrays import ARRAY_NAMES
+from fedscale.data.custom.table import TRAINS, name_key
+
+
+def is_client(value: Any) -> bool:
+    """Return whether a value is one client's data, with or without splits."""
+    return is_sample_set(value) or has_splits(value)
+
+
+def has_splits(value: Any) -> bool:
+    """Return whether a value is like (train, test) or {"train": train, "test": test}.
+
+    A sequence of three splits counts too, so that the caller can reject it with a message.
+    """
+    if isinstance(value, Mapping):
+        return any(name in value and is_sample_set(value[name]) for name in TRAINS)
+    is_short_sequence = isinstance(value, tuple | list) and len(value) in (2, 3)
+    return is_short_sequence and all(map(is_sample_set, value))
+
+
+def is_sample_set(value: Any) -> bool:
+    """Return whether a value is one set of samples, which has neither clients nor splits."""
+    if isinstance(value, Mapping):
+        return has_sample_and_label_keys(value) and all(map(_num_rows, value.values()))
+    if not isinstance(value, tuple | list):
+        return _is_table(value) or torch_datasets.is_dataset(value)
+    if _is_item_list(value):
+        return True
+    return len(value) == 2 and _is_samples_and_labels(value)
+
+
+def has_sample_and_label_keys(value: Mapping[Any, Any]) -> bool:
+    """Return whether a dictionary has keys for samples and for labels, as {"x": …, "y": …} does."""
+    keys = {name_key(str(key)) for key in value}
+    return all(keys & set(ARRAY_NAMES[role]) for role in ("samples", "labels"))
+
+
+def _is_table(value: Any) -> bool:
+    """Return whether a value is a pandas, Polars or Arrow table, without converting it."""
+    library = type(value).__module__.partition(".")[0]
+    kind = type(value).__name__
+    return library in ("pandas", "polars", "pyarrow") and kind in ("DataFrame", "Table")
+
+
+def _is_item_list(value: Any) -> bool:
+    """Return whether a value is a list of (array, label) pairs, like `list(zip(x, y))`."""
+    first = value[0] if isinstance(value, list) and value else None
+    if not isinstance(first, tuple) or len(first) != 2:
+        return False
+    sample, label = first
+    if not hasattr(sample, "shape"):
+        return False
+    return isinstance(label, int | float | str) or getattr(label, "ndim", 1) == 0
+
+
+def _is_samples_and_labels(pair: tuple[Any, ...] | list[Any]) -> bool:
+    """Return whether a pair is (samples, labels), as opposed to (train, test) for example."""
+    samples, labels = pair
+    if _is_table(labels) or torch_datasets.is_dataset(labels):
+        return False
+    if isinstance(labels, tuple | Mapping):
+        return False
+    # A list holds labels in (x, [0, 1, 1]). It does not in (x, [array, array]), whose entries are
+    # not single values, or in [x, [0, 1, 1]], where the pair itself is not a tuple.
+    if isinstance(labels, list) and not (isinstance(pair, tuple) and _are_scalars(labels)):
+        return False
+
+    # The samples may consist of several arrays, each of which needs one row per label.
+    if isinstance(samples, Mapping):
+        inputs = list(samples.values())
+    elif isinstance(samples, tuple):
+        inputs = list(samples)
+    else:
+        inputs = [samples]
+    count = _num_rows(labels)
+    return count > 0 and {_num_rows(array) for array in inputs} == {count}
+
+
+def _are_scalars(values: list[Any]) -> bool:
+    """Return whether a list holds single values, to judge by its first entry."""
+    if not values:
+        return True
+    first = values[0]
+    return isinstance(first, int | float | str) or not _num_rows(first)
+
+
+def _num_rows(value: Any) -> int:
+    """Return the number of rows of an array or a list, or 0 for any other value."""
+    shape: Any = getattr(value, "shape", ())
+    if len(shape):
+        return int(shape[0])
+    return len(value) if isinstance(value, list) else 0
+
+
+def as_dataset(value: Any) -> Any:
+    """Convert one client's data from a list to a form that `objects.read_clients` can read.
+
+    A list of (sample, label) pairs becomes a dataset, and [samples, labels] becomes a tuple.
+    """
+    if not isinstance(value, list):
+        return value
+    return _ItemList(value) if _is_item_list(value) else tuple(value)
+
+
+class _ItemList:
+    """A list of (sample, label) pairs as a PyTorch-style dataset."""
+
+    def __init__(self, items: list[Any]) -> None:
+        self.items = items
+
+    def __len__(self) -> int:
+        return len(self.items)
+
+    def __getitem__(self, index: int) -> Any:
+        return self.items[index]
