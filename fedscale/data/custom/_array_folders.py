@@ -21,10 +21,11 @@ from typing import Literal, NamedTuple
 import numpy as np
 
 from fedscale.data.custom import arrays, table_folders
-from fedscale.data.custom._guessing import enclosing_pattern, guess_tables
+from fedscale.data.custom._guess_tables import guess_tables
 from fedscale.data.custom._joining import Tables, join_clients
 from fedscale.data.custom._layout import Assignment, Entry, Layout
 from fedscale.data.custom._roles import assign_roles, offer
+from fedscale.data.custom._sample_paths import enclosing_pattern
 from fedscale.data.custom.listing import File, choose_splits, paths_of, strip_enclosing_folders
 from fedscale.data.custom.table import NO_CLIENTS, BadDataError, Info, RawSplit, join_first
 

@@ -22,7 +22,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedscale.data.custom import _float_images
-from fedscale.data.custom._guessing import enclosing_pattern
 from fedscale.data.custom._layout import (
     CLIENT,
     SPLIT,
@@ -41,6 +40,7 @@ from fedscale.data.custom._mask_encoding import (
     format_values,
 )
 from fedscale.data.custom._roles import assign_roles, read_samples
+from fedscale.data.custom._sample_paths import enclosing_pattern
 from fedscale.data.custom._split_names import whole_split
 from fedscale.data.custom.decoding import _file, inspect_image
 from fedscale.data.custom.labels import EncodedLabels

@@ -25,7 +25,8 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from fedscale.data.custom import delimited, parsing
-from fedscale.data.custom._guessing import LEVELS, folder_clients, guess_samples, listed_splits
+from fedscale.data.custom._client_level import LEVELS
+from fedscale.data.custom._guess_samples import guess_samples
 from fedscale.data.custom._joining import join_clients
 from fedscale.data.custom._layout import (
     CLIENT,
@@ -38,6 +39,7 @@ from fedscale.data.custom._layout import (
     literal,
 )
 from fedscale.data.custom._roles import assign_roles, offer, read_samples
+from fedscale.data.custom._sample_paths import folder_clients, listed_splits
 from fedscale.data.custom.columns import check_client, find_label_and_client
 from fedscale.data.custom.listing import (
     CLIENTS_FOLDER,

@@ -16,7 +16,8 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from fedscale.data.custom import columns, delimited, parsing, table_files
-from fedscale.data.custom._guessing import LEVELS, guess_tables, without_clients
+from fedscale.data.custom._client_level import LEVELS
+from fedscale.data.custom._guess_tables import guess_tables, without_clients
 from fedscale.data.custom._joining import client_ids, extra_columns
 from fedscale.data.custom._layout import CLIENT, Assignment, Layout, LayoutError
 from fedscale.data.custom._roles import assign_roles

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from fedscale.data.custom import delimited
-from fedscale.data.custom._guessing import guess_samples
+from fedscale.data.custom._guess_samples import guess_samples
 from fedscale.data.custom._layout import Assignment, Entry, Layout, LayoutError
 from fedscale.data.custom._roles import assign_roles, read_samples
 from fedscale.data.custom.listing import File, is_documentation, paths_of
