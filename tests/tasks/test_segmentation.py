@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import fedscale as fs
-from fedscale.data.custom._masks import fit_masks
+from fedscale.data.custom._mask_pixels import fit_masks
 from tests.support.fake_gpu import simulated_gpu
 from tests.support.modules import assert_module_matches_learner
 

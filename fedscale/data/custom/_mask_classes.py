@@ -2,13 +2,11 @@
 
 The user may state the classes of a segmentation dataset's masks in the settings. Otherwise,
 `find_classes` tries three conventions: a few distant grey levels (0, 128, 255), black and white
-with blurred edges, and class indices (0, 1, 2) with 255 for ignored pixels. `check_background` then
-checks that class 0 looks like the background.
+with blurred edges, and class indices (0, 1, 2) with 255 for ignored pixels.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -38,7 +36,7 @@ _BRIGHT_FROM = 208
 """Blurring may dim a small white object down to this value."""
 _DARK_BELOW = 48
 """The values from this one up to `_BRIGHT_FROM` are clearly neither black nor white."""
-_MAX_SPELLED = 9
+MAX_SPELLED = 9
 """Messages spell out a value of `data.mask_classes` only up to this number of classes."""
 _REMEDY = (
     "state the classes with data.mask_classes, background first, as in {}, and any pixels to "
@@ -80,7 +78,7 @@ class Mask:
         return dict(zip(values.tolist(), counts.tolist(), strict=True))
 
 
-class Reading(NamedTuple):
+class ClassMap(NamedTuple):
     """The class of each of the sorted mask `values`, with a note for the user.
 
     For example, the `values` [0, 128, 255] may have the `classes` [0, 1, 2]. Ignored values have
@@ -117,12 +115,7 @@ class Reading(NamedTuple):
         return "-".join(spell(value) for value in lowest_and_highest)
 
 
-def border(pixels: np.ndarray) -> np.ndarray:
-    """Return the outermost pixels of a mask."""
-    return np.concatenate([pixels[0], pixels[-1], pixels[1:-1, 0], pixels[1:-1, -1]])
-
-
-def find_classes(masks: Sequence[Mask], encoding: MaskEncoding) -> Reading:
+def find_classes(masks: Sequence[Mask], encoding: MaskEncoding) -> ClassMap:
     """Return the classes of the masks' values, as stated in `encoding` or else by convention.
 
     Raises:
@@ -135,7 +128,7 @@ def find_classes(masks: Sequence[Mask], encoding: MaskEncoding) -> Reading:
     classes = encoding.lookup(values)
     unlisted = values[classes == UNLISTED].tolist()
     if not unlisted:
-        return Reading(values, classes)
+        return ClassMap(values, classes)
     if encoding.classes:
         name = next(mask.name for mask in masks if unlisted[0] in mask.counts)
         raise AmbiguousMasksError(
@@ -144,17 +137,17 @@ def find_classes(masks: Sequence[Mask], encoding: MaskEncoding) -> Reading:
         )
     # The user has stated no classes, so the values that are not ignored are read by convention.
     conventional = _by_convention(masks, unlisted)
-    # That reading covers only the unlisted values. Its classes fill the gaps between the ignored
+    # That map covers only the unlisted values. Its classes fill the gaps between the ignored
     # values, so that the result covers all values.
     classes[classes == UNLISTED] = conventional.classes
-    return Reading(values, classes, conventional.note, conventional.corrected)
+    return ClassMap(values, classes, conventional.note, conventional.corrected)
 
 
-def _by_convention(masks: Sequence[Mask], values: list[int]) -> Reading:
+def _by_convention(masks: Sequence[Mask], values: list[int]) -> ClassMap:
     """Read the sorted `values` as grey levels, as blurred black and white, or as class indices."""
     highest = values[-1]
     if highest > VOID:  # No convention covers values beyond one byte.
-        example = "+".join(map(spell, values)) if len(values) < _MAX_SPELLED else "0+1+2"
+        example = "+".join(map(spell, values)) if len(values) < MAX_SPELLED else "0+1+2"
         name = next(mask.name for mask in masks if highest in mask.counts)
         kind = "RGB colours" if highest >= COLOUR else f"the value {highest}"
         raise AmbiguousMasksError(
@@ -178,63 +171,16 @@ def _by_convention(masks: Sequence[Mask], values: list[int]) -> Reading:
     return _read_as_indices(mask_values, values)
 
 
-def _read_as_levels(mask_values: dict[Mask, set[int]], values: list[int]) -> Reading:
-    """Give each grey level its own class, in ascending order."""
-    _check_levels(mask_values, background=values[0])
-    note = f"the mask values {', '.join(map(str, values))} become classes 0 to {len(values) - 1}"
-    return Reading(np.array(values), np.arange(len(values)), Info(note))
-
-
-def _read_as_black_and_white(
-    mask_values: dict[Mask, set[int]], values: list[int], corrected: bool
-) -> Reading:
-    """Put the values below 128 in class 0, and all others in class 1."""
-    _check_black_and_white(mask_values)
-    array = np.array(values)
-    note = "the masks are blurred black and white, and are thresholded at 128"
-    return Reading(array, array // 128, note, corrected)
-
-
-def _read_as_indices(mask_values: dict[Mask, set[int]], values: list[int]) -> Reading:
-    """Use each value as its own class index, except that 255 is ignored."""
-    _check_indices(mask_values)
-    if VOID - 1 in values and VOID in values:  # The value 254 may be white with noise.
-        raise AmbiguousMasksError(
-            f"the masks have the values {format_values(values)}, which may be class indices or "
-            f"black and white with noise; {_REMEDY.format('0-127+128-255')}"
-        )
-    array = np.array(values)
-    note = Info(f"mask pixels of value {VOID} are ignored" if VOID in values else "")
-    return Reading(array, np.where(array == VOID, NO_LABEL, array), note)
-
-
 def _are_levels(values: Sequence[int] | set[int]) -> bool:
     """Return whether there are several values, all so far apart that they must be grey levels."""
     return len(values) > 1 and np.diff(sorted(values)).min() >= _MIN_LEVEL_GAP
 
 
-def _encoding_error(
-    mask_values: dict[Mask, set[int]], first: Mask, second: Mask
-) -> AmbiguousMasksError:
-    """Return the error for two masks that seem to encode their classes differently."""
-    first_values = sorted(mask_values[first])
-    second_values = sorted(mask_values[second])
-    have_equal_counts = len(first_values) == len(second_values)
-    is_short = len(first_values) < _MAX_SPELLED
-    # The lowest value is the background, which the two masks may have in common.
-    have_distinct_foregrounds = set(first_values[1:]).isdisjoint(second_values)
-    if have_equal_counts and is_short and have_distinct_foregrounds:
-        # The values are paired in ascending order, and each pair is suggested as one class. For
-        # example, the values [0, 1] and [0, 255] give 0+1/255.
-        pairs = zip(first_values, second_values, strict=True)
-        example = "+".join("/".join(map(spell, sorted(set(pair)))) for pair in pairs)
-    else:
-        example = "0+1/128-255"
-    return AmbiguousMasksError(
-        f"the masks seem to differ in encoding: {first.name} has the values "
-        f"{format_values(first_values)} but {second.name} has {format_values(second_values)}; "
-        f"{_REMEDY.format(example)}"
-    )
+def _read_as_levels(mask_values: dict[Mask, set[int]], values: list[int]) -> ClassMap:
+    """Give each grey level its own class, in ascending order."""
+    _check_levels(mask_values, background=values[0])
+    note = f"the mask values {', '.join(map(str, values))} become classes 0 to {len(values) - 1}"
+    return ClassMap(np.array(values), np.arange(len(values)), Info(note))
 
 
 def _check_levels(mask_values: dict[Mask, set[int]], background: int) -> None:
@@ -265,6 +211,80 @@ def _linked_levels(start: frozenset[int], combinations: list[frozenset[int]]) ->
         overlapping = [levels for levels in combinations if levels & linked]
         linked = linked.union(*overlapping)
     return linked
+
+
+def _read_as_black_and_white(
+    mask_values: dict[Mask, set[int]], values: list[int], corrected: bool
+) -> ClassMap:
+    """Put the values below 128 in class 0, and all others in class 1."""
+    _check_black_and_white(mask_values)
+    array = np.array(values)
+    note = "the masks are blurred black and white, and are thresholded at 128"
+    return ClassMap(array, array // 128, note, corrected)
+
+
+def _check_black_and_white(mask_values: dict[Mask, set[int]]) -> None:
+    """Refuse blurred masks in which the threshold of 128 would erase a class."""
+    brightest = max(mask_values, key=lambda mask: max(mask_values[mask], default=0))
+    grey_pixels = 0
+    flat_grey_pixels = 0
+    total_pixels = 0
+    for mask, values in mask_values.items():
+        # Even a small white object leaves values of 16 or more. A mask that is darker, but not all
+        # black, therefore holds class indices.
+        if 0 < max(values, default=0) < _BLACK_BELOW:
+            raise _dark_mask_error(mask_values, mask, brightest)
+        grey_values = [value for value in values if _BLACK_BELOW <= value < _WHITE_FROM]
+        grey_pixels += sum(mask.counts[value] for value in grey_values)
+        total_pixels += mask.pixels.size
+        flat_grey_pixels += _flat_grey_pixels(mask.pixels)
+    # Blurring makes only thin edges grey. Grey is therefore a class of its own if it covers a
+    # quarter of the masks, or if more than 2% of it lies in flat areas of constant brightness.
+    has_grey_class = grey_pixels >= total_pixels / 4 or flat_grey_pixels > grey_pixels / 50
+    if has_grey_class or max(mask_values[brightest]) < _BRIGHT_FROM:
+        raise AmbiguousMasksError(
+            f"the masks, such as {brightest.name}, are blurred and have grey areas; store them as "
+            "PNG files and resize them with nearest-neighbour interpolation, or "
+            f"{_REMEDY.format('0-63+64-191+192-255')}"
+        )
+
+
+def _dark_mask_error(
+    mask_values: dict[Mask, set[int]], dark: Mask, brightest: Mask
+) -> AmbiguousMasksError:
+    """Return the error for the mask `dark`, which holds class indices among blurred masks."""
+    if max(mask_values[brightest]) >= 128:  # Another mask has white, so there are two encodings.
+        return _encoding_error(mask_values, dark, brightest)
+    # No mask has white, so all of them seem to hold class indices that were saved as JPEG files.
+    return AmbiguousMasksError(
+        f"JPEG compression has changed the class indices of masks such as {dark.name}; "
+        "save the original masks as PNG files, or state data.mask_classes=0+1-255"
+    )
+
+
+def _flat_grey_pixels(pixels: np.ndarray) -> int:
+    """Count the grey pixels that lie inside a flat area, and so not on a blurred edge."""
+    pixels = pixels.astype(np.int16)
+    centre = pixels[2:-2, 2:-2]
+    flat = (centre >= _DARK_BELOW) & (centre < _BRIGHT_FROM)
+    # A pixel is flat if it differs by at most 6 from the four pixels that lie two steps up, down,
+    # left and right. The tolerance allows for JPEG noise.
+    for shifted in (pixels[:-4, 2:-2], pixels[4:, 2:-2], pixels[2:-2, :-4], pixels[2:-2, 4:]):
+        flat &= np.abs(shifted - centre) <= 6
+    return int(flat.sum())
+
+
+def _read_as_indices(mask_values: dict[Mask, set[int]], values: list[int]) -> ClassMap:
+    """Use each value as its own class index, except that 255 is ignored."""
+    _check_indices(mask_values)
+    if VOID - 1 in values and VOID in values:  # The value 254 may be white with noise.
+        raise AmbiguousMasksError(
+            f"the masks have the values {format_values(values)}, which may be class indices or "
+            f"black and white with noise; {_REMEDY.format('0-127+128-255')}"
+        )
+    array = np.array(values)
+    note = Info(f"mask pixels of value {VOID} are ignored" if VOID in values else "")
+    return ClassMap(array, np.where(array == VOID, NO_LABEL, array), note)
 
 
 def _check_indices(mask_values: dict[Mask, set[int]]) -> None:
@@ -321,182 +341,30 @@ def _in_black_and_white_sites(
     return {mask for mask in candidates if site_values[mask.site] == {0, VOID}}
 
 
-def _check_black_and_white(mask_values: dict[Mask, set[int]]) -> None:
-    """Refuse blurred masks in which the threshold of 128 would erase a class."""
-    brightest = max(mask_values, key=lambda mask: max(mask_values[mask], default=0))
-    grey_pixels = 0
-    flat_grey_pixels = 0
-    total_pixels = 0
-    for mask, values in mask_values.items():
-        # Even a small white object leaves values of 16 or more. A mask that is darker, but not all
-        # black, therefore holds class indices.
-        if 0 < max(values, default=0) < _BLACK_BELOW:
-            raise _dark_mask_error(mask_values, mask, brightest)
-        grey_values = [value for value in values if _BLACK_BELOW <= value < _WHITE_FROM]
-        grey_pixels += sum(mask.counts[value] for value in grey_values)
-        total_pixels += mask.pixels.size
-        flat_grey_pixels += _flat_grey_pixels(mask.pixels)
-    # Blurring makes only thin edges grey. Grey is therefore a class of its own if it covers a
-    # quarter of the masks, or if more than 2% of it lies in flat areas of constant brightness.
-    has_grey_class = grey_pixels >= total_pixels / 4 or flat_grey_pixels > grey_pixels / 50
-    if has_grey_class or max(mask_values[brightest]) < _BRIGHT_FROM:
-        raise AmbiguousMasksError(
-            f"the masks, such as {brightest.name}, are blurred and have grey areas; store them as "
-            "PNG files and resize them with nearest-neighbour interpolation, or "
-            f"{_REMEDY.format('0-63+64-191+192-255')}"
-        )
-
-
-def _dark_mask_error(
-    mask_values: dict[Mask, set[int]], dark: Mask, brightest: Mask
+def _encoding_error(
+    mask_values: dict[Mask, set[int]], first: Mask, second: Mask
 ) -> AmbiguousMasksError:
-    """Return the error for the mask `dark`, which holds class indices among blurred masks."""
-    if max(mask_values[brightest]) >= 128:  # Another mask has white, so there are two encodings.
-        return _encoding_error(mask_values, dark, brightest)
-    # No mask has white, so all of them seem to hold class indices that were saved as JPEG files.
+    """Return the error for two masks that seem to encode their classes differently."""
+    first_values = sorted(mask_values[first])
+    second_values = sorted(mask_values[second])
+    have_equal_counts = len(first_values) == len(second_values)
+    is_short = len(first_values) < MAX_SPELLED
+    # The lowest value is the background, which the two masks may have in common.
+    have_distinct_foregrounds = set(first_values[1:]).isdisjoint(second_values)
+    if have_equal_counts and is_short and have_distinct_foregrounds:
+        # The values are paired in ascending order, and each pair is suggested as one class. For
+        # example, the values [0, 1] and [0, 255] give 0+1/255.
+        pairs = zip(first_values, second_values, strict=True)
+        example = "+".join("/".join(map(spell, sorted(set(pair)))) for pair in pairs)
+    else:
+        example = "0+1/128-255"
     return AmbiguousMasksError(
-        f"JPEG compression has changed the class indices of masks such as {dark.name}; "
-        "save the original masks as PNG files, or state data.mask_classes=0+1-255"
+        f"the masks seem to differ in encoding: {first.name} has the values "
+        f"{format_values(first_values)} but {second.name} has {format_values(second_values)}; "
+        f"{_REMEDY.format(example)}"
     )
 
 
-def _flat_grey_pixels(pixels: np.ndarray) -> int:
-    """Count the grey pixels that lie inside a flat area, and so not on a blurred edge."""
-    pixels = pixels.astype(np.int16)
-    centre = pixels[2:-2, 2:-2]
-    flat = (centre >= _DARK_BELOW) & (centre < _BRIGHT_FROM)
-    # A pixel is flat if it differs by at most 6 from the four pixels that lie two steps up, down,
-    # left and right. The tolerance allows for JPEG noise.
-    for shifted in (pixels[:-4, 2:-2], pixels[4:, 2:-2], pixels[2:-2, :-4], pixels[2:-2, 4:]):
-        flat &= np.abs(shifted - centre) <= 6
-    return int(flat.sum())
-
-
-def check_background(
-    masks: Sequence[Mask],
-    targets: np.ndarray,
-    areas: np.ndarray,
-    reading: Reading,
-    encoding: MaskEncoding,
-) -> str:
-    """Return a warning if class 0 does not seem to be the background, or else "".
-
-    `targets` (N, H, W) holds the class of each pixel of the N masks, and `areas` (N, K) each mask's
-    number of pixels in each of the K classes.
-
-    Raises:
-        AmbiguousMasksError: the background seems to differ between masks.
-    """
-    num_classes = areas.shape[1]
-    # The background is the class that surrounds the objects. `border_counts` (N, K) holds each
-    # mask's number of border pixels in each class. Ignored pixels have a negative class.
-    borders = (border(target) for target in targets)
-    border_counts = np.stack(
-        [np.bincount(edge[edge >= 0], minlength=num_classes) for edge in borders]
-    )
-    border_class = int(border_counts.sum(0).argmax())  # the most common class on the borders
-    class_areas = areas.sum(0)
-    present = np.flatnonzero(class_areas).tolist()  # the classes that occur in the masks
-
-    # 1. If different classes surround the objects in different masks, some masks may be inverted.
-    # Scenes with more than three classes are not checked, because they have no common background.
-    if len(present) <= 3:
-        surrounding_class = _surrounding_classes(masks, targets, areas, border_counts)
-        if pair := _opposite_masks(surrounding_class):
-            contrast = " but ".join(
-                f"{mask.name} is bordered by {reading.spelled(surrounding_class[mask])}"
-                for mask in pair
-            )
-            setting = _setting_with_background(border_class, present, reading)
-            raise AmbiguousMasksError(
-                f"the masks seem to differ in their background: {contrast}; invert the masks of "
-                f"one kind, or set {setting} if all are right"
-            )
-
-    # 2. If the convention for class indices ignores most pixels, 255 is probably the background.
-    void_share = sum(mask.counts.get(VOID, 0) for mask in masks) / targets.size
-    if _is_void_by_convention(reading, encoding) and void_share > 0.5:
-        setting = _setting_with_background(NO_LABEL, present, reading)
-        return (
-            f"{void_share:.0%} of the pixels have the value {VOID} and are ignored; if they are "
-            f"the background, set {setting}, and otherwise data.mask_ignore={VOID}"
-        )
-
-    # 3. Class 0 is not the background if it is absent, or if another class looks more like it.
-    if len(present) > 1 and _has_other_background(border_class, border_counts, class_areas):
-        setting = _setting_with_background(border_class, present, reading)
-        return (
-            f"class 0 is taken as the background, which Dice leaves out, but the value "
-            f"{reading.spelled(border_class)} covers most of the masks' border; if it is the "
-            f"background, set {setting}, and otherwise list the values there in the right order"
-        )
-    return ""
-
-
-def _setting_with_background(background: int, present: list[int], reading: Reading) -> str:
-    """Return the setting that lists the class `background` first, and then the others `present`.
-
-    If the classes 0 and 1 have the values 0 and 255, the background 1 gives
-    "data.mask_classes=255+0". The background `NO_LABEL` stands for the ignored values.
-    """
-    order = [background, *(label for label in present if label != background)]
-    spelled = [reading.spelled(label) for label in order[:_MAX_SPELLED]]
-    if len(order) > _MAX_SPELLED:
-        spelled.append("…")
-    return f"data.mask_classes={'+'.join(spelled)}"
-
-
-def _is_void_by_convention(reading: Reading, encoding: MaskEncoding) -> bool:
-    """Return whether just the value 255 is ignored, although the user has not asked for that."""
-    ignored_range = reading.spelled(NO_LABEL)  # This is a text such as "255", "250-255" or "".
-    return ignored_range == str(VOID) and not encoding.ignore
-
-
-def _has_other_background(
-    border_class: int, border_counts: np.ndarray, class_areas: np.ndarray
-) -> bool:
-    """Return whether class 0 is absent, or `border_class` looks more like the background.
-
-    For that, `border_class` must cover more than two thirds of the masks' borders, and have a
-    larger total area than class 0.
-    """
-    if class_areas[0] == 0:
-        return True
-    covers_borders = border_counts[:, border_class].sum() > 2 / 3 * border_counts.sum()
-    return bool(covers_borders and class_areas[border_class] > class_areas[0])
-
-
-def _surrounding_classes(
-    masks: Sequence[Mask], targets: np.ndarray, areas: np.ndarray, border_counts: np.ndarray
-) -> dict[Mask, int]:
-    """Return the class that surrounds the objects in each mask, if the mask has such a class.
-
-    It must cover at least 95% of the mask's border, and the mask must contain another class too.
-    """
-    has_uniform_border = border_counts.max(1) >= 0.95 * border(targets[0]).size
-    has_object = (areas > 0).sum(1) > 1
-    enclosed = np.flatnonzero(has_uniform_border & has_object).tolist()
-    return {masks[n]: int(border_counts[n].argmax()) for n in enclosed}
-
-
-def _opposite_masks(surrounding_class: dict[Mask, int]) -> tuple[Mask, Mask] | None:
-    """Return a mask with the usual surrounding class and one with another, as examples.
-
-    Return None if the masks that deviate from the usual class are so few that they may be chance.
-    """
-    if not surrounding_class:
-        return None
-    [(usual_class, _)] = Counter(surrounding_class.values()).most_common(1)
-    usual = next(mask for mask, label in surrounding_class.items() if label == usual_class)
-    deviating = [mask for mask, label in surrounding_class.items() if label != usual_class]
-    # The deviation is systematic if it affects at least three masks and a tenth of all masks.
-    if len(deviating) >= max(3, len(surrounding_class) / 10):
-        return usual, deviating[0]
-
-    # It is also systematic if it affects at least two masks and the majority of one site.
-    site_sizes = Counter(mask.site for mask in surrounding_class)
-    site_deviations = Counter(mask.site for mask in deviating)
-    for mask in deviating:
-        if site_deviations[mask.site] > max(1, site_sizes[mask.site] / 2):
-            return usual, mask
-    return None
+def border(pixels: np.ndarray) -> np.ndarray:
+    """Return the outermost pixels of a mask."""
+    return np.concatenate([pixels[0], pixels[-1], pixels[1:-1, 0], pixels[1:-1, -1]])

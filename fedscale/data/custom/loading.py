@@ -33,7 +33,8 @@ from fedscale.data import sources
 from fedscale.data.catalogue import Dataset, DataUnavailableError
 from fedscale.data.custom import _named, cached, hashing, hub, objects, readers
 from fedscale.data.custom._mask_encoding import ANY_VALUE, AmbiguousMasksError, MaskEncoding
-from fedscale.data.custom._masks import are_masks, fit_masks
+from fedscale.data.custom._mask_pixels import fit_masks
+from fedscale.data.custom._masks import are_masks
 from fedscale.data.custom._packing import InputLayout
 from fedscale.data.custom.conversion import convert_splits
 from fedscale.data.custom.decoding import Decoder

@@ -35,7 +35,7 @@ from fedscale.data.custom import arrays as named_arrays
 from fedscale.data.custom._array_folders import load_npz
 from fedscale.data.custom._fitting_layouts import Kind
 from fedscale.data.custom._layout import CLIENT, Layout
-from fedscale.data.custom._masks import read_pairs
+from fedscale.data.custom._mask_pairs import read_pairs
 from fedscale.data.custom._roles import offer
 from fedscale.data.custom.listing import (
     IMAGE_EXTENSIONS,
