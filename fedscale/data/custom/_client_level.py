@@ -156,7 +156,7 @@ def _folder_names(paths: Iterable[SamplePath], index: int) -> list[str]:
 def with_doubts(
     guess: Assignment, training_counts: Counter[SamplePath], reading: Reading
 ) -> Assignment:
-    """Return `guess` with the reasons why its reading, which the user did not choose, may be wrong."""
+    """Return `guess` with the reasons why its reading may be wrong."""
     warning, error = _doubts(training_counts, reading)
     return replace(
         guess,
@@ -167,7 +167,7 @@ def with_doubts(
 
 
 def _doubts(training_counts: Counter[SamplePath], reading: Reading) -> tuple[str, str]:
-    """Return the texts of a warning and of an error that say why a guessed reading may be wrong.
+    """Return a warning and an error message that say why a guessed reading may be wrong.
 
     Either may be "". A guess never has the level `INNER`, which only the user can choose.
     """
