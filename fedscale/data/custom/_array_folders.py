@@ -24,7 +24,7 @@ from fedscale.data.custom import arrays, table_folders
 from fedscale.data.custom._guess_tables import guess_tables
 from fedscale.data.custom._joining import Tables, join_clients
 from fedscale.data.custom._layout import Assignment, Entry, Layout
-from fedscale.data.custom._roles import assign_roles, offer
+from fedscale.data.custom._roles import assign_roles, offer, stated_roles
 from fedscale.data.custom._sample_paths import enclosing_pattern
 from fedscale.data.custom.listing import File, choose_splits, paths_of, strip_enclosing_folders
 from fedscale.data.custom.table import NO_CLIENTS, BadDataError, Info, RawSplit, join_first
@@ -56,68 +56,33 @@ _PICKLED = (
 )
 
 
-def load_npz(path: str) -> dict[str, np.ndarray]:
-    """Load the arrays of a .npz file without unpickling anything."""
-    try:
-        with np.load(path, allow_pickle=False) as file:
-            return {name: file[name] for name in file.files}
-    except MemoryError:
-        raise
-    except Exception as error:  # zipfile, zlib and NumPy raise many unrelated types
-        if "Object arrays" not in str(error):
-            raise BadDataError(
-                "the file is not a valid .npz archive; save it with numpy.savez"
-            ) from None
+def read_folder(
+    files: Sequence[File], label: str, client: str, layout: Layout | None = None
+) -> Tables:
+    """Return the training set in a folder of NumPy files, and the test set or None.
 
-    # NumPy has refused to unpickle an object array.
-    with zipfile.ZipFile(path) as archive:
-        if archive.namelist() == ["data.npy"]:
-            raise BadDataError(_PICKLED)
-    raise BadDataError(
-        "the .npz file contains object arrays, which are not loaded because they require pickle; "
-        "save plain numeric arrays, or use a .parquet file for token lists of different lengths"
-    )
-
-
-def _is_npy(file: File) -> bool:
-    return file.name.lower().endswith(".npy")
-
-
-def _load(members: Mapping[str, File]) -> dict[str, np.ndarray]:
-    """Load one .npz file, or the .npy files with these array names."""
-    files = list(members.values())
-    if not _is_npy(files[0]):
-        return load_npz(files[0].path)
-    try:
-        return {name: np.load(file.path, allow_pickle=False) for name, file in members.items()}
-    except (OSError, ValueError, EOFError):
-        raise BadDataError(
-            "a .npy file is damaged or holds pickled objects, which are not loaded; save plain "
-            "numeric arrays with numpy.save"
-        ) from None
-
-
-def _read_group(
-    members: Mapping[str, File], label_setting: str, client_setting: str
-) -> tuple[RawSplit, RawSplit | None]:
-    """Return a group's samples, and those of its test arrays, such as x_test, if it has any."""
-    try:
-        return arrays.read_named_arrays(_load(members), label_setting, client=client_setting)
-    except BadDataError as error:
-        raise BadDataError(
-            f"{join_first([file.name for file in members.values()])}: {error}"
-        ) from None
-
-
-def _match_layout(files: Sequence[File], layout: Layout) -> Assignment:
-    """Return the roles that `layout` gives the files, or raise an error if they form no dataset.
-
-    The result has one item in `entries` per matching file, with its `file`, `split` and `client`.
+    Args:
+        files: either .npz files or .npy files, but not both.
+        label: the value of `data.label`, which names the array with the labels.
+        client: the value of `data.client`, which names the array with each sample's client.
+        layout: the value of `data.layout`, or None to guess the roles of the files.
     """
-    # `assign_roles` serves all file formats. NumPy files follow its rules for tables, because they
-    # too contain their labels, whereas an image takes its label from its path. It calls `guess`
-    # only if there is no layout, so an empty guess suffices here.
-    return assign_roles(files, kind="tables", layout=layout, guess=lambda: Assignment([]))
+    roles, groups = _group_by_layout(files, layout) if layout else _group_by_folder(files)
+    ordered_groups = _training_groups_first(roles, groups)
+    # `choose_splits` returns the names of the two splits to use, such as "train" and "test", and a
+    # note that tells the user about any others, such as "val".
+    train_name, test_name, unused_note = choose_splits({group.split for group in ordered_groups})
+    used_groups = [group for group in ordered_groups if group.split in (train_name, test_name)]
+    train_by_client, test_by_client = _read_by_client(
+        used_groups, train_name, files, label_setting=label, client_setting=client
+    )
+    train, test = _join_groups(train_by_client, test_by_client, client_setting=client)
+
+    # The training set records which files were read, so that the user can be warned about others.
+    paths = paths_of(file for members in groups.values() for file in members.values())
+    train = replace(train.with_notes(unused_note), files=paths)
+    # `describe` returns a copy that also records the layout, and any warning about the guess.
+    return roles.describe(train), test
 
 
 def _group_by_layout(files: Sequence[File], layout: Layout) -> tuple[Assignment, _Groups]:
@@ -128,7 +93,8 @@ def _group_by_layout(files: Sequence[File], layout: Layout) -> tuple[Assignment,
     Returns:
         An `Assignment`, whose `entries` have the split and client of each group, and the groups.
     """
-    file_roles = _match_layout(files, layout)
+    # Like tables, NumPy files contain their labels, so their paths may not state any.
+    file_roles = stated_roles(files, "tables", layout)
     groups: _Groups = {}
     first_entries: dict[tuple[str, str, File | None], Entry] = {}
     for entry in file_roles.entries:
@@ -231,35 +197,6 @@ def _kind_for_suggestions(files: Sequence[File]) -> Literal["unlabelled", "table
     return "tables"  # For this kind, a file's name may be a client too, as in north.npz.
 
 
-def read_folder(
-    files: Sequence[File], label: str, client: str, layout: Layout | None = None
-) -> Tables:
-    """Return the training set in a folder of NumPy files, and the test set or None.
-
-    Args:
-        files: either .npz files or .npy files, but not both.
-        label: the value of `data.label`, which names the array with the labels.
-        client: the value of `data.client`, which names the array with each sample's client.
-        layout: the value of `data.layout`, or None to guess the roles of the files.
-    """
-    roles, groups = _group_by_layout(files, layout) if layout else _group_by_folder(files)
-    ordered_groups = _training_groups_first(roles, groups)
-    # `choose_splits` returns the names of the two splits to use, such as "train" and "test", and a
-    # note that tells the user about any others, such as "val".
-    train_name, test_name, unused_note = choose_splits({group.split for group in ordered_groups})
-    used_groups = [group for group in ordered_groups if group.split in (train_name, test_name)]
-    train_by_client, test_by_client = _read_by_client(
-        used_groups, train_name, files, label_setting=label, client_setting=client
-    )
-    train, test = _join_groups(train_by_client, test_by_client, client_setting=client)
-
-    # The training set records which files were read, so that the user can be warned about others.
-    paths = paths_of(file for members in groups.values() for file in members.values())
-    train = replace(train.with_notes(unused_note), files=paths)
-    # `describe` returns a copy that also records the layout, and any warning about the guess.
-    return roles.describe(train), test
-
-
 def _training_groups_first(roles: Assignment, groups: _Groups) -> list[_Group]:
     """Combine each group's files with its roles, and list the groups of the training set first."""
     # `to_shards` returns the entries of `roles` in that order. Each has its group's name as its
@@ -308,6 +245,55 @@ def _read_by_client(
     return train_by_client, test_by_client
 
 
+def _read_group(
+    members: Mapping[str, File], label_setting: str, client_setting: str
+) -> tuple[RawSplit, RawSplit | None]:
+    """Return a group's samples, and those of its test arrays, such as x_test, if it has any."""
+    try:
+        return arrays.read_named_arrays(_load(members), label_setting, client=client_setting)
+    except BadDataError as error:
+        raise BadDataError(
+            f"{join_first([file.name for file in members.values()])}: {error}"
+        ) from None
+
+
+def _load(members: Mapping[str, File]) -> dict[str, np.ndarray]:
+    """Load one .npz file, or the .npy files with these array names."""
+    files = list(members.values())
+    if not _is_npy(files[0]):
+        return load_npz(files[0].path)
+    try:
+        return {name: np.load(file.path, allow_pickle=False) for name, file in members.items()}
+    except (OSError, ValueError, EOFError):
+        raise BadDataError(
+            "a .npy file is damaged or holds pickled objects, which are not loaded; save plain "
+            "numeric arrays with numpy.save"
+        ) from None
+
+
+def load_npz(path: str) -> dict[str, np.ndarray]:
+    """Load the arrays of a .npz file without unpickling anything."""
+    try:
+        with np.load(path, allow_pickle=False) as file:
+            return {name: file[name] for name in file.files}
+    except MemoryError:
+        raise
+    except Exception as error:  # zipfile, zlib and NumPy raise many unrelated types
+        if "Object arrays" not in str(error):
+            raise BadDataError(
+                "the file is not a valid .npz archive; save it with numpy.savez"
+            ) from None
+
+    # NumPy has refused to unpickle an object array.
+    with zipfile.ZipFile(path) as archive:
+        if archive.namelist() == ["data.npy"]:
+            raise BadDataError(_PICKLED)
+    raise BadDataError(
+        "the .npz file contains object arrays, which are not loaded because they require pickle; "
+        "save plain numeric arrays, or use a .parquet file for token lists of different lengths"
+    )
+
+
 def _join_groups(
     train_by_client: dict[str, RawSplit], test_by_client: dict[str, RawSplit], client_setting: str
 ) -> Tables:
@@ -341,3 +327,7 @@ def _join_groups(
     names = join_first([*train_by_client], 4)  # The note lists the first four names.
     note = Info(f"the file names define {len(train_by_client):,} clients: {names}")
     return train.with_notes(note), test
+
+
+def _is_npy(file: File) -> bool:
+    return file.name.lower().endswith(".npy")

@@ -4,8 +4,8 @@ A file's split, client and class are its roles. `assign_roles` returns an `Assig
 `Entry` with the roles of each file, and `read_samples` then reads the files.
 
 The user can state the roles in `data.layout`, with a pattern such as {client}/{split}/{label}/*
-(`_stated`). Otherwise the caller guesses them, and the guess is reviewed here (`_reviewed`). The
-main risk is that test files are read as a client or a class, and trained on. Two signs reveal it:
+(`stated_roles`). Otherwise the caller guesses them, and `review_guess` checks the result. The main
+risk is that test files are read as a client or a class, and trained on. Two signs reveal it:
 
 - Two names are twins, which means that they differ only in their split, as a_train and a_test do.
   A guess that trains on twins is refused.
@@ -16,7 +16,8 @@ main risk is that test files are read as a client or a class, and trained on. Tw
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -53,60 +54,31 @@ def assign_roles(
     Raises:
         BadDataError: the roles are unclear, or do not form a dataset.
     """
-    try:
-        if layout:
-            return _stated(files, kind, layout)
-        return _reviewed(guess(), files, kind)
-    except LayoutError as error:
-        raise BadDataError(f"{error}{offer(files, kind)}") from None
+    if layout:
+        return stated_roles(files, kind, layout)
+    with offering_layouts(files, kind):
+        return review_guess(guess(), files, kind)
 
 
-def offer(files: Sequence[File], kind: Kind) -> str:
-    """Return the end of an error message that lists the patterns that fit the files, or ""."""
-    # `fitting_layouts` returns some patterns under which the files would form a valid dataset.
-    patterns = fitting_layouts(files, kind) if files else []
-    # `as_settings` formats patterns as "data.layout=A or data.layout=B".
-    return f"; the files fit {as_settings(patterns)}" if patterns else ""
-
-
-def read_samples(assignment: Assignment, reader: Reader) -> Tables:
-    """Read the training and test sets of a dataset with one sample or text per file."""
-
-    def read_split(entries: Sequence[Entry]) -> RawSplit:
-        split, file_of_sample = reader(entries)
-        names = [entry.client for entry in entries]
-        if not any(names):
-            return split
-        # `client_ids` converts names that are all numbers to integers, so that 2 sorts before 10.
-        clients = client_ids(names) if assignment.numeric_clients else np.array(names)
-        return replace(split, clients=clients[file_of_sample])
-
-    train, test = assignment.splits()
-    # `describe` attaches the assignment's pattern and its note for the user to the training set.
-    train_split = assignment.describe(read_split(train))
-    test_split = read_split(test) if test else None
-    return train_split, test_split
-
-
-def _stated(files: Sequence[File], kind: Kind, layout: Layout) -> Assignment:
+def stated_roles(files: Sequence[File], kind: Kind, layout: Layout) -> Assignment:
     """Return the roles that the user's `data.layout` gives the files, after checking them."""
-    # `LABEL`, `CLIENT` and `SPLIT` are the placeholders "{label}", "{client}" and "{split}".
-    if layout.has(LABEL) and kind not in ("images", "texts"):
-        raise LayoutError(
-            f"only images and texts take their classes from file names; remove {LABEL} from "
-            "data.layout"
-        )
-    assignment = Assignment(layout.match(files), stated=True, numeric_clients=True)
-    train, test = assignment.splits()
-    if not train:
-        raise LayoutError(
-            "data.layout matches no training file; say which names mean training, as in "
-            "{split:train=NAME}"
-        )
-    # Either all files have a class or none does. The same holds for the clients of each split.
-    check_complete([*train, *test], LABEL)
-    check_complete(train, CLIENT)
-    check_complete(test, CLIENT)
+    with offering_layouts(files, kind):
+        if layout.has(LABEL) and kind not in ("images", "texts"):
+            raise LayoutError(
+                f"only images and texts take their classes from file names; remove {LABEL} from "
+                "data.layout"
+            )
+        assignment = Assignment(layout.match(files), stated=True, numeric_clients=True)
+        train, test = assignment.splits()
+        if not train:
+            raise LayoutError(
+                "data.layout matches no training file; say which names mean training, as in "
+                "{split:train=NAME}"
+            )
+        # Either all files have a class or none does. The same holds for the clients of each split.
+        check_complete([*train, *test], LABEL)
+        check_complete(train, CLIENT)
+        check_complete(test, CLIENT)
     # The user's pattern is never refused for its names. Twins still get a warning, because the
     # pattern may have overlooked test files.
     note = ""
@@ -123,7 +95,7 @@ class _Doubt(NamedTuple):
     """Whether the splits seem to be stated in the files' own names, as in cat/test_1.png."""
 
 
-def _reviewed(guess: Assignment, files: Sequence[File], kind: Kind) -> Assignment:
+def review_guess(guess: Assignment, files: Sequence[File], kind: Kind) -> Assignment:
     """Refuse a guess that trains on twins, and add a warning to one that is doubtful."""
     train, _ = guess.splits()
     _refuse_twins(guess, train, files, kind)
@@ -166,7 +138,6 @@ def _doubt_about_splits(
     if SPLIT in guess.pattern or len(files) <= 1:
         return None
     if folders := _folders_like_splits(train):
-        # `join_first` lists the first few names, for use in a message.
         return _Doubt(f"the folders {join_first(folders)} look like splits, but all are trained on")
     if _file_names_show_splits(train):
         message = "the files' names look like splits, but all files are trained on"
@@ -306,3 +277,39 @@ def _file_names_show_splits(entries: Sequence[Entry]) -> bool:
     """Return whether both a training word and a test word occur in the names of the files."""
     file_names = (entry.file.name.rpartition("/")[2] for entry in entries)
     return names_both_splits("\n".join(file_names))
+
+
+@contextmanager
+def offering_layouts(files: Sequence[File], kind: Kind) -> Iterator[None]:
+    """Turn a `LayoutError` into a `BadDataError` that lists the patterns that fit the files."""
+    try:
+        yield
+    except LayoutError as error:
+        raise BadDataError(f"{error}{offer(files, kind)}") from None
+
+
+def offer(files: Sequence[File], kind: Kind) -> str:
+    """Return the end of an error message that lists the patterns that fit the files, or ""."""
+    # `fitting_layouts` returns some patterns under which the files would form a valid dataset.
+    patterns = fitting_layouts(files, kind) if files else []
+    # `as_settings` formats patterns as "data.layout=A or data.layout=B".
+    return f"; the files fit {as_settings(patterns)}" if patterns else ""
+
+
+def read_samples(assignment: Assignment, reader: Reader) -> Tables:
+    """Read the training and test sets of a dataset with one sample or text per file."""
+
+    def read_split(entries: Sequence[Entry]) -> RawSplit:
+        split, file_of_sample = reader(entries)
+        names = [entry.client for entry in entries]
+        if not any(names):
+            return split
+        # `client_ids` converts names that are all numbers to integers, so that 2 sorts before 10.
+        clients = client_ids(names) if assignment.numeric_clients else np.array(names)
+        return replace(split, clients=clients[file_of_sample])
+
+    train, test = assignment.splits()
+    # `describe` attaches the assignment's pattern and its note for the user to the training set.
+    train_split = assignment.describe(read_split(train))
+    test_split = read_split(test) if test else None
+    return train_split, test_split
