@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from fedscale.data.custom import loading
+from fedscale.data.custom import _in_memory, loading
 from fedscale.engine import api
 from fedscale.lazy import quick_imports
 from fedscale.models import registry, weights
@@ -120,4 +120,5 @@ def cache(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     for name, empty in (("held", {}), ("_checked", {}), ("_logged", set())):
         monkeypatch.setattr(loading, name, empty)
+    monkeypatch.setattr(_in_memory, "held", loading.held)  # Both names refer to one dict.
     return tmp_path / "cache"

@@ -27,7 +27,7 @@ import fedscale as fs
 from fedscale.cli import cli
 from fedscale.config import from_json
 from fedscale.data.catalogue import Split
-from fedscale.data.custom import hub, loading, readers
+from fedscale.data.custom import _opening, hub, loading, readers
 from fedscale.data.custom.labels import hold_out
 from fedscale.data.custom.table import BadDataError
 from fedscale.engine.problems import load_problem
@@ -131,7 +131,7 @@ def test_a_large_folder_that_changes_right_after_its_listing_is_read_again(monke
         Image.new("L", (8, 8), number).save(path)
     first = loading.inspect_dataset("photos")
     with monkeypatch.context() as patched:
-        patched.setattr(loading, "list_files", lambda _: pytest.fail("listed twice"))
+        patched.setattr(_opening, "list_files", lambda _: pytest.fail("listed twice"))
         assert loading.inspect_dataset("photos") == first
     if change == "remove":
         files[2].unlink()
