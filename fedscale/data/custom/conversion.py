@@ -4,13 +4,11 @@ A reader returns each split as a `RawSplit`. The entry point, `convert_splits`, 
 chooses the test set, converts the inputs and summarizes the result. All the arrays that it builds
 cover both splits, with the training split first.
 
-Along the way, it collects notes, which are messages for the user. An empty note is ignored. The
-functions after `convert_splits` implement its steps, in the order in which it takes them.
+Along the way, it collects notes, which are messages for the user. An empty note is ignored.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
@@ -18,28 +16,24 @@ from typing import Any
 import numpy as np
 
 from fedscale.data.custom import _next_character, conversations, labels
-from fedscale.data.custom._layout import as_settings
 from fedscale.data.custom._mask_encoding import UNSTATED, MaskEncoding
 from fedscale.data.custom._masks import are_masks, encode_masks, match_images
 from fedscale.data.custom._packing import InputArrays, common_layout
-from fedscale.data.custom._site_checks import compare_sites, dropped_clients_note
+from fedscale.data.custom._summary import build_dataset
+from fedscale.data.custom._test_set import choose_test_set, training_clients
 from fedscale.data.custom.decoding import Decoder
 from fedscale.data.custom.frame import Frame, _check_text_sizes, format_ignored, is_prose
-from fedscale.data.custom.metadata import DatasetMetadata, UserData
+from fedscale.data.custom.metadata import UserData
 from fedscale.data.custom.parsing import FileFormat
 from fedscale.data.custom.table import (
     BadDataError,
     EncodedImages,
-    Info,
     RawSplit,
-    ignored_note,
     join_first,
     name_key,
 )
-from fedscale.data.custom.texts import TEXT, Texts
-from fedscale.data.custom.validation import find_duplicates, find_problems, subsample
+from fedscale.data.custom.texts import Texts
 from fedscale.data.custom.values import PAD, Concatenation, Samples, read_array
-from fedscale.data.scaling import FeatureStatistics
 
 StoreSamples = Callable[[Any], Any]
 """Stores an array, `Texts` or the output of a `Decoder`, and returns the stored samples."""
@@ -48,8 +42,6 @@ MAX_LISTED_COLUMNS = 40
 """Maximum number of column names listed in a dataset's summary."""
 MAX_COPIED_BYTES = 1 << 28
 """Size above which a float32 feature matrix is referenced instead of copied."""
-_MAX_SCALE_ROWS = 2_000_000
-"""Maximum number of training rows from which `data.scale=auto` is decided."""
 
 
 def convert_splits(
@@ -90,8 +82,8 @@ def convert_splits(
     # Choose the test set. `owners` has the index of each sample's client, or is None without client
     # IDs. A client may end up without training samples, so `clients` renumbers those that train.
     owners = labels.encode_clients(train.clients, None if test is None else test.clients)
-    testing = _test_mask(train, test, encoded.numbers, owners)
-    clients = None if owners is None else _training_clients(owners, testing)
+    testing = choose_test_set(train, test, encoded.numbers, owners)
+    clients = None if owners is None else training_clients(owners, testing)
 
     # Convert the inputs. A table's encoders are fitted only to the training rows, `~testing`.
     samples = convert_samples(train, test, ~testing, text)
@@ -102,7 +94,7 @@ def convert_splits(
         encoded = replace(encoded, targets=match_images(encoded.targets, samples.items, side))
     samples = _store(samples, store=keep, side=side)
 
-    data = _build_dataset(train, test, samples, encoded, testing, owners=owners, clients=clients)
+    data = build_dataset(train, test, samples, encoded, testing, owners=owners, clients=clients)
     # A conversion step sets `corrected` if the earliest releases read its data differently.
     was_misread = samples.corrected or encoded.corrected or train.corrected
     return data, was_misread
@@ -140,58 +132,6 @@ def _encode_labels(
     test_labels = labels.renumber(test.labels, new_indices, len(names))
     encoded = labels.encode_labels(train.labels, test_labels, names, regression)
     return replace(encoded, notes=(note, *encoded.notes))
-
-
-def _test_mask(
-    train: RawSplit, test: RawSplit | None, classes: np.ndarray, owners: np.ndarray | None
-) -> np.ndarray:
-    """Return a boolean mask over all samples that marks the test set.
-
-    If the dataset has no test split, a fifth of each class is held out, or a fifth of each client
-    for unlabelled data. `classes` and `owners` have each sample's class index and client index.
-    """
-    if test is not None:
-        return np.repeat([False, True], [len(train.labels), len(test.labels)])
-    if owners is not None and not _have_labels(train):
-        return _hold_out_by_group(train, groups=owners)
-    return _hold_out_by_group(train, groups=classes)
-
-
-def _hold_out_by_group(train: RawSplit, groups: np.ndarray) -> np.ndarray:
-    """Return a mask that selects a fifth of each group; `groups` has each sample's group index."""
-    # `labels.hold_out` fails if every group has fewer than `HELD_OUT` (5) samples. In that case,
-    # unlabelled data and conversations are treated as a single group.
-    items = train.items
-    is_dialogue = isinstance(items, Frame) and conversations.has_conversations(items.columns)
-    may_merge_groups = not _have_labels(train) or is_dialogue
-    if may_merge_groups and np.bincount(groups).max(initial=0) < labels.HELD_OUT:
-        groups = np.zeros_like(groups)
-    # `indices` identifies each sample in its source dataset, if a sampler has repeated some.
-    if train.indices is None:
-        return labels.hold_out(groups)
-    # All copies of a repeated sample must end up in the same split. The choice is therefore made
-    # among the first copies, and `inverse` passes it on to every copy.
-    _, first_copies, inverse = np.unique(train.indices, return_index=True, return_inverse=True)
-    is_held_out = labels.hold_out(groups[first_copies])
-    return is_held_out[inverse]
-
-
-def _training_clients(owners: np.ndarray, testing: np.ndarray) -> np.ndarray:
-    """Return each sample's client index, after dropping clients without training samples.
-
-    `owners` holds the original client indices, and `testing` marks the test samples. The remaining
-    clients are renumbered from 0. Samples of dropped or unknown clients get −1.
-    """
-    # If a test split lacks client IDs, `owners` ends after the training split, and is thus shorter
-    # than `testing`. The samples beyond its end keep the index −1.
-    num_with_owner = len(owners)
-    training_owners = owners[~testing[:num_with_owner]]
-    has_training_samples = np.bincount(training_owners, minlength=owners.max() + 1) > 0
-    # For example, [True, False, True] gives the new indices [0, −1, 1].
-    new_index = np.where(has_training_samples, np.cumsum(has_training_samples) - 1, -1)
-    clients = np.full(len(testing), -1)
-    clients[:num_with_owner] = new_index[owners]
-    return clients
 
 
 def convert_samples(
@@ -401,184 +341,3 @@ def _store(samples: Samples, store: StoreSamples, side: int) -> Samples:
     # New images must get the same bit shift, which reduces 16-bit pixels to 8 bits.
     settings = {"shift": decoder.shift, "shrink": bool(side)}
     return Samples(items, tuple(decoder.notes), preprocessing=settings, revision=decoder.revision)
-
-
-def _build_dataset(
-    train: RawSplit,
-    test: RawSplit | None,
-    samples: Samples,
-    encoded: labels.EncodedLabels,
-    testing: np.ndarray,
-    *,
-    owners: np.ndarray | None,
-    clients: np.ndarray | None,
-) -> UserData:
-    """Check the clients, and bundle the converted samples and labels with their metadata.
-
-    `owners` and `clients` have each sample's client index before and after `_training_clients` has
-    dropped some clients. Both are None if the dataset has no client IDs.
-    """
-    notes = [_test_clients_note(train, test, clients), _test_columns_note(train, test)]
-    client_names: Any = ()
-    if clients is not None and owners is not None:
-        client_names = _client_names(train, clients)
-        if test is None:  # The held-out test set may have taken all samples of a client.
-            notes.append(dropped_clients_note(owners, clients))
-        # `compare_sites` warns if the clients seem to code their labels or columns differently.
-        notes += compare_sites(train, samples, encoded, clients, client_names)
-
-    # These notes are appended to the reader's note on the training split, which `_metadata` lists.
-    train_with_notes = train.with_notes(*notes) if any(notes) else train
-    splits = _existing_splits(train_with_notes, test)
-    metadata = _metadata(splits, samples, encoded, testing)
-    if clients is not None:
-        metadata = replace(metadata, clients=int(clients.max()) + 1)
-    # Each step reports the number of the latest bug fix that changed how it reads this data. The
-    # largest number enters the dataset's hash, so that results from before a fix are not reused.
-    revision = max(samples.revision, encoded.revision, *(split.revision for split in splits))
-    return UserData(
-        metadata,
-        items=samples.items,
-        labels=encoded.numbers,
-        clients=clients,
-        testing=testing,
-        targets=encoded.targets,
-        revision=revision,
-        client_names=client_names,
-    )
-
-
-def _client_names(train: RawSplit, clients: np.ndarray) -> np.ndarray:
-    """Return the ID in the user's data of each client index."""
-    # A client's ID is read from its first sample in the training split.
-    indices, first = np.unique(clients[: len(train.labels)], return_index=True)
-    first_samples = first[indices >= 0]  # one per client; −1 marks dropped clients
-    names = labels._clients(np.asarray(train.clients)[first_samples])  # It decodes byte strings.
-    return names.astype(str) if names.dtype == object else names
-
-
-def _test_clients_note(train: RawSplit, test: RawSplit | None, clients: np.ndarray | None) -> str:
-    """Return a warning if a test set's client IDs cannot be used, or else ""."""
-    if test is None or test.clients is None:
-        return ""
-    if clients is None:
-        return "the test set's client IDs are ignored, because the training set has none"
-    test_clients = clients[len(train.labels) :]
-    unknown = test_clients < 0
-    if unknown.all() and len(unknown):
-        cause = (
-            "some test samples have no client ID"
-            if labels.count_missing(np.asarray(test.clients))
-            else f"no test client ID, such as {test.clients[0]}, occurs in the training set"
-        )
-        return (
-            f"{cause}, so local scores do not use each client's own test samples, but the whole "
-            "test set weighted by its labels; for own samples, set data.local_test=0.25"
-        )
-    if not unknown.any():
-        return ""
-    # Unknown IDs suggest a misspelling only if some clients have no test samples.
-    untested = np.setdiff1d(clients, test_clients)
-    if len(untested):
-        return (
-            f"{unknown.sum():,} test samples have client IDs that the training set lacks, such as "
-            f"{test.clients[unknown.argmax()]}, and {len(untested):,} clients have no test "
-            "samples; check the spelling of the IDs"
-        )
-    return ""
-
-
-def _test_columns_note(train: RawSplit, test: RawSplit | None) -> str:
-    """Return a warning about the columns that only the test table has, or ""."""
-    if not (test and isinstance(train.items, Frame) and isinstance(test.items, Frame)):
-        return ""
-    names = [name for name in test.items.columns.column_names if name]
-    return ignored_note("columns of the test set", names, train.items.columns.column_names)
-
-
-def _metadata(
-    splits: Sequence[RawSplit], samples: Samples, encoded: labels.EncodedLabels, testing: np.ndarray
-) -> DatasetMetadata:
-    """Summarize a converted dataset: its classes, split sizes, sample shape and warnings.
-
-    The caller fills in the content hash and the number of clients.
-    """
-    train = splits[0]
-    items = samples.items
-    notes = _all_notes(splits, samples, encoded, testing)
-    about = _describe_columns(train, samples)
-    in_scale = _is_in_scale(items, testing, is_regression=encoded.labels_are == "numbers")
-    preprocessing = {"sample": train.sample, **train.preprocessing, **samples.preprocessing}
-    return DatasetMetadata(
-        sha256="",
-        classes=encoded.names,
-        train=int((~testing).sum()),
-        test=int(testing.sum()),
-        clients=0,
-        shape=items.shape[1:],
-        dtype=TEXT if isinstance(items, Texts) else str(items.dtype),
-        notes=tuple(map(str, notes)),
-        about=about,
-        black_white=samples.black_white,  # the original pixel range of images
-        in_scale=in_scale,
-        labels_are=encoded.labels_are,
-        # An `Info` is only printed, whereas other notes are also saved with a run's results.
-        warnings=tuple(note for note in notes if not isinstance(note, Info)),
-        preprocessing=json.dumps(preprocessing),
-        # The remaining fields are passed on unchanged. They record how the reader has taken the
-        # clients, classes and splits from a folder's paths, and any doubts about that.
-        unclear=train.unclear,
-        layout=train.layout,
-        client_layouts=train.client_layouts,
-        two_readings=train.two_readings,
-    )
-
-
-def _all_notes(
-    splits: Sequence[RawSplit], samples: Samples, encoded: labels.EncodedLabels, testing: np.ndarray
-) -> list[str]:
-    """Check the converted data; return all notes about it, in order and without repeats."""
-    train = splits[0]
-    label_values = encoded.numbers
-    if encoded.targets is not None and encoded.labels_are == "numbers":  # regression
-        label_values = encoded.targets
-
-    notes: list[str] = []
-    if train.layout:
-        notes.append(Info(f"the paths are read as {as_settings([train.layout])}"))
-    notes += [split.note for split in splits]
-    if train.built_in:
-        # A built-in dataset is not checked for mistakes in its names and values. Such checks would
-        # report FEMNIST's classes "A" and "a" as a typing error, for example.
-        notes += map(Info, samples.notes)
-        notes += find_duplicates(samples.items, testing)
-    else:
-        notes += [*samples.notes, *encoded.notes, labels.similar_clients(train.clients)]
-        notes += find_problems(samples.items, label_values, testing, samples.names)
-    return list(dict.fromkeys(filter(None, notes)))
-
-
-def _describe_columns(train: RawSplit, samples: Samples) -> str:
-    """Return one line that names the input columns, then the label, then the ignored columns."""
-    # `samples.about` may be empty. Otherwise, its first item describes the inputs, and the others
-    # the ignored columns, as in ("2 columns are used: age, weight", "ignored: …").
-    inputs = list(samples.about[:1])
-    ignored = samples.about[1:]
-    if not inputs and train.sample:  # A single column holds whole samples, such as images.
-        inputs = [f"samples: {train.sample}"]
-    label = f"label: {train.label}" if train.label else ""
-    return "; ".join(filter(None, (*inputs, label, *ignored)))
-
-
-def _is_in_scale(items: Any, testing: np.ndarray, is_regression: bool) -> bool:
-    """Return whether the samples can be used without standardization.
-
-    Only float features may need it, and for regression they always do.
-    """
-    if items.dtype != np.float32:
-        return True
-    if is_regression:
-        return False
-    rows = subsample(~testing, _MAX_SCALE_ROWS)  # These are indices of training samples.
-    training = items.train if isinstance(items, Concatenation) else items
-    return FeatureStatistics.of(training, rows).in_scale

@@ -100,6 +100,78 @@ def encode_labels(
     return _encode_classes(all_labels, len(train), known)
 
 
+def _validate_labels(column: Any) -> np.ndarray:
+    """Return one split's labels as a vector of signed integers, floats or strings."""
+    labels = _decode_bytes(np.asarray(column))
+    if labels.ndim == 2 and labels.shape[1] == 1:
+        labels = labels[:, 0]
+    if _is_binary_matrix(labels) and _is_one_hot(labels):
+        labels = labels.argmax(1)
+    # A matrix is rejected below. If it holds floats, it is checked for missing values first,
+    # because a NaN may be the only reason why it was not recognized as a matrix of zeros and ones.
+    may_be_missing = labels.ndim == 1 or (labels.ndim > 1 and labels.dtype.kind == "f")
+    if may_be_missing and (missing := count_missing(labels)):
+        raise BadDataError(
+            f"{missing:,} of {labels.size:,} labels are missing; fill them in or remove those "
+            "samples"
+        )
+    if labels.ndim != 1:
+        raise BadDataError(
+            f"the labels have shape {labels.shape}; use one label per sample, or an (N, K) matrix "
+            "of zeros and ones for multi-label data (pass several inputs as ((a, b), labels))"
+        )
+    if labels.dtype.kind == "O":
+        if all(isinstance(label, str) for label in labels):
+            labels = labels.astype(str)
+        elif _is_numeric(labels):
+            labels = labels.astype(np.float64)
+    if labels.dtype.kind in "bu":
+        labels = labels.astype(np.int64)
+    if labels.dtype.kind not in "ifU":
+        raise BadDataError(
+            f"the labels have type {labels.dtype}, which is not supported; make the labels either "
+            "all numbers or all strings"
+        )
+    return labels
+
+
+def _decode_bytes(column: np.ndarray) -> np.ndarray:
+    """Decode byte strings, which HDF5 and ARFF readers return, as UTF-8."""
+    if column.dtype.kind == "O" and len(column) and all(isinstance(e, bytes) for e in column.flat):
+        column = column.astype(np.bytes_)
+    return np.char.decode(column, "utf-8", "replace") if column.dtype.kind == "S" else column
+
+
+def _is_binary_matrix(column: np.ndarray) -> bool:
+    """Return whether labels are a matrix of zeros and ones with several columns."""
+    wide = column.ndim == 2 and column.shape[1] > 1 and column.dtype.kind in "buif"
+    return wide and bool(((column == 0) | (column == 1)).all())
+
+
+def _is_one_hot(flags: np.ndarray) -> bool:
+    """Return whether every row of a binary matrix contains exactly one 1."""
+    return bool((flags.sum(1) == 1).all())
+
+
+def _is_numeric(column: np.ndarray) -> bool:
+    return all(isinstance(value, int | float | np.number) for value in column)
+
+
+def count_missing(column: np.ndarray) -> int:
+    """Count the values that are None, NaN or an empty string."""
+    if column.dtype.kind == "f":
+        return int(np.isnan(column).sum())
+    if column.dtype.kind in "OU":
+        import pandas as pd
+
+        missing = pd.isna(column)
+        return int(missing.sum()) + column[~missing].tolist().count("")
+    return 0
+
+
+# The encoders for each kind of labels
+
+
 def _encode_classes(all_labels: np.ndarray, train_size: int, known: Sequence[str]) -> EncodedLabels:
     """Map class labels to indices 0, 1, …, merging labels that are spellings of the same name.
 
@@ -165,35 +237,6 @@ def _to_integers(labels: np.ndarray) -> np.ndarray:
     return labels.astype(np.int64)
 
 
-def _dotted_duplicates(names: list[str]) -> list[str]:
-    """Return the names that are another of the `names` followed by one or more dots.
-
-    For example, the test file of UCI Adult has ">50K." where the training file has ">50K".
-    """
-    present = set(names) - {""}
-    return [name for name in names if name.endswith(".") and name.rstrip(".") in present]
-
-
-def _has_equal_spellings(names: Any) -> bool:
-    """Return whether some of the distinct `names` are equal after Unicode normalization."""
-    return len({normalize_name(name) for name in names}) < len(names)
-
-
-def _check_classes(names: Sequence[str], training_indices: np.ndarray) -> None:
-    """Raise `BadDataError` unless there are two or more classes, each with a training sample."""
-    if len(names) < 2:
-        raise BadDataError(
-            f"the dataset has {len(names)} class ({join_first(names)}); at least 2 are needed for "
-            "classification, so check that the right labels were selected"
-        )
-    unseen = np.flatnonzero(np.bincount(training_indices, minlength=len(names)) == 0)
-    if len(unseen):
-        raise BadDataError(
-            f"class {names[unseen[0]]} is in the test set but not in the training set; check its "
-            "spelling or remove its samples"
-        )
-
-
 def _factorize(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return the sorted unique values and the inverse indices, like `np.unique`.
 
@@ -217,109 +260,59 @@ def _factorize(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     return distinct, codes.astype(np.int64).reshape(-1)
 
 
-def match_classes(
-    reference: Sequence[str], other: Sequence[str], disjoint: bool = False
-) -> tuple[tuple[str, ...], np.ndarray | None, str]:
-    """Align the class names of one dataset split, `other`, with those of a `reference` split.
+def _dotted_duplicates(names: list[str]) -> list[str]:
+    """Return the names that are another of the `names` followed by one or more dots.
 
-    For example, the reference (cat, dog) and the other names (dog, fox) give the combined names
-    (cat, dog, fox) and the new indices [1, 2].
-
-    If the lists have no name in common, they are assumed to name the same classes in the same
-    order. With `disjoint`, they are assumed to name different classes, as two clients' lists may.
-
-    Returns:
-        The reference names followed by any new ones; the index in that list of each name in
-        `other`, or None if no index changes; and a note for the user.
+    For example, the test file of UCI Adult has ">50K." where the training file has ">50K".
     """
-    # No index changes without a reference, or if the reference starts with the same names.
-    if not reference or tuple(reference[: len(other)]) == tuple(other):
-        return tuple(reference or other), None, ""
-    names = list(reference)
-    # Each name is looked up as it is, and then by its `name_key`, which ignores case and spacing.
-    # A name that the reference lacks gets the code −1 for now.
-    index = {name_key(name): number for number, name in enumerate(names)}
-    index |= {name: number for number, name in enumerate(names)}
-    codes = np.array([index.get(name, index.get(name_key(name), -1)) for name in other], np.int64)
-    shares_no_name = (codes < 0).all()
-    may_all_be_new = disjoint and len(other) > 0
-    if shares_no_name and not may_all_be_new:
-        note = (
-            f"the class names {join_first(other)} have nothing in common with "
-            f"{join_first(names)}, so classes are matched by index; check that they correspond"
-        )
-        return tuple(names), None, note
-    for position in np.flatnonzero(codes < 0).tolist():
-        codes[position] = len(names)
-        names.append(other[position])
-    if (codes == np.arange(len(codes))).all():
-        return tuple(names), None, ""
-    note = "the splits or files number their classes differently; classes are matched by name"
-    return tuple(names), codes, note
+    present = set(names) - {""}
+    return [name for name in names if name.endswith(".") and name.rstrip(".") in present]
 
 
-def renumber(labels: np.ndarray, codes: np.ndarray | None, count: int) -> np.ndarray:
-    """Replace each class index i in `labels` by the new index `codes[i]`.
-
-    For a multi-label matrix, column i moves to position `codes[i]` of `count` columns. If `codes`
-    is None, the labels are unchanged.
-
-    Raises:
-        BadDataError: a label has no class name.
-    """
-    if codes is None or labels.dtype.kind in "OSU":  # Strings are names, not indices.
-        return labels
-    if _is_binary_matrix(labels) and labels.shape[1] == len(codes):
-        reordered = np.zeros((len(labels), count), labels.dtype)
-        reordered[:, codes] = labels
-        return reordered
-    # Some labels have no name if a matrix has another number of columns than there are names, or if
-    # a class index is out of range.
-    if _is_binary_matrix(labels) or not np.isin(labels, np.arange(len(codes))).all():
+def _check_classes(names: Sequence[str], training_indices: np.ndarray) -> None:
+    """Raise `BadDataError` unless there are two or more classes, each with a training sample."""
+    if len(names) < 2:
         raise BadDataError(
-            "the dataset's splits or files have different class names, and cannot be matched by "
-            "name because some labels have no name; use the same list of classes in every split "
-            "and file"
+            f"the dataset has {len(names)} class ({join_first(names)}); at least 2 are needed for "
+            "classification, so check that the right labels were selected"
         )
-    return codes[labels.astype(np.int64)]
+    unseen = np.flatnonzero(np.bincount(training_indices, minlength=len(names)) == 0)
+    if len(unseen):
+        raise BadDataError(
+            f"class {names[unseen[0]]} is in the test set but not in the training set; check its "
+            "spelling or remove its samples"
+        )
 
 
-def _spelling_key(name: str) -> str:
-    """Return a name without differences of case, spacing and meaningless punctuation."""
-    # Meaningful punctuation is first replaced by characters that the last step does not remove. A
-    # leading or trailing hyphen becomes a minus sign, so that -1 differs from 1, and A- from A.
-    signed = re.sub(r"^-|-+$", lambda signs: "−" * len(signs[0]), normalize("NFKC", name))
-    # A separator between two digits becomes a middle dot, so that 1.2 differs from 12.
-    separated = re.sub(r"(?<=\d)[\W_](?=\d)", "·", signed)
-    # A name that consists only of punctuation is its own key.
-    return _PUNCTUATION.sub("", name_key(separated)) or name
+def _label_warnings(names: Sequence[str], indices: np.ndarray, integers: bool) -> Iterator[str]:
+    """Warn about labels that look like regression targets, typos or inconsistent spellings.
 
-
-def similar_names(names: Sequence[str], noun: str) -> str:
-    """Return a warning if some names differ only in case, spacing or punctuation, or else "".
-
-    `noun` says what the names are, such as "classes" or "clients".
+    `indices` has each sample's class index, and `integers` says whether the labels were integers.
     """
-    groups: dict[str, list[str]] = {}
-    for name in names:
-        groups.setdefault(_spelling_key(name), []).append(name)
-    similar = [repr(name[:40]) for group in groups.values() if len(group) > 1 for name in group]
-    if not similar:
-        return ""
-    return (
-        f"{join_first(similar, 6)} are different {noun} but differ only in case, spacing or "
-        "punctuation; use one spelling if they mean the same"
-    )
+    # Integers look like quantities if there are many, with fewer than 20 samples each on average.
+    if integers and len(names) > max(MANY_CLASSES, len(indices) / 20):
+        yield (
+            f"the labels are {len(names):,} distinct integers, each treated as a class; set "
+            "task.name=regression if they are quantities"
+        )
+    else:
+        rare = [names[n] for n in np.flatnonzero(np.bincount(indices) == 1).tolist()]
+        if rare:
+            yield f"these classes have a single sample: {join_first([repr(name) for name in rare])}"
+    if not integers and all(map(_is_number, names)):
+        yield (
+            f"the labels {join_first([repr(name) for name in names])} are treated as classes; set "
+            "task.name=regression if they are quantities"
+        )
+    if note := similar_names(names, "classes"):
+        yield note
 
 
-def similar_clients(clients: np.ndarray | None) -> str:
-    """Return a warning if client IDs differ only in case, spacing or punctuation, else ""."""
-    if clients is None or clients.dtype.kind not in "OU":
-        return ""
-    names = set(clients.tolist())
-    if len(names) > _MAX_COMPARED:
-        return ""
-    return similar_names(sorted({normalize_name(str(name)) for name in names}), "clients")
+def _is_number(word: str) -> bool:
+    try:
+        return bool(np.isfinite(float(word)))
+    except ValueError:
+        return False
 
 
 def encode_regression(
@@ -427,114 +420,7 @@ def encode_unlabelled(train: np.ndarray, test: np.ndarray | None) -> EncodedLabe
     return EncodedLabels(("text",), np.zeros(count, np.int64))
 
 
-def merge_spellings(names: Sequence[str]) -> tuple[list[str], np.ndarray]:
-    """Merge names that are equal after Unicode normalization.
-
-    Return the unique names, and the index among them of each input name.
-    """
-    index: dict[str, int] = {}
-    codes = [index.setdefault(normalize_name(name), len(index)) for name in names]
-    return list(index), np.array(codes)
-
-
-def _label_warnings(names: Sequence[str], indices: np.ndarray, integers: bool) -> Iterator[str]:
-    """Warn about labels that look like regression targets, typos or inconsistent spellings.
-
-    `indices` has each sample's class index, and `integers` says whether the labels were integers.
-    """
-    # Integers look like quantities if there are many, with fewer than 20 samples each on average.
-    if integers and len(names) > max(MANY_CLASSES, len(indices) / 20):
-        yield (
-            f"the labels are {len(names):,} distinct integers, each treated as a class; set "
-            "task.name=regression if they are quantities"
-        )
-    else:
-        rare = [names[n] for n in np.flatnonzero(np.bincount(indices) == 1).tolist()]
-        if rare:
-            yield f"these classes have a single sample: {join_first([repr(name) for name in rare])}"
-    if not integers and all(map(_is_number, names)):
-        yield (
-            f"the labels {join_first([repr(name) for name in names])} are treated as classes; set "
-            "task.name=regression if they are quantities"
-        )
-    if note := similar_names(names, "classes"):
-        yield note
-
-
-def _is_number(word: str) -> bool:
-    try:
-        return bool(np.isfinite(float(word)))
-    except ValueError:
-        return False
-
-
-def _validate_labels(column: Any) -> np.ndarray:
-    """Return one split's labels as a vector of signed integers, floats or strings."""
-    labels = _decode_bytes(np.asarray(column))
-    if labels.ndim == 2 and labels.shape[1] == 1:
-        labels = labels[:, 0]
-    if _is_binary_matrix(labels) and _is_one_hot(labels):
-        labels = labels.argmax(1)
-    # A matrix is rejected below. If it holds floats, it is checked for missing values first,
-    # because a NaN may be the only reason why it was not recognized as a matrix of zeros and ones.
-    may_be_missing = labels.ndim == 1 or (labels.ndim > 1 and labels.dtype.kind == "f")
-    if may_be_missing and (missing := count_missing(labels)):
-        raise BadDataError(
-            f"{missing:,} of {labels.size:,} labels are missing; fill them in or remove those "
-            "samples"
-        )
-    if labels.ndim != 1:
-        raise BadDataError(
-            f"the labels have shape {labels.shape}; use one label per sample, or an (N, K) matrix "
-            "of zeros and ones for multi-label data (pass several inputs as ((a, b), labels))"
-        )
-    if labels.dtype.kind == "O":
-        if all(isinstance(label, str) for label in labels):
-            labels = labels.astype(str)
-        elif _is_numeric(labels):
-            labels = labels.astype(np.float64)
-    if labels.dtype.kind in "bu":
-        labels = labels.astype(np.int64)
-    if labels.dtype.kind not in "ifU":
-        raise BadDataError(
-            f"the labels have type {labels.dtype}, which is not supported; make the labels either "
-            "all numbers or all strings"
-        )
-    return labels
-
-
-def _decode_bytes(column: np.ndarray) -> np.ndarray:
-    """Decode byte strings, which HDF5 and ARFF readers return, as UTF-8."""
-    if column.dtype.kind == "O" and len(column) and all(isinstance(e, bytes) for e in column.flat):
-        column = column.astype(np.bytes_)
-    return np.char.decode(column, "utf-8", "replace") if column.dtype.kind == "S" else column
-
-
-def _is_binary_matrix(column: np.ndarray) -> bool:
-    """Return whether labels are a matrix of zeros and ones with several columns."""
-    wide = column.ndim == 2 and column.shape[1] > 1 and column.dtype.kind in "buif"
-    return wide and bool(((column == 0) | (column == 1)).all())
-
-
-def _is_one_hot(flags: np.ndarray) -> bool:
-    """Return whether every row of a binary matrix contains exactly one 1."""
-    return bool((flags.sum(1) == 1).all())
-
-
-def _is_numeric(column: np.ndarray) -> bool:
-    return all(isinstance(value, int | float | np.number) for value in column)
-
-
-def count_missing(column: np.ndarray) -> int:
-    """Count the values that are None, NaN or an empty string."""
-    if column.dtype.kind == "f":
-        return int(np.isnan(column).sum())
-    if column.dtype.kind in "OU":
-        import pandas as pd
-
-        missing = pd.isna(column)
-        return int(missing.sum()) + column[~missing].tolist().count("")
-    return 0
+# Client IDs and the test set
 
 
 def encode_clients(train: np.ndarray | None, test: np.ndarray | None) -> np.ndarray | None:
@@ -548,9 +434,9 @@ def encode_clients(train: np.ndarray | None, test: np.ndarray | None) -> np.ndar
     """
     if train is None:
         return None
-    parts = [_clients(train)]
+    parts = [_decode_client_ids(train)]
     if test is not None and not count_missing(np.asarray(test)):
-        parts.append(_clients(test))
+        parts.append(_decode_client_ids(test))
     names, indices = _factorize(np.concatenate(parts))
     if names.dtype.kind == "U" and _has_equal_spellings(names):
         _, merged_index = merge_spellings(names.tolist())
@@ -558,8 +444,8 @@ def encode_clients(train: np.ndarray | None, test: np.ndarray | None) -> np.ndar
     return indices
 
 
-def _clients(column: np.ndarray) -> np.ndarray:
-    """Return a split's client IDs after checking that each sample has one."""
+def _decode_client_ids(column: np.ndarray) -> np.ndarray:
+    """Return a split's client IDs with byte strings decoded, and check that none is missing."""
     ids = _decode_bytes(np.asarray(column))
     if ids.ndim != 1:
         raise BadDataError(
@@ -587,3 +473,129 @@ def hold_out(labels: np.ndarray) -> np.ndarray:
             "automatically; add more samples or provide a separate test set"
         )
     return chosen
+
+
+# Splits, files or clients that number their classes differently
+
+
+def match_classes(
+    reference: Sequence[str], other: Sequence[str], disjoint: bool = False
+) -> tuple[tuple[str, ...], np.ndarray | None, str]:
+    """Align the class names of one dataset split, `other`, with those of a `reference` split.
+
+    For example, the reference (cat, dog) and the other names (dog, fox) give the combined names
+    (cat, dog, fox) and the new indices [1, 2].
+
+    If the lists have no name in common, they are assumed to name the same classes in the same
+    order. With `disjoint`, they are assumed to name different classes, as two clients' lists may.
+
+    Returns:
+        The reference names followed by any new ones; the index in that list of each name in
+        `other`, or None if no index changes; and a note for the user.
+    """
+    # No index changes without a reference, or if the reference starts with the same names.
+    if not reference or tuple(reference[: len(other)]) == tuple(other):
+        return tuple(reference or other), None, ""
+    names = list(reference)
+    # Each name is looked up as it is, and then by its `name_key`, which ignores case and spacing.
+    # A name that the reference lacks gets the code −1 for now.
+    index = {name_key(name): number for number, name in enumerate(names)}
+    index |= {name: number for number, name in enumerate(names)}
+    codes = np.array([index.get(name, index.get(name_key(name), -1)) for name in other], np.int64)
+    shares_no_name = (codes < 0).all()
+    may_all_be_new = disjoint and len(other) > 0
+    if shares_no_name and not may_all_be_new:
+        note = (
+            f"the class names {join_first(other)} have nothing in common with "
+            f"{join_first(names)}, so classes are matched by index; check that they correspond"
+        )
+        return tuple(names), None, note
+    for position in np.flatnonzero(codes < 0).tolist():
+        codes[position] = len(names)
+        names.append(other[position])
+    if (codes == np.arange(len(codes))).all():
+        return tuple(names), None, ""
+    note = "the splits or files number their classes differently; classes are matched by name"
+    return tuple(names), codes, note
+
+
+def renumber(labels: np.ndarray, codes: np.ndarray | None, count: int) -> np.ndarray:
+    """Replace each class index i in `labels` by the new index `codes[i]`.
+
+    For a multi-label matrix, column i moves to position `codes[i]` of `count` columns. If `codes`
+    is None, the labels are unchanged.
+
+    Raises:
+        BadDataError: a label has no class name.
+    """
+    if codes is None or labels.dtype.kind in "OSU":  # Strings are names, not indices.
+        return labels
+    if _is_binary_matrix(labels) and labels.shape[1] == len(codes):
+        reordered = np.zeros((len(labels), count), labels.dtype)
+        reordered[:, codes] = labels
+        return reordered
+    # Some labels have no name if a matrix has another number of columns than there are names, or if
+    # a class index is out of range.
+    if _is_binary_matrix(labels) or not np.isin(labels, np.arange(len(codes))).all():
+        raise BadDataError(
+            "the dataset's splits or files have different class names, and cannot be matched by "
+            "name because some labels have no name; use the same list of classes in every split "
+            "and file"
+        )
+    return codes[labels.astype(np.int64)]
+
+
+# Different spellings of one name, which are merged if they are equal in Unicode, or else reported
+
+
+def merge_spellings(names: Sequence[str]) -> tuple[list[str], np.ndarray]:
+    """Merge names that are equal after Unicode normalization.
+
+    Return the unique names, and the index among them of each input name.
+    """
+    index: dict[str, int] = {}
+    codes = [index.setdefault(normalize_name(name), len(index)) for name in names]
+    return list(index), np.array(codes)
+
+
+def _has_equal_spellings(names: Any) -> bool:
+    """Return whether some of the distinct `names` are equal after Unicode normalization."""
+    return len({normalize_name(name) for name in names}) < len(names)
+
+
+def similar_names(names: Sequence[str], noun: str) -> str:
+    """Return a warning if some names differ only in case, spacing or punctuation, or else "".
+
+    `noun` says what the names are, such as "classes" or "clients".
+    """
+    groups: dict[str, list[str]] = {}
+    for name in names:
+        groups.setdefault(_spelling_key(name), []).append(name)
+    similar = [repr(name[:40]) for group in groups.values() if len(group) > 1 for name in group]
+    if not similar:
+        return ""
+    return (
+        f"{join_first(similar, 6)} are different {noun} but differ only in case, spacing or "
+        "punctuation; use one spelling if they mean the same"
+    )
+
+
+def similar_clients(clients: np.ndarray | None) -> str:
+    """Return a warning if client IDs differ only in case, spacing or punctuation, else ""."""
+    if clients is None or clients.dtype.kind not in "OU":
+        return ""
+    names = set(clients.tolist())
+    if len(names) > _MAX_COMPARED:
+        return ""
+    return similar_names(sorted({normalize_name(str(name)) for name in names}), "clients")
+
+
+def _spelling_key(name: str) -> str:
+    """Return a name without differences of case, spacing and meaningless punctuation."""
+    # Meaningful punctuation is first replaced by characters that the last step does not remove. A
+    # leading or trailing hyphen becomes a minus sign, so that -1 differs from 1, and A- from A.
+    signed = re.sub(r"^-|-+$", lambda signs: "−" * len(signs[0]), normalize("NFKC", name))
+    # A separator between two digits becomes a middle dot, so that 1.2 differs from 12.
+    separated = re.sub(r"(?<=\d)[\W_](?=\d)", "·", signed)
+    # A name that consists only of punctuation is its own key.
+    return _PUNCTUATION.sub("", name_key(separated)) or name

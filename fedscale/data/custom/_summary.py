@@ -1,0 +1,214 @@
+"""Check a converted dataset, and bundle its arrays with their metadata and notes.
+
+This is the last step of `conversion.convert_splits`, and it changes no sample or label. All arrays
+cover both splits, with the training split first, and `testing` marks the test samples. A note is a
+message for the user; an empty one is ignored.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from fedscale.data.custom import labels
+from fedscale.data.custom._layout import as_settings
+from fedscale.data.custom._site_checks import compare_sites, dropped_clients_note
+from fedscale.data.custom.frame import Frame
+from fedscale.data.custom.metadata import DatasetMetadata, UserData
+from fedscale.data.custom.table import (
+    Info,
+    RawSplit,
+    ignored_note,
+)
+from fedscale.data.custom.texts import TEXT, Texts
+from fedscale.data.custom.validation import find_duplicates, find_problems, subsample
+from fedscale.data.custom.values import Concatenation, Samples
+from fedscale.data.scaling import FeatureStatistics
+
+_MAX_SCALE_ROWS = 2_000_000
+"""Maximum number of training rows from which `data.scale=auto` is decided."""
+
+
+def build_dataset(
+    train: RawSplit,
+    test: RawSplit | None,
+    samples: Samples,
+    encoded: labels.EncodedLabels,
+    testing: np.ndarray,
+    *,
+    owners: np.ndarray | None,
+    clients: np.ndarray | None,
+) -> UserData:
+    """Check the clients, and bundle the converted samples and labels with their metadata.
+
+    `owners` and `clients` have each sample's client index before and after `training_clients` has
+    dropped some clients. Both are None if the dataset has no client IDs.
+    """
+    notes = [_test_clients_note(train, test, clients), _test_columns_note(train, test)]
+    client_names: Any = ()
+    if clients is not None and owners is not None:
+        client_names = _client_names(train, clients)
+        if test is None:  # The held-out test set may have taken all samples of a client.
+            notes.append(dropped_clients_note(owners, clients))
+        # `compare_sites` warns if the clients seem to code their labels or columns differently.
+        notes += compare_sites(train, samples, encoded, clients, client_names)
+
+    # These notes are appended to the reader's note on the training split, which `_metadata` lists.
+    train_with_notes = train.with_notes(*notes) if any(notes) else train
+    splits = [train_with_notes] if test is None else [train_with_notes, test]
+    metadata = _metadata(splits, samples, encoded, testing)
+    if clients is not None:
+        metadata = replace(metadata, clients=int(clients.max()) + 1)
+    # Each step reports the number of the latest bug fix that changed how it reads this data. The
+    # largest number enters the dataset's hash, so that results from before a fix are not reused.
+    revision = max(samples.revision, encoded.revision, *(split.revision for split in splits))
+    return UserData(
+        metadata,
+        items=samples.items,
+        labels=encoded.numbers,
+        clients=clients,
+        testing=testing,
+        targets=encoded.targets,
+        revision=revision,
+        client_names=client_names,
+    )
+
+
+def _test_clients_note(train: RawSplit, test: RawSplit | None, clients: np.ndarray | None) -> str:
+    """Return a warning if a test set's client IDs cannot be used, or else ""."""
+    if test is None or test.clients is None:
+        return ""
+    if clients is None:
+        return "the test set's client IDs are ignored, because the training set has none"
+    test_clients = clients[len(train.labels) :]
+    unknown = test_clients < 0
+    if unknown.all() and len(unknown):
+        cause = (
+            "some test samples have no client ID"
+            if labels.count_missing(np.asarray(test.clients))
+            else f"no test client ID, such as {test.clients[0]}, occurs in the training set"
+        )
+        return (
+            f"{cause}, so local scores do not use each client's own test samples, but the whole "
+            "test set weighted by its labels; for own samples, set data.local_test=0.25"
+        )
+    if not unknown.any():
+        return ""
+    # Unknown IDs suggest a misspelling only if some clients have no test samples.
+    untested = np.setdiff1d(clients, test_clients)
+    if len(untested):
+        return (
+            f"{unknown.sum():,} test samples have client IDs that the training set lacks, such as "
+            f"{test.clients[unknown.argmax()]}, and {len(untested):,} clients have no test "
+            "samples; check the spelling of the IDs"
+        )
+    return ""
+
+
+def _test_columns_note(train: RawSplit, test: RawSplit | None) -> str:
+    """Return a warning about the columns that only the test table has, or ""."""
+    if not (test and isinstance(train.items, Frame) and isinstance(test.items, Frame)):
+        return ""
+    names = [name for name in test.items.columns.column_names if name]
+    return ignored_note("columns of the test set", names, train.items.columns.column_names)
+
+
+def _client_names(train: RawSplit, clients: np.ndarray) -> np.ndarray:
+    """Return the ID in the user's data of each client index."""
+    # A client's ID is read from its first sample in the training split.
+    indices, first = np.unique(clients[: len(train.labels)], return_index=True)
+    first_samples = first[indices >= 0]  # one per client; −1 marks dropped clients
+    names = labels._decode_client_ids(np.asarray(train.clients)[first_samples])
+    return names.astype(str) if names.dtype == object else names
+
+
+def _metadata(
+    splits: Sequence[RawSplit], samples: Samples, encoded: labels.EncodedLabels, testing: np.ndarray
+) -> DatasetMetadata:
+    """Summarize a converted dataset: its classes, split sizes, sample shape and warnings.
+
+    The caller fills in the content hash and the number of clients.
+    """
+    train = splits[0]
+    items = samples.items
+    notes = _all_notes(splits, samples, encoded, testing)
+    about = _describe_columns(train, samples)
+    in_scale = _is_in_scale(items, testing, is_regression=encoded.labels_are == "numbers")
+    preprocessing = {"sample": train.sample, **train.preprocessing, **samples.preprocessing}
+    return DatasetMetadata(
+        sha256="",
+        classes=encoded.names,
+        train=int((~testing).sum()),
+        test=int(testing.sum()),
+        clients=0,
+        shape=items.shape[1:],
+        dtype=TEXT if isinstance(items, Texts) else str(items.dtype),
+        notes=tuple(map(str, notes)),
+        about=about,
+        black_white=samples.black_white,  # the original pixel range of images
+        in_scale=in_scale,
+        labels_are=encoded.labels_are,
+        # An `Info` is only printed, whereas other notes are also saved with a run's results.
+        warnings=tuple(note for note in notes if not isinstance(note, Info)),
+        preprocessing=json.dumps(preprocessing),
+        # The remaining fields are passed on unchanged. They record how the reader has taken the
+        # clients, classes and splits from a folder's paths, and any doubts about that.
+        unclear=train.unclear,
+        layout=train.layout,
+        client_layouts=train.client_layouts,
+        two_readings=train.two_readings,
+    )
+
+
+def _all_notes(
+    splits: Sequence[RawSplit], samples: Samples, encoded: labels.EncodedLabels, testing: np.ndarray
+) -> list[str]:
+    """Check the converted data; return all notes about it, in order and without repeats."""
+    train = splits[0]
+    label_values = encoded.numbers
+    if encoded.targets is not None and encoded.labels_are == "numbers":  # regression
+        label_values = encoded.targets
+
+    notes: list[str] = []
+    if train.layout:
+        notes.append(Info(f"the paths are read as {as_settings([train.layout])}"))
+    notes += [split.note for split in splits]
+    if train.built_in:
+        # A built-in dataset is not checked for mistakes in its names and values. Such checks would
+        # report FEMNIST's classes "A" and "a" as a typing error, for example.
+        notes += map(Info, samples.notes)
+        notes += find_duplicates(samples.items, testing)
+    else:
+        notes += [*samples.notes, *encoded.notes, labels.similar_clients(train.clients)]
+        notes += find_problems(samples.items, label_values, testing, samples.names)
+    return list(dict.fromkeys(filter(None, notes)))
+
+
+def _describe_columns(train: RawSplit, samples: Samples) -> str:
+    """Return one line that names the input columns, then the label, then the ignored columns."""
+    # `samples.about` may be empty. Otherwise, its first item describes the inputs, and the others
+    # the ignored columns, as in ("2 columns are used: age, weight", "ignored: …").
+    inputs = list(samples.about[:1])
+    ignored = samples.about[1:]
+    if not inputs and train.sample:  # A single column holds whole samples, such as images.
+        inputs = [f"samples: {train.sample}"]
+    label = f"label: {train.label}" if train.label else ""
+    return "; ".join(filter(None, (*inputs, label, *ignored)))
+
+
+def _is_in_scale(items: Any, testing: np.ndarray, is_regression: bool) -> bool:
+    """Return whether the samples can be used without standardization.
+
+    Only float features may need it, and for regression they always do.
+    """
+    if items.dtype != np.float32:
+        return True
+    if is_regression:
+        return False
+    rows = subsample(~testing, _MAX_SCALE_ROWS)  # These are indices of training samples.
+    training = items.train if isinstance(items, Concatenation) else items
+    return FeatureStatistics.of(training, rows).in_scale

@@ -1,0 +1,69 @@
+"""Choose the test samples of a dataset, and number the clients that keep training samples.
+
+All arrays have one value per sample, with the training split first. `owners` has each sample's
+original client index, and the Boolean mask `testing` marks the test samples.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from fedscale.data.custom import conversations, labels
+from fedscale.data.custom.frame import Frame
+from fedscale.data.custom.table import (
+    RawSplit,
+)
+
+
+def choose_test_set(
+    train: RawSplit, test: RawSplit | None, classes: np.ndarray, owners: np.ndarray | None
+) -> np.ndarray:
+    """Return a boolean mask over all samples that marks the test set.
+
+    If the dataset has no test split, a fifth of each class is held out, or a fifth of each client
+    for unlabelled data. `classes` and `owners` have each sample's class index and client index.
+    """
+    if test is not None:
+        return np.repeat([False, True], [len(train.labels), len(test.labels)])
+    is_unlabelled = bool(train.lacks)  # `lacks` is the reader's error about missing labels.
+    if owners is not None and is_unlabelled:
+        return _hold_out_by_group(train, groups=owners)
+    return _hold_out_by_group(train, groups=classes)
+
+
+def _hold_out_by_group(train: RawSplit, groups: np.ndarray) -> np.ndarray:
+    """Return a mask that selects a fifth of each group; `groups` has each sample's group index."""
+    # `labels.hold_out` fails if every group has fewer than `HELD_OUT` (5) samples. In that case,
+    # unlabelled data and conversations are treated as a single group.
+    items = train.items
+    is_dialogue = isinstance(items, Frame) and conversations.has_conversations(items.columns)
+    is_unlabelled = bool(train.lacks)
+    may_merge_groups = is_unlabelled or is_dialogue
+    if may_merge_groups and np.bincount(groups).max(initial=0) < labels.HELD_OUT:
+        groups = np.zeros_like(groups)
+    # `indices` identifies each sample in its source dataset, if a sampler has repeated some.
+    if train.indices is None:
+        return labels.hold_out(groups)
+    # All copies of a repeated sample must end up in the same split. The choice is therefore made
+    # among the first copies, and `inverse` passes it on to every copy.
+    _, first_copies, inverse = np.unique(train.indices, return_index=True, return_inverse=True)
+    is_held_out = labels.hold_out(groups[first_copies])
+    return is_held_out[inverse]
+
+
+def training_clients(owners: np.ndarray, testing: np.ndarray) -> np.ndarray:
+    """Return each sample's client index, after dropping clients without training samples.
+
+    `owners` holds the original client indices, and `testing` marks the test samples. The remaining
+    clients are renumbered from 0. Samples of dropped or unknown clients get −1.
+    """
+    # If a test split lacks client IDs, `owners` ends after the training split, and is thus shorter
+    # than `testing`. The samples beyond its end keep the index −1.
+    num_with_owner = len(owners)
+    training_owners = owners[~testing[:num_with_owner]]
+    has_training_samples = np.bincount(training_owners, minlength=owners.max() + 1) > 0
+    # For example, [True, False, True] gives the new indices [0, −1, 1].
+    new_index = np.where(has_training_samples, np.cumsum(has_training_samples) - 1, -1)
+    clients = np.full(len(testing), -1)
+    clients[:num_with_owner] = new_index[owners]
+    return clients
