@@ -19,7 +19,16 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedscale.data.custom import conversations
-from fedscale.data.custom.frame import Frame, _is_string, is_prose
+from fedscale.data.custom._arrow_columns import (
+    encoded_images,
+    holds_images,
+    is_number_type,
+    is_scalar_type,
+    scalar_values,
+    stack_lists,
+)
+from fedscale.data.custom._nested_instances import flatten_instances
+from fedscale.data.custom.frame import Frame, is_prose
 from fedscale.data.custom.labels import match_classes
 from fedscale.data.custom.parsing import FileFormat
 from fedscale.data.custom.table import (
@@ -38,7 +47,6 @@ from fedscale.data.custom.table import (
     name_key,
     normalize_name,
 )
-from fedscale.data.custom.values import PAD, padding_note
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -47,6 +55,48 @@ _ROW_NUMBERS = ("__index_level_", "Unnamed: ")
 """How the names of an unnamed pandas index start, in Parquet files and after `read_csv`."""
 _MASKS = ("mask", "masks", "annotation", "segmentation", "segmentation_mask", "label_image")
 """Recognized names of a column of masks, if no column has a name from `LABELS`."""
+
+
+def to_splits(
+    columns: pa.Table, label: str = "", client: str = ""
+) -> tuple[RawSplit, RawSplit | None]:
+    """Divide a table into training and test splits by its `split` column, if it has one.
+
+    Rows marked "test" form the test split. If there are none, validation rows are used instead.
+
+    Raises:
+        BadDataError: no row belongs to the training split.
+    """
+    check_client(columns.column_names, client)
+    name = find_column(columns.column_names, ("split",))
+    # A column named "split" is an ordinary one if it holds numbers or was chosen as the label.
+    if name is None or is_number_type(columns[name].type) or (label and name_key(label) == "split"):
+        return to_split(columns, label, client), None
+    row_splits = np.array([str(value).strip().lower() for value in columns[name].to_pylist()])
+    columns = columns.drop_columns([name])
+
+    def rows_of(split_names: Sequence[str]) -> np.ndarray | None:
+        """Return the row mask of the first of these splits that has rows, or None if none has."""
+        return next((row_splits == word for word in split_names if word in row_splits), None)
+
+    is_train = rows_of(TRAINS)
+    is_test = rows_of(TESTS)
+    if is_train is None:
+        raise BadDataError(
+            f"column {name} marks no training rows (its values are "
+            f"{', '.join(sorted(set(row_splits))[:6])}); write 'train' in it for training rows and "
+            "'test' for test rows"
+        )
+    train = to_split(columns.filter(is_train), label, client)
+    test = None if is_test is None else to_split(columns.filter(is_test), label, client)
+    unused = ~is_train if is_test is None else ~(is_train | is_test)
+    if unused.any():
+        other_splits = ", ".join(sorted(set(row_splits[unused]))[:3])
+        train = train.with_notes(
+            f"{int(unused.sum()):,} rows are ignored ({name}={other_splits}), because they belong "
+            "to neither the training nor the test set"
+        )
+    return train, test
 
 
 def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
@@ -63,7 +113,7 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
         BadDataError: a required column is missing or has an unsupported type.
     """
     # Instruction data may nest several (input, output) pairs in a cell. Each pair becomes a row.
-    columns = conversations._flatten_instances(columns)
+    columns = flatten_instances(columns)
     index_names = _index_columns(columns, client)
     names = [name for name in columns.column_names if name not in index_names]
     label_name, client_name, no_label_error = find_optional_label(
@@ -87,7 +137,7 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
             "features"
         )
 
-    clients = None if client_name is None else _values(columns[client_name])
+    clients = None if client_name is None else scalar_values(columns[client_name])
     split = RawSplit(
         items=items,
         labels=_read_labels(columns, label_name),
@@ -106,6 +156,46 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
     return replace(split, revision=FileFormat.of(columns).revision, client=client_name or "")
 
 
+def _index_columns(frame: pa.Table, client: str = "") -> list[str]:
+    """Return the names of the columns that store a pandas index.
+
+    These are excluded from the features, because row order can leak the label.
+
+    An index named like a sample, label or client column counts as a regular column.
+    """
+    declared_index = (frame.schema.pandas_metadata or {}).get("index_columns", [])
+    regular_keys = {*SAMPLES, *LABELS, *client_keys(client)}
+    index_names = []
+    for name in frame.column_names:
+        is_declared = name in declared_index and name_key(name) not in regular_keys
+        if is_declared or name.startswith(_ROW_NUMBERS):
+            index_names.append(name)
+    return index_names
+
+
+def _sample_column(columns: pa.Table, names: Sequence[str]) -> str:
+    """Return the name of the column whose cells are entire samples, such as images or lists.
+
+    A column with one of the usual names (`SAMPLES`) is preferred. Otherwise, return "" if the table
+    holds chats, whose lists of messages are read elsewhere, or if all columns are scalar features.
+
+    Raises:
+        BadDataError: several columns could hold the samples.
+    """
+    sample = find_column(names, SAMPLES)
+    if sample is not None and not is_scalar_type(columns[sample].type):
+        return sample
+    if conversations.has_conversations(columns.select(names)):
+        return ""
+    nested = [name for name in names if not is_scalar_type(columns[name].type)]
+    if len(nested) > 1:
+        raise BadDataError(
+            f"several columns could hold the samples ({join_first(nested)}); rename the column "
+            "that the model should read to 'image', 'x' or 'tokens'"
+        )
+    return nested[0] if nested else ""
+
+
 def _read_sample_column(
     columns: pa.Table, sample_name: str, input_names: Sequence[str]
 ) -> tuple[np.ndarray | EncodedImages, str, bool]:
@@ -122,108 +212,39 @@ def _read_sample_column(
     return items, note, are_tokens
 
 
+def read_samples(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray | EncodedImages, str]:
+    """Convert a table column of image files or numeric lists to one sample per row.
+
+    Also return a message for the user if token lists had to be padded, and otherwise "".
+    """
+    import pyarrow.types as kinds
+
+    column_type = column.type
+    if kinds.is_struct(column_type) and column_type.get_field_index("bytes") >= 0:  # datasets.Image
+        has_path = column_type.get_field_index("path") >= 0
+        return encoded_images(column, name, field="bytes", has_path=has_path), ""
+    if kinds.is_binary(column_type) or kinds.is_large_binary(column_type):
+        return encoded_images(column, name), ""
+    return stack_lists(column, name)
+
+
 def _read_labels(columns: pa.Table, label_name: str) -> Any:
     """Return the labels or segmentation masks, or zeros as placeholders if `label_name` is ""."""
     if not label_name:
         return np.zeros(len(columns), np.int64)
     column = columns[label_name]
-    if _holds_images(column):
+    if holds_images(column):
         masks, _ = read_samples(column, label_name)
         return masks
-    return _values(column)
-
-
-def check_client(names: Sequence[str], client: str) -> None:
-    """Raise `BadDataError` if `data.client` is none of a training table's column `names`."""
-    names_a_column = client not in ("", NO_CLIENTS)
-    # `client_keys` returns the column names that the setting accepts, in normalized form.
-    if names_a_column and find_column(names, client_keys(client)) is None:
-        raise BadDataError(
-            f"no column matches data.client={client}; the columns are "
-            f"{join_first([*map(normalize_name, names)], 30)}, so set data.client to one of them"
-        )
-
-
-def stored_class_names(rows: pa.Table) -> dict[str, list[str]]:
-    """Return the `ClassLabel` names that the `datasets` library stored in a file's metadata."""
-    try:
-        features = json.loads(rows.schema.metadata[b"huggingface"])["info"]["features"]
-        return {name: kind["names"] for name, kind in features.items() if "names" in kind}
-    except (TypeError, KeyError, ValueError):
-        return {}
-
-
-def align_class_columns(
-    tables: Sequence[pa.Table], names: Sequence[Mapping[str, Sequence[str]]]
-) -> tuple[list[pa.Table], dict[str, tuple[str, ...]], list[str]]:
-    """Renumber integer-coded columns so that a code has the same meaning in every table.
-
-    Args:
-        tables: the splits or shards of one dataset.
-        names: for each table, the class names of its Hugging Face `ClassLabel` columns.
-
-    Returns:
-        The renumbered tables, the shared class names of each column, and notes for the user.
-    """
-    import pyarrow as pa
-
-    aligned = list(tables)
-    notes = []
-    shared: dict[str, tuple[str, ...]] = {}
-    for position, rows in enumerate(tables):
-        for name, classes in names[position].items():
-            if name not in rows.column_names or not pa.types.is_integer(rows[name].type):
-                continue
-            # `match_classes` extends the names from the earlier tables by this table's new ones. It
-            # also returns the new code of each of this table's classes, or None if none changes.
-            shared[name], new_codes, note = match_classes(shared.get(name, ()), classes)
-            if note:
-                notes.append(f"column {name}: {note}")
-            if new_codes is not None:
-                renumbered = _renumber_column(rows[name], new_codes)
-                place = rows.column_names.index(name)
-                aligned[position] = aligned[position].set_column(place, name, renumbered)
-    return aligned, shared, notes
-
-
-def _renumber_column(column: pa.ChunkedArray, new_codes: np.ndarray) -> pa.ChunkedArray:
-    """Replace each code i by `new_codes[i]`. Codes outside that array, such as −1, are kept."""
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
-    old = column.cast(pa.int64())
-    # `index_in` keeps the codes 0, 1, … that have a new code, and turns all others into nulls.
-    # `take` passes the nulls through, and `coalesce` fills them with the old codes.
-    valid_codes = pc.index_in(old, pa.array(range(len(new_codes))))
-    return pc.coalesce(pc.take(new_codes, valid_codes), old)
-
-
-def _sample_column(columns: pa.Table, names: Sequence[str]) -> str:
-    """Return the name of the column whose cells are entire samples, such as images or lists.
-
-    A column with one of the usual names (`SAMPLES`) is preferred. Otherwise, return "" if the table
-    holds chats, whose lists of messages are read elsewhere, or if all columns are scalar features.
-
-    Raises:
-        BadDataError: several columns could hold the samples.
-    """
-    sample = find_column(names, SAMPLES)
-    if sample is not None and not _is_scalar(columns[sample].type):
-        return sample
-    if conversations.has_conversations(columns.select(names)):
-        return ""
-    nested = [name for name in names if not _is_scalar(columns[name].type)]
-    if len(nested) > 1:
-        raise BadDataError(
-            f"several columns could hold the samples ({join_first(nested)}); rename the column "
-            "that the model should read to 'image', 'x' or 'tokens'"
-        )
-    return nested[0] if nested else ""
+    return scalar_values(column)
 
 
 def select_features(columns: pa.Table) -> Frame:
     """Return the feature columns of an unlabelled table, without its pandas index."""
     return Frame(columns.drop_columns(_index_columns(columns)))
+
+
+# The label and client columns, which the readers also look for before they build a split
 
 
 def find_optional_label(
@@ -259,7 +280,7 @@ def _default_mask_column(columns: pa.Table) -> str:
     """Return the column of segmentation masks in a table without a usual label column, or ""."""
     if find_column(columns.column_names, LABELS):
         return ""
-    image_columns = [name for name in columns.column_names if _holds_images(columns[name])]
+    image_columns = [name for name in columns.column_names if holds_images(columns[name])]
     return find_column(image_columns, _MASKS) or ""
 
 
@@ -319,100 +340,15 @@ def find_label_and_client(
     return label_name, find_column(others, client_keys(client))
 
 
-def to_splits(
-    columns: pa.Table, label: str = "", client: str = ""
-) -> tuple[RawSplit, RawSplit | None]:
-    """Divide a table into training and test splits by its `split` column, if it has one.
-
-    Rows marked "test" form the test split. If there are none, validation rows are used instead.
-
-    Raises:
-        BadDataError: no row belongs to the training split.
-    """
-    check_client(columns.column_names, client)
-    name = find_column(columns.column_names, ("split",))
-    # A column named "split" is an ordinary one if it holds numbers or was chosen as the label.
-    if name is None or _is_number(columns[name].type) or (label and name_key(label) == "split"):
-        return to_split(columns, label, client), None
-    row_splits = np.array([str(value).strip().lower() for value in columns[name].to_pylist()])
-    columns = columns.drop_columns([name])
-
-    def rows_of(split_names: Sequence[str]) -> np.ndarray | None:
-        """Return the row mask of the first of these splits that has rows, or None if none has."""
-        return next((row_splits == word for word in split_names if word in row_splits), None)
-
-    is_train = rows_of(TRAINS)
-    is_test = rows_of(TESTS)
-    if is_train is None:
+def check_client(names: Sequence[str], client: str) -> None:
+    """Raise `BadDataError` if `data.client` is none of a training table's column `names`."""
+    names_a_column = client not in ("", NO_CLIENTS)
+    # `client_keys` returns the column names that the setting accepts, in normalized form.
+    if names_a_column and find_column(names, client_keys(client)) is None:
         raise BadDataError(
-            f"column {name} marks no training rows (its values are "
-            f"{', '.join(sorted(set(row_splits))[:6])}); write 'train' in it for training rows and "
-            "'test' for test rows"
+            f"no column matches data.client={client}; the columns are "
+            f"{join_first([*map(normalize_name, names)], 30)}, so set data.client to one of them"
         )
-    train = to_split(columns.filter(is_train), label, client)
-    test = None if is_test is None else to_split(columns.filter(is_test), label, client)
-    unused = ~is_train if is_test is None else ~(is_train | is_test)
-    if unused.any():
-        other_splits = ", ".join(sorted(set(row_splits[unused]))[:3])
-        train = train.with_notes(
-            f"{int(unused.sum()):,} rows are ignored ({name}={other_splits}), because they belong "
-            "to neither the training nor the test set"
-        )
-    return train, test
-
-
-def _index_columns(frame: pa.Table, client: str = "") -> list[str]:
-    """Return the names of the columns that store a pandas index.
-
-    These are excluded from the features, because row order can leak the label.
-
-    An index named like a sample, label or client column counts as a regular column.
-    """
-    declared_index = (frame.schema.pandas_metadata or {}).get("index_columns", [])
-    regular_keys = {*SAMPLES, *LABELS, *client_keys(client)}
-    index_names = []
-    for name in frame.column_names:
-        is_declared = name in declared_index and name_key(name) not in regular_keys
-        if is_declared or name.startswith(_ROW_NUMBERS):
-            index_names.append(name)
-    return index_names
-
-
-def _is_number(kind: pa.DataType) -> bool:
-    import pyarrow.types as kinds
-
-    return bool(kinds.is_integer(kind) or kinds.is_floating(kind) or kinds.is_boolean(kind))
-
-
-def _holds_images(column: pa.ChunkedArray) -> bool:
-    """Return whether a column's cells are PNG or JPEG files, or lists of pixel rows."""
-    import pyarrow.types as kinds
-
-    column_type = column.type
-    if len(column) and (kinds.is_binary(column_type) or kinds.is_large_binary(column_type)):
-        return bool((column[0].as_py() or b"").startswith((b"\x89PNG", b"\xff\xd8\xff")))
-    if kinds.is_struct(column_type):  # Hugging Face stores an image as the struct {bytes, path}.
-        return bool(column_type.get_field_index("bytes") >= 0)
-    if kinds.is_dictionary(column_type):  # It has a `value_type` too, but is no list.
-        return False
-    # An extension type wraps an ordinary one, its `storage_type`. A list type has the type of its
-    # items in `value_type`.
-    storage = getattr(column_type, "storage_type", column_type)
-    item_type = getattr(storage, "value_type", None)
-    return hasattr(item_type, "value_type")  # a list of lists
-
-
-def _is_scalar(kind: pa.DataType) -> bool:
-    """Return whether a column type holds scalars rather than lists or encoded images."""
-    import pyarrow as pa
-    import pyarrow.types as kinds
-
-    return not (
-        kinds.is_nested(kind)
-        or kinds.is_binary(kind)
-        or kinds.is_large_binary(kind)
-        or isinstance(kind, pa.BaseExtensionType)
-    )
 
 
 def find_column(names: Iterable[str], known: Iterable[str]) -> str | None:
@@ -426,120 +362,58 @@ def find_column(names: Iterable[str], known: Iterable[str]) -> str | None:
     return next((by_key[name] for name in known if name in by_key), None)
 
 
-def _values(column: pa.ChunkedArray) -> np.ndarray:
-    """Convert an Arrow column of labels or client IDs to a NumPy array.
-
-    Integer columns without missing values keep their dtype; all others become object arrays.
-    """
-    import pyarrow.compute as pc
-    import pyarrow.types as kinds
-
-    if kinds.is_integer(column.type) and not column.null_count:
-        return column.to_numpy()
-    if kinds.is_dictionary(column.type):
-        column = column.cast(column.type.value_type)
-    if _is_string(column):
-        # To save memory, all rows with the same value refer to one Python string.
-        distinct = pc.unique(column)
-        strings = np.array(distinct.to_pylist(), object)
-        return strings[pc.index_in(column, distinct).to_numpy()]
-    values = column.to_pylist()
-    return np.array(values, dtype=object)
+# The class names that Hugging Face stores for integer labels
 
 
-def read_samples(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray | EncodedImages, str]:
-    """Convert a table column of image files or numeric lists to one sample per row.
-
-    Also return a message for the user if token lists had to be padded, and otherwise "".
-    """
-    import pyarrow.types as kinds
-
-    column_type = column.type
-    if kinds.is_struct(column_type) and column_type.get_field_index("bytes") >= 0:  # datasets.Image
-        has_path = column_type.get_field_index("path") >= 0
-        return _encoded_images(column, name, field="bytes", has_path=has_path), ""
-    if kinds.is_binary(column_type) or kinds.is_large_binary(column_type):
-        return _encoded_images(column, name), ""
-    return _stack_lists(column, name)
+def stored_class_names(rows: pa.Table) -> dict[str, list[str]]:
+    """Return the `ClassLabel` names that the `datasets` library stored in a file's metadata."""
+    try:
+        features = json.loads(rows.schema.metadata[b"huggingface"])["info"]["features"]
+        return {name: kind["names"] for name, kind in features.items() if "names" in kind}
+    except (TypeError, KeyError, ValueError):
+        return {}
 
 
-def _encoded_images(
-    column: pa.ChunkedArray, name: str, field: str = "", has_path: bool = False
-) -> EncodedImages:
-    """Wrap a column of image files, so that each image can be fetched by its row number.
+def align_class_columns(
+    tables: Sequence[pa.Table], names: Sequence[Mapping[str, Sequence[str]]]
+) -> tuple[list[pa.Table], dict[str, tuple[str, ...]], list[str]]:
+    """Renumber integer-coded columns so that a code has the same meaning in every table.
 
     Args:
-        column: the column.
-        name: its name, for error messages.
-        field: if the cells are structs, the field that holds a file's bytes; otherwise "".
-        has_path: whether a struct without bytes gives the file's path in its field "path".
-    """
-    import pyarrow.compute as pc
+        tables: the splits or shards of one dataset.
+        names: for each table, the class names of its Hugging Face `ClassLabel` columns.
 
-    contents = pc.struct_field(column, field) if field else column
-
-    def get(number: int) -> Any:
-        content = contents[number].as_py()
-        if content is None and has_path and column[number].is_valid:
-            return column[number]["path"].as_py()
-        return content
-
-    return EncodedImages(len(column), get, lambda number: f"{name} of row {number}")
-
-
-def _stack_lists(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray, str]:
-    """Stack a column of (nested) numeric lists into one array.
-
-    Also return a message for the user if token lists had to be padded to equal length.
+    Returns:
+        The renumbered tables, the shared class names of each column, and notes for the user.
     """
     import pyarrow as pa
-    import pyarrow.compute as pc
-    import pyarrow.types as kinds
 
-    chunks = [
-        chunk.storage if isinstance(chunk, pa.ExtensionArray) else chunk for chunk in column.chunks
-    ]
-    values = pa.concat_arrays(chunks) if chunks else pa.array([], pa.list_(pa.int8()))
-    shape = [len(values)]
-    # Each pass removes one level of nesting and adds its length to the shape.
-    while (
-        kinds.is_list(values.type)
-        or kinds.is_large_list(values.type)
-        or kinds.is_fixed_size_list(values.type)
-    ):
-        if values.null_count:
-            raise BadDataError(
-                f"column {name}: {values.null_count:,} samples are missing; remove them from the "
-                "table or fill in the empty cells"
-            )
-        lengths = pc.unique(pc.list_value_length(values)).to_pylist()
-        if len(lengths) > 1:
-            is_outermost = len(shape) == 1
-            are_token_lists = is_outermost and kinds.is_integer(values.type.value_type)
-            if not are_token_lists:
-                raise BadDataError(
-                    f"column {name}: the lists have {min(lengths)} to {max(lengths)} numbers; give "
-                    "every row a list of the same length, because only lists of token IDs are "
-                    "padded automatically"
-                )
-            return _padded(values, max(lengths)), padding_note(min(lengths), max(lengths))
-        values = values.flatten()
-        shape.append(lengths[0] if lengths else 0)
-    if len(shape) < 2 or not _is_number(values.type):
-        raise BadDataError(
-            f"column {name} has the unsupported type {column.type}; store each sample as PNG or "
-            "JPEG bytes, a list of numbers or a string, flatten nested fields into columns such as "
-            "prompt and response, or remove the column"
-        )
-    return values.to_numpy(zero_copy_only=False).reshape(shape), ""
+    aligned = list(tables)
+    notes = []
+    shared: dict[str, tuple[str, ...]] = {}
+    for position, rows in enumerate(tables):
+        for name, classes in names[position].items():
+            if name not in rows.column_names or not pa.types.is_integer(rows[name].type):
+                continue
+            # `match_classes` extends the names from the earlier tables by this table's new ones. It
+            # also returns the new code of each of this table's classes, or None if none changes.
+            shared[name], new_codes, note = match_classes(shared.get(name, ()), classes)
+            if note:
+                notes.append(f"column {name}: {note}")
+            if new_codes is not None:
+                renumbered = _renumber_column(rows[name], new_codes)
+                place = rows.column_names.index(name)
+                aligned[position] = aligned[position].set_column(place, name, renumbered)
+    return aligned, shared, notes
 
 
-def _padded(values: pa.Array, longest: int) -> np.ndarray:
-    """Return lists of token IDs as a matrix whose shorter rows end with `PAD`."""
+def _renumber_column(column: pa.ChunkedArray, new_codes: np.ndarray) -> pa.ChunkedArray:
+    """Replace each code i by `new_codes[i]`. Codes outside that array, such as −1, are kept."""
+    import pyarrow as pa
     import pyarrow.compute as pc
 
-    lengths = pc.list_value_length(values).to_numpy(zero_copy_only=False)
-    numbers = np.full((len(values), longest), PAD, np.int64)
-    is_token = np.arange(longest) < lengths[:, None]  # (rows, longest)
-    numbers[is_token] = values.flatten().to_numpy(zero_copy_only=False)
-    return numbers
+    old = column.cast(pa.int64())
+    # `index_in` keeps the codes 0, 1, … that have a new code, and turns all others into nulls.
+    # `take` passes the nulls through, and `coalesce` fills them with the old codes.
+    valid_codes = pc.index_in(old, pa.array(range(len(new_codes))))
+    return pc.coalesce(pc.take(new_codes, valid_codes), old)

@@ -14,12 +14,11 @@ import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 
 from fedscale.data.custom._text_limits import check_example_sizes
 from fedscale.data.custom.frame import MAX_CATEGORIES, Frame, _is_string, is_prose
-from fedscale.data.custom.table import LABELS, SAMPLES, BadDataError, Info, join_first, name_key
+from fedscale.data.custom.table import LABELS, BadDataError, Info, join_first, name_key
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -110,83 +109,35 @@ def _holds_language(name: str, column: pa.ChunkedArray) -> bool:
     return is_prose(name, column) or _holds_messages(column) or _is_free_text(column)
 
 
-def _flatten_instances(table: pa.Table) -> pa.Table:
-    """Turn nested responses, such as Self-Instruct's `instances: [{input, output}]`, into columns.
+def _holds_messages(column: pa.ChunkedArray) -> bool:
+    """Return whether a column holds lists of chat messages, perhaps saved as strings."""
+    import pyarrow.types as kinds
 
-    Each instance becomes a row. Other tables are returned unchanged. The module `columns` calls
-    this function before it decides what a table's columns hold.
-    """
-    import pyarrow as pa
-
-    for name, column_type in zip(table.column_names, table.schema.types, strict=True):
-        # A nested cell is a record (a struct), or a list whose `value_type` is a record.
-        record_type = getattr(column_type, "value_type", column_type)
-        if not pa.types.is_struct(record_type):
-            continue
-        new_fields = [field.name for field in record_type if field.name not in table.column_names]
-        if _should_flatten(table, new_fields):
-            table = _flatten_column(table, name, new_fields)
-    return table
-
-
-def _should_flatten(table: pa.Table, fields: Sequence[str]) -> bool:
-    """Return whether the nested `fields` supply the response that a table lacks for a layout.
-
-    For example, the fields "input" and "output" complete a table with the column "instruction".
-    """
-    field_keys = {name_key(field) for field in fields}
-    flattened_keys = field_keys | {name_key(column) for column in table.column_names}
-    # The flattened table must match a layout whose last column, the response, is such a field.
-    provides_response = any(
-        flattened_keys.issuperset(layout) and layout[-1] in field_keys
-        for layout in (*LAYOUTS, *GENERIC_LAYOUTS)
-    )
-    if not provides_response:
+    if _is_string(column):
+        cells = [cell for cell in column[:100].to_pylist() if cell]
+        chats = [cell for cell in cells if _MESSAGE_LIST.match(cell)]
+        return 2 * len(chats) > len(cells)  # More than half of them must look like chats.
+    is_list = kinds.is_list(column.type) or kinds.is_large_list(column.type)
+    if not is_list or not kinds.is_struct(column.type.value_type):
         return False
-    # `SAMPLES` has column names such as "image" and "features", which show that the table is not
-    # instruction data. Names that instruction data also uses, such as "inputs", do not count.
-    other_data_keys = set(SAMPLES) - {*CONTEXT_COLUMNS, "inputs"}
-    if flattened_keys & other_data_keys:
+    fields = {field.name.lower() for field in column.type.value_type}
+    return not fields.isdisjoint({"role", "from", "content"})
+
+
+def _is_free_text(column: pa.ChunkedArray) -> bool:
+    """Return whether a column holds strings that are mostly distinct and mostly not numbers."""
+    import pyarrow.compute as pc
+
+    if not _is_varied(column):
         return False
-    # A table that already matches a layout has its response without the nested fields.
-    return not find_layout(table)
+    is_number = pc.match_substring_regex(column[:200], r"^[-+]?[\d.,]+([eE][-+]?\d+)?$")
+    number_share = pc.mean(is_number).as_py() or 0
+    return bool(number_share < 0.5)
 
 
-def _flatten_column(table: pa.Table, name: str, fields: Sequence[str]) -> pa.Table:
-    """Replace the nested column `name` by a column for each field, with one row per instance."""
-    import pyarrow as pa
-
-    instances = []
-    source_rows = []  # the row of `table` from which each instance comes
-    for row, cell in enumerate(table[name].to_pylist()):
-        for instance in _instances_in(cell):
-            instances.append(instance or {})
-            source_rows.append(row)
-    # `take` repeats a row's other cells once for each of its instances.
-    flat = table.drop_columns([name]).take(source_rows)
-    for field in fields:
-        texts = [_first_text(instance.get(field)) for instance in instances]
-        flat = flat.append_column(field, pa.array(texts))
-    return flat
-
-
-def _instances_in(cell: Any) -> list[Any]:
-    """Return the records in a nested cell. An empty cell gives one empty item, to keep its row."""
-    if isinstance(cell, list):
-        return cell or [{}]
-    if isinstance(cell, dict) and all(isinstance(value, list) for value in cell.values()):
-        # Hugging Face stores a list of records as a record of lists, so {"a": [1, 2], "b": [3, 4]}
-        # stands for [{"a": 1, "b": 3}, {"a": 2, "b": 4}].
-        values_by_record = zip_longest(*cell.values())
-        records = [dict(zip(cell, values, strict=False)) for values in values_by_record]
-        return records or [{}]
-    return [cell]  # The cell is a single record, or None.
-
-
-def _first_text(value: Any) -> str | None:
-    if isinstance(value, list):  # Natural Instructions lists several valid outputs.
-        value = value[0] if value else None
-    return None if value is None else str(value)
+def _is_varied(column: pa.ChunkedArray) -> bool:
+    """Return whether a table column holds strings of which most are distinct."""
+    return _is_string(column) and 2 * len(column.unique()) > len(column)
 
 
 def verbatim_columns(table: pa.Table, requested: str = "") -> list[str]:
@@ -348,23 +299,6 @@ def encode_examples(table: pa.Table) -> list[str]:
     return examples
 
 
-def example_columns(preprocessing: str) -> list[str]:
-    """Return the names of the table columns from which chat examples were built.
-
-    `preprocessing` is the JSON record of how the dataset was read. Plain text datasets give [].
-    """
-    record = json.loads(preprocessing or "{}")
-    return list(record.get("parts", ()))  # The conversion stores the column names as "parts".
-
-
-def as_pair(example: str) -> tuple[str, str]:
-    """Split a JSON conversation into a sentence pair: (all earlier messages, the last message)."""
-    contents = [message["content"] for message in json.loads(example)]
-    if not contents:
-        return "", ""
-    return "\n\n".join(contents[:-1]), contents[-1]
-
-
 def _to_messages(row: Mapping[str, Any], chat_columns: Sequence[str]) -> list[Message]:
     """Convert a row to a chat, in which each cell adds a list of messages or a single text.
 
@@ -447,32 +381,18 @@ def _content(value: Any) -> str:
     return "".join(map(_content, value)) if is_list else str(value)
 
 
-def _holds_messages(column: pa.ChunkedArray) -> bool:
-    """Return whether a column holds lists of chat messages, perhaps saved as strings."""
-    import pyarrow.types as kinds
-
-    if _is_string(column):
-        cells = [cell for cell in column[:100].to_pylist() if cell]
-        chats = [cell for cell in cells if _MESSAGE_LIST.match(cell)]
-        return 2 * len(chats) > len(cells)  # More than half of them must look like chats.
-    is_list = kinds.is_list(column.type) or kinds.is_large_list(column.type)
-    if not is_list or not kinds.is_struct(column.type.value_type):
-        return False
-    fields = {field.name.lower() for field in column.type.value_type}
-    return not fields.isdisjoint({"role", "from", "content"})
+def as_pair(example: str) -> tuple[str, str]:
+    """Split a JSON conversation into a sentence pair: (all earlier messages, the last message)."""
+    contents = [message["content"] for message in json.loads(example)]
+    if not contents:
+        return "", ""
+    return "\n\n".join(contents[:-1]), contents[-1]
 
 
-def _is_free_text(column: pa.ChunkedArray) -> bool:
-    """Return whether a column holds strings that are mostly distinct and mostly not numbers."""
-    import pyarrow.compute as pc
+def example_columns(preprocessing: str) -> list[str]:
+    """Return the names of the table columns from which chat examples were built.
 
-    if not _is_varied(column):
-        return False
-    is_number = pc.match_substring_regex(column[:200], r"^[-+]?[\d.,]+([eE][-+]?\d+)?$")
-    number_share = pc.mean(is_number).as_py() or 0
-    return bool(number_share < 0.5)
-
-
-def _is_varied(column: pa.ChunkedArray) -> bool:
-    """Return whether a table column holds strings of which most are distinct."""
-    return _is_string(column) and 2 * len(column.unique()) > len(column)
+    `preprocessing` is the JSON record of how the dataset was read. Plain text datasets give [].
+    """
+    record = json.loads(preprocessing or "{}")
+    return list(record.get("parts", ()))  # The conversion stores the column names as "parts".

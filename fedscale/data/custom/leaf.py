@@ -19,21 +19,16 @@ from typing import Any
 import numpy as np
 
 from fedscale.data.custom import _next_character, delimited
-from fedscale.data.custom._layout import CLIENT, SPLIT, Assignment, Entry, Layout, literal
+from fedscale.data.custom._layout import CLIENT, Assignment, Layout
+from fedscale.data.custom._leaf_splits import STAGES, folders_of, guess_splits, split_of
 from fedscale.data.custom._roles import assign_roles
-from fedscale.data.custom._split_names import split_words
 from fedscale.data.custom.listing import (
     IMAGE_EXTENSIONS,
     File,
-    choose_splits,
     paths_of,
-    split_files,
 )
 from fedscale.data.custom.table import (
     LAYOUT_REVISION,
-    REVISION,
-    TESTS,
-    TRAINS,
     BadDataError,
     EncodedImages,
     Info,
@@ -48,50 +43,10 @@ FEMNIST_PIXELS = 28 * 28
 """Values per FEMNIST sample. LEAF stores each image as a flat list of floats in [0, 1]."""
 _KEYS = ("users", "user_data", "num_samples", "hierarchies")
 """The top-level keys that LEAF's format defines."""
-_STAGES = ("rem_user_data", "sampled_data", "all_data")
-"""The output folders of the stages of LEAF's preprocessing scripts, latest stage first.
-
-Each holds a copy of the samples before they are split into training and test sets.
-"""
-_SOURCES = ("raw_data", "raw", "intermediate", "meta", *_STAGES)
+_INTERMEDIATE_FOLDERS = ("raw_data", "raw", "intermediate", "meta", *STAGES)
 """The folders of LEAF's scripts whose files need no warning if they are not read."""
-_MARKS = {"<BOS>", "<EOS>", "<PAD>"}
+_SPECIAL_TOKENS = {"<BOS>", "<EOS>", "<PAD>"}
 """The tokens of LEAF's Reddit data that are not words."""
-
-
-def is_leaf(path: str) -> bool:
-    """Return whether a JSON file appears to be in the format of the LEAF federated benchmark."""
-    with open(path, "rb") as stream:
-        # Removing the zero bytes lets the patterns below match UTF-16 text too.
-        start = stream.read(delimited.SNIFF_LENGTH).replace(b"\0", b"")
-    user_data = rb'"user_data"\s*:\s*\{'
-    # A long list of users may push "user_data" beyond the bytes that were read. The file therefore
-    # also counts if it is an object whose first nested value is one of LEAF's lists.
-    leading_list = rb'^[^[{]*\{[^[{]*"(users|num_samples|hierarchies)"\s*:\s*\['
-    return bool(re.search(user_data + b"|" + leading_list, start))
-
-
-def is_dataset(files: Sequence[File], beside_images: bool) -> bool:
-    """Return whether a folder's JSON files are a LEAF dataset.
-
-    If the folder also has images, a JSON file in LEAF's format is not enough evidence. Its path
-    must then also name a split or one of the `_STAGES`.
-    """
-    if not beside_images:
-        return any(is_leaf(file.path) for file in files)
-    in_split_or_stage = (file for file in files if _split_of(file) or _folders(file) & set(_STAGES))
-    return any(is_leaf(file.path) for file in in_split_or_stage)
-
-
-def _folders(file: File) -> set[str]:
-    """Return the folders in a file's relative path, such as {"data", "train"}."""
-    return set(file.name.split("/")[:-1])
-
-
-def _split_of(file: File) -> str:
-    """Return the split in a path such as data/train/a.json or all_data_train_9.json, or ""."""
-    words = split_words(file.name)  # the words such as "train" and "test", from left to right
-    return words[-1].split if words else ""
 
 
 def read(
@@ -116,7 +71,8 @@ def read(
     }
     if layout and layout.has(CLIENT):
         raise BadDataError(f"LEAF files name their own clients; remove {CLIENT} from data.layout")
-    assignment = _assign_splits(files, layout)
+    # Like tables, LEAF files hold many samples each, so the same rules check their roles.
+    assignment = assign_roles(files, "tables", layout, lambda: guess_splits(files))
     train_entries, test_entries = assignment.splits()
     train_files = [entry.file for entry in train_entries]
     test_files = [entry.file for entry in test_entries]
@@ -126,101 +82,6 @@ def read(
         return _with_source(train, assignment, beside, has_images=bool(images)), test
     train, held_out = _read_users(train_files, images, hold_out=True)
     return _with_source(train, assignment, beside, has_images=bool(images)), held_out
-
-
-def _assign_splits(files: Sequence[File], layout: Layout | None) -> Assignment:
-    """Decide to which split each JSON file belongs.
-
-    The result has one `Entry` per file that will be read, which holds the file and its split.
-    """
-    # `assign_roles` follows the user's layout, or calls `_guess` if there is none. It then checks
-    # the result by the rules for "tables", which are files that hold many samples each.
-    return assign_roles(files, "tables", layout, lambda: _guess(files))
-
-
-def _with_source(
-    train: RawSplit, assignment: Assignment, beside: Sequence[File], has_images: bool
-) -> RawSplit:
-    """Return the training split with a record of how the dataset's folder was read."""
-    # The user is later warned about the folder's files that are missing from the split's `files`.
-    # The intermediate files of LEAF's scripts are added there, because they need no warning.
-    intermediate_files = paths_of(file for file in beside if _folders(file) & set(_SOURCES))
-    # A revision number enters the dataset's hash. It is positive for folders that an earlier
-    # release read wrongly, so that their old results are not reused, and 0 for all other folders.
-    # Every LEAF folder with images is affected by the fix with the number `LAYOUT_REVISION`.
-    revision = LAYOUT_REVISION if has_images else assignment.revision
-    described = assignment.describe(train)  # This adds the path pattern that the files follow.
-    return replace(described, revision=revision, files=described.files | intermediate_files)
-
-
-def _guess(files: Sequence[File]) -> Assignment:
-    """Assign the files to the training and test splits by their paths."""
-    train, test, revision = _choose_files(files)
-    # `_choose_files` may shorten the name train/a.json to a.json. The pattern needs the whole name,
-    # so each chosen file is looked up again by its full path, which is unchanged.
-    file_by_path = {file.path: file for file in files}
-    entries = []
-    # The first items of `TRAINS` and `TESTS` are the standard names "train" and "test".
-    for split, chosen_files in ((TRAINS[0], train), (TESTS[0], test)):
-        for chosen in chosen_files:
-            file = file_by_path[chosen.path]
-            pattern = _path_pattern(file.name, marks_split=bool(test))
-            # The path names no client and no label, because these are inside the file.
-            entries.append(Entry(file, split, client="", label="", pattern=pattern))
-    return Assignment(entries, revision=revision)
-
-
-def _path_pattern(name: str, marks_split: bool) -> str:
-    """Return a value of `data.layout` that matches a file's relative path.
-
-    Numbers become *. With `marks_split`, the last word that names a split becomes {split}. For
-    example, all_data_0_train_9.json gives all_data_*_{split}_*.json.
-    """
-
-    def with_wildcards(text: str) -> str:
-        # `literal` puts * in place of the characters that have a meaning in patterns.
-        return re.sub(r"\d+", "*", literal(text))
-
-    if marks_split and (words := split_words(name)):
-        last_word = words[-1]
-        return with_wildcards(last_word.before) + SPLIT + with_wildcards(last_word.after)
-    return with_wildcards(name)
-
-
-def _choose_files(files: Sequence[File]) -> tuple[list[File], list[File], int]:
-    """Return the training files, the test files (possibly none) and a revision number.
-
-    The first of the three rules below that applies is used. The number is 0 unless an earlier
-    release chose other files, in which case it identifies the fix.
-    """
-    # 1. Top-level names such as train/ and test.json give the splits. If there are no such names,
-    # `split_files` returns all files as `train`.
-    train, test = split_files(files)
-    if test:
-        return train, test, 0
-
-    # 2. A word anywhere in the paths gives the splits, as in data/all_data_test_9.json.
-    by_word: dict[str, list[File]] = {}
-    for file in files:
-        by_word.setdefault(_split_of(file), []).append(file)
-    # `choose_splits` picks the words for the two splits, and prefers "test" to "val", for example.
-    # It returns "" for an absent split.
-    train_word, test_word, _ = choose_splits(by_word)
-    if train_word and test_word:
-        return by_word[train_word], by_word[test_word], REVISION
-
-    # 3. There is no test split. Several stages may hold the same samples, so only one is read.
-    latest = _latest_stage(train)
-    leaves_out_files = len(latest) < len(train)
-    return latest, [], LAYOUT_REVISION if leaves_out_files else 0
-
-
-def _latest_stage(files: list[File]) -> list[File]:
-    """Return the files of the latest stage of LEAF's scripts, or all files if there is no stage."""
-    for stage in (*TRAINS, *_STAGES):  # A training folder comes from the very last stage.
-        if in_stage := [file for file in files if stage in _folders(file)]:
-            return in_stage
-    return files
 
 
 def _read_users(
@@ -235,7 +96,7 @@ def _read_users(
     test = None
     are_numeric = all(isinstance(sample, np.ndarray) for sample in samples)
     if are_numeric:
-        split = _to_split(samples, labels, clients)
+        split = _from_numbers(samples, labels, clients)
     elif _next_character.are_windows(samples, labels):
         # As in LEAF's Shakespeare, each sample is a window of a text, and its label is the next
         # character. `read` joins the windows into texts again. With `hold_out`, the end of each
@@ -270,17 +131,10 @@ def _join_users(files: Sequence[File]) -> tuple[list[Any], list[Any], list[Any],
             ignored += [f"{key} of the users" for key in record if key not in ("x", "y")]
             if record["x"]:
                 has_strings = isinstance(_first_value(record["x"]), str)
-                samples += record["x"] if has_strings else _sequences(record["x"], user)
+                samples += record["x"] if has_strings else _numeric_arrays(record["x"], user)
                 labels += record["y"]
                 clients += [user] * len(record["y"])
     return samples, labels, clients, ignored
-
-
-def _has_fields(value: Any, **types: type) -> bool:
-    """Return whether `value` is a JSON object whose keys have the given types."""
-    return isinstance(value, Mapping) and all(
-        isinstance(value.get(key), kind) for key, kind in types.items()
-    )
 
 
 def _parse_file(text: str, file_name: str) -> Any:
@@ -297,6 +151,13 @@ def _parse_file(text: str, file_name: str) -> Any:
             "'user_data' with each user's samples"
         )
     return content
+
+
+def _has_fields(value: Any, **types: type) -> bool:
+    """Return whether `value` is a JSON object whose keys have the given types."""
+    return isinstance(value, Mapping) and all(
+        isinstance(value.get(key), kind) for key, kind in types.items()
+    )
 
 
 def _ignored_keys(content: Mapping[str, Any]) -> list[str]:
@@ -329,7 +190,7 @@ def _first_value(value: Any) -> Any:
     return value
 
 
-def _sequences(samples: Any, user: str) -> list[np.ndarray]:
+def _numeric_arrays(samples: Any, user: str) -> list[np.ndarray]:
     """Convert the samples of one LEAF user (client) to a list of numeric arrays.
 
     The first axis of each array runs over samples. The list holds one array with all samples or, if
@@ -354,7 +215,7 @@ def _sequences(samples: Any, user: str) -> list[np.ndarray]:
         return [array.astype(np.float32) if array.dtype.kind == "f" else array for array in arrays]
 
 
-def _to_split(samples: list[np.ndarray], labels: list[Any], clients: list[Any]) -> RawSplit:
+def _from_numbers(samples: list[np.ndarray], labels: list[Any], clients: list[Any]) -> RawSplit:
     """Join the users' numeric samples. Flattened FEMNIST images become 28 × 28 bytes again."""
     if not samples:
         raise BadDataError(
@@ -387,50 +248,14 @@ def _to_split(samples: list[np.ndarray], labels: list[Any], clients: list[Any]) 
     return RawSplit(items, _targets(labels), np.array(clients), note=note, tokens=are_tokens)
 
 
-def _targets(labels: list[Any]) -> np.ndarray:
-    try:
-        return np.array(labels)
-    except ValueError:
-        raise BadDataError(
-            "the labels differ in shape; use one label per sample in the y lists of the LEAF files"
-        ) from None
-
-
-def _check_strings(values: Sequence[Any]) -> None:
-    if not all(isinstance(value, str) for value in values):
-        raise BadDataError(
-            "only some samples of the LEAF files are texts; give all samples the same form"
-        )
-
-
-def _words(sample: Any) -> list[str]:
-    """Return the strings in a sample of one or several sequences of words."""
-    parts = sample if isinstance(sample, list) else [sample]
-    sequences = [part if isinstance(part, list) else [part] for part in parts]
-    return [str(word) for sequence in sequences for word in sequence]
-
-
-def _is_tweet(sample: Any) -> bool:
-    """Return whether a sample has Sent140's fields: ID, date, query, user and tweet.
-
-    LEAF's scripts append the original split as a sixth field. Without it, a sample is recognized by
-    the query "NO_QUERY", which Sent140's original training set has throughout.
-    """
-    if not isinstance(sample, list) or len(sample) < 5:
-        return False
-    if len(sample) == 5:
-        query = sample[2]
-        return bool(query == "NO_QUERY")
-    return len(sample) == 6 and sample[5] in ("training", "test")
-
-
 def _from_strings(
     samples: list[Any], labels: list[Any], clients: np.ndarray, images: Mapping[str, File]
 ) -> RawSplit:
     """Read texts, or the names of image files as in LEAF's CelebA."""
     if isinstance(labels[0], Mapping):  # In LEAF's Reddit data, a label holds the next words.
         texts = [
-            " ".join(word for word in _words(sample) if word not in _MARKS) for sample in samples
+            " ".join(word for word in _words(sample) if word not in _SPECIAL_TOKENS)
+            for sample in samples
         ]
         # These texts have no classes, so the labels are zeros. The split's field `lacks` marks them
         # as placeholders, and holds the error message for a use that needs real labels.
@@ -461,3 +286,81 @@ def _from_strings(
     # The images are decoded later. The two functions give the path and the name of image n.
     encoded = EncodedImages(len(files), lambda n: files[n].path, lambda n: files[n].name)
     return RawSplit(encoded, _targets(labels), clients, files=paths_of(files))
+
+
+def _words(sample: Any) -> list[str]:
+    """Return the strings in a sample of one or several sequences of words."""
+    parts = sample if isinstance(sample, list) else [sample]
+    sequences = [part if isinstance(part, list) else [part] for part in parts]
+    return [str(word) for sequence in sequences for word in sequence]
+
+
+def _is_tweet(sample: Any) -> bool:
+    """Return whether a sample has Sent140's fields: ID, date, query, user and tweet.
+
+    LEAF's scripts append the original split as a sixth field. Without it, a sample is recognized by
+    the query "NO_QUERY", which Sent140's original training set has throughout.
+    """
+    if not isinstance(sample, list) or len(sample) < 5:
+        return False
+    if len(sample) == 5:
+        query = sample[2]
+        return bool(query == "NO_QUERY")
+    return len(sample) == 6 and sample[5] in ("training", "test")
+
+
+def _check_strings(values: Sequence[Any]) -> None:
+    if not all(isinstance(value, str) for value in values):
+        raise BadDataError(
+            "only some samples of the LEAF files are texts; give all samples the same form"
+        )
+
+
+def _targets(labels: list[Any]) -> np.ndarray:
+    try:
+        return np.array(labels)
+    except ValueError:
+        raise BadDataError(
+            "the labels differ in shape; use one label per sample in the y lists of the LEAF files"
+        ) from None
+
+
+def _with_source(
+    train: RawSplit, assignment: Assignment, beside: Sequence[File], has_images: bool
+) -> RawSplit:
+    """Return the training split with a record of how the dataset's folder was read."""
+    # The user is later warned about the folder's files that are missing from the split's `files`.
+    # The intermediate files of LEAF's scripts are added there, because they need no warning.
+    intermediate_files = paths_of(
+        file for file in beside if folders_of(file) & set(_INTERMEDIATE_FOLDERS)
+    )
+    # A revision number enters the dataset's hash. It is positive for folders that an earlier
+    # release read wrongly, so that their old results are not reused, and 0 for all other folders.
+    # Every LEAF folder with images is affected by the fix with the number `LAYOUT_REVISION`.
+    revision = LAYOUT_REVISION if has_images else assignment.revision
+    described = assignment.describe(train)  # This adds the path pattern that the files follow.
+    return replace(described, revision=revision, files=described.files | intermediate_files)
+
+
+def is_dataset(files: Sequence[File], beside_images: bool) -> bool:
+    """Return whether a folder's JSON files are a LEAF dataset.
+
+    If the folder also has images, a JSON file in LEAF's format is not enough evidence. Its path
+    must then also name a split or one of the `STAGES`.
+    """
+    if not beside_images:
+        return any(is_leaf(file.path) for file in files)
+    in_split_or_stage = (file for file in files if split_of(file) or folders_of(file) & set(STAGES))
+    return any(is_leaf(file.path) for file in in_split_or_stage)
+
+
+def is_leaf(path: str) -> bool:
+    """Return whether a JSON file appears to be in the format of the LEAF federated benchmark."""
+    with open(path, "rb") as stream:
+        # Removing the zero bytes lets the patterns below match UTF-16 text too.
+        start = stream.read(delimited.SNIFF_LENGTH).replace(b"\0", b"")
+    user_data = rb'"user_data"\s*:\s*\{'
+    # A long list of users may push "user_data" beyond the bytes that were read. The file therefore
+    # also counts if it is an object whose first nested value is one of LEAF's lists.
+    leading_list = rb'^[^[{]*\{[^[{]*"(users|num_samples|hierarchies)"\s*:\s*\['
+    return bool(re.search(user_data + b"|" + leading_list, start))

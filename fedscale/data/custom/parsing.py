@@ -118,6 +118,47 @@ def detect_decimal_mark(
     return _guess_mark(ambiguous, semicolons)
 
 
+def _find_marks(
+    columns: Mapping[str, pa.ChunkedArray], semicolons: bool
+) -> tuple[dict[str, str], dict[str, str]]:
+    """Find numbers with a comma or a point, and describe one of each for messages.
+
+    Return two dictionaries by mark: numbers such as 1,5, in which it must be the decimal mark, and
+    numbers such as 1,234, in which it may separate thousands.
+    """
+    certain: dict[str, str] = {}
+    ambiguous: dict[str, str] = {}
+    for mark in (",", "."):
+        certain_example, ambiguous_example = _first_examples(columns, mark)
+        if certain_example:
+            certain[mark] = certain_example
+        if ambiguous_example:
+            ambiguous[mark] = ambiguous_example
+        # The point is the default, so it needs to be examined only if the comma competes with it.
+        may_use_commas = semicolons or certain or ambiguous
+        if not may_use_commas:
+            break
+    return certain, ambiguous
+
+
+def _first_examples(columns: Mapping[str, pa.ChunkedArray], mark: str) -> tuple[str, str]:
+    """Describe the first certain and the first ambiguous use of `mark`. Either may be ""."""
+    import pyarrow.compute as pc
+
+    certain = ambiguous = ""
+    for name, column in columns.items():
+        if certain and ambiguous:
+            break
+        # This search is faster than the patterns, and rules out most columns.
+        if not pc.any(pc.match_substring(column, mark)).as_py():
+            continue
+        if not certain and (value := _first_match(column, _pattern_for(_UNAMBIGUOUS, mark))):
+            certain = f"column {name}: {value}"
+        if not ambiguous and (value := _first_match(column, _pattern_for(_AMBIGUOUS, mark))):
+            ambiguous = f"column {name}: {value}"
+    return certain, ambiguous
+
+
 def _guess_mark(ambiguous: Mapping[str, str], semicolons: bool) -> tuple[str, str]:
     """Return the decimal mark and any warning for a file in which no number proves the mark.
 
@@ -142,46 +183,6 @@ def _guess_mark(ambiguous: Mapping[str, str], semicolons: bool) -> tuple[str, st
             f"{value.replace('.', '')} or {value.replace('.', ',')} in the file instead"
         )
     return ".", ""
-
-
-def _find_marks(
-    columns: Mapping[str, pa.ChunkedArray], semicolons: bool
-) -> tuple[dict[str, str], dict[str, str]]:
-    """Find numbers with a comma or a point, and describe one of each for messages.
-
-    Return two dictionaries by mark: numbers such as 1,5, in which it must be the decimal mark, and
-    numbers such as 1,234, in which it may separate thousands.
-    """
-    certain: dict[str, str] = {}
-    ambiguous: dict[str, str] = {}
-    _add_examples(columns, ",", certain, ambiguous)
-    # The point is the default, so points need to be examined only if the comma competes with it.
-    may_use_commas = semicolons or certain or ambiguous
-    if may_use_commas:
-        _add_examples(columns, ".", certain, ambiguous)
-    return certain, ambiguous
-
-
-def _add_examples(
-    columns: Mapping[str, pa.ChunkedArray],
-    mark: str,
-    certain: dict[str, str],
-    ambiguous: dict[str, str],
-) -> None:
-    """Store the first certain and the first ambiguous use of `mark` in the two dictionaries."""
-    import pyarrow.compute as pc
-
-    for name, column in columns.items():
-        if mark in certain and mark in ambiguous:
-            return
-        # This search is faster than the patterns, and rules out most columns.
-        if not pc.any(pc.match_substring(column, mark)).as_py():
-            continue
-        for examples, pattern in ((certain, _UNAMBIGUOUS), (ambiguous, _AMBIGUOUS)):
-            if mark in examples:
-                continue
-            if value := _first_match(column, _pattern_for(pattern, mark)):
-                examples[mark] = f"column {name}: {value}"
 
 
 def _decimal_comma_in_formatted(columns: Mapping[str, pa.ChunkedArray]) -> bool:
@@ -265,6 +266,62 @@ def parse_column(name: str, column: pa.ChunkedArray, mark: str = ".") -> pa.Chun
     return mask_empty(column)
 
 
+def _cast(column: pa.ChunkedArray, kind: pa.DataType) -> pa.ChunkedArray | None:
+    """Convert a column to the type `kind`, or return None if any value cannot be converted."""
+    import pyarrow as pa
+
+    try:
+        return column.cast(kind)
+    except pa.ArrowInvalid:
+        return None
+
+
+def _mask_missing(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Replace the markers in `MISSING`, in any letter case, by nulls."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    is_missing = pc.is_in(pc.utf8_lower(column), pa.array(MISSING, column.type))
+    return pc.if_else(is_missing, None, column)
+
+
+def _normalize_numbers(text: pa.ChunkedArray, mark: str) -> pa.ChunkedArray:
+    """Rewrite number strings in plain form, for example "1.234,5 €" as "1234.5".
+
+    `mark` is the decimal mark that the strings use.
+    """
+    import pyarrow.compute as pc
+
+    text = pc.utf8_slice_codeunits(text, 0, 10_000)  # A longer cell is not a number.
+    # NFKC turns no-break spaces and full-width digits into ASCII, but not the typographic minus.
+    text = pc.replace_substring(pc.utf8_normalize(text, "NFKC"), "−", "-")
+    text = pc.replace_substring_regex(text, _UNIT, r"\1")
+    # Thousands separators are removed only from numbers that are grouped correctly.
+    thousands_separators = "[ '’.]" if mark == "," else "[ '’,]"
+    ungrouped = pc.replace_substring_regex(text, thousands_separators, "")
+    is_grouped = pc.match_substring_regex(text, _pattern_for(_GROUPED, mark))
+    text = pc.if_else(is_grouped, ungrouped, text)
+    if mark == ",":  # The comma becomes a point in numbers such as 1,5 or 1,5e-3, but not in text.
+        is_number = pc.match_substring_regex(text, r"^[-+]?\d*,?\d*([eE][-+]?\d+)?$")
+        text = pc.if_else(is_number, pc.replace_substring(text, ",", "."), text)
+    return text
+
+
+def _reject_mixed(name: str, text: pa.ChunkedArray, mark: str) -> None:
+    """Raise `BadDataError` if a mostly numeric column has a non-numeric cell, such as a typo."""
+    import pyarrow.compute as pc
+
+    plain_number = r"^[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?$"  # such as 1, 1.5, .5 or 1e-3
+    is_number = pc.match_substring_regex(_normalize_numbers(text, mark), plain_number)
+    num_present = len(text) - text.null_count
+    if pc.sum(is_number).as_py() > 0.5 * num_present:
+        row = pc.index(is_number, False).as_py()
+        raise BadDataError(
+            f"column {name}: {str(text[row].as_py())[:40]!r} in row {row + 1} is not a number, "
+            "unlike most of the column; correct it or leave the cell empty"
+        )
+
+
 def to_strings(column: pa.ChunkedArray) -> pa.ChunkedArray:
     """Convert a scalar column to strings without surrounding whitespace."""
     import pyarrow as pa
@@ -278,15 +335,6 @@ def mask_empty(column: pa.ChunkedArray) -> pa.ChunkedArray:
     import pyarrow.compute as pc
 
     return pc.if_else(pc.equal(column, ""), None, column)
-
-
-def _mask_missing(column: pa.ChunkedArray) -> pa.ChunkedArray:
-    """Replace the markers in `MISSING`, in any letter case, by nulls."""
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
-    is_missing = pc.is_in(pc.utf8_lower(column), pa.array(MISSING, column.type))
-    return pc.if_else(is_missing, None, column)
 
 
 def has_decimal_labels(column: pa.ChunkedArray) -> bool:
@@ -359,53 +407,6 @@ def parse_labels(column: pa.ChunkedArray) -> pa.ChunkedArray:
         if numbers is not None and pc.any(pc.not_equal(pc.floor(numbers), numbers)).as_py():
             return numbers
     return mask_empty(column)
-
-
-def _cast(column: pa.ChunkedArray, kind: pa.DataType) -> pa.ChunkedArray | None:
-    """Convert a column to the type `kind`, or return None if any value cannot be converted."""
-    import pyarrow as pa
-
-    try:
-        return column.cast(kind)
-    except pa.ArrowInvalid:
-        return None
-
-
-def _normalize_numbers(text: pa.ChunkedArray, mark: str) -> pa.ChunkedArray:
-    """Rewrite number strings in plain form, for example "1.234,5 €" as "1234.5".
-
-    `mark` is the decimal mark that the strings use.
-    """
-    import pyarrow.compute as pc
-
-    text = pc.utf8_slice_codeunits(text, 0, 10_000)  # A longer cell is not a number.
-    # NFKC turns no-break spaces and full-width digits into ASCII, but not the typographic minus.
-    text = pc.replace_substring(pc.utf8_normalize(text, "NFKC"), "−", "-")
-    text = pc.replace_substring_regex(text, _UNIT, r"\1")
-    # Thousands separators are removed only from numbers that are grouped correctly.
-    thousands_separators = "[ '’.]" if mark == "," else "[ '’,]"
-    ungrouped = pc.replace_substring_regex(text, thousands_separators, "")
-    is_grouped = pc.match_substring_regex(text, _pattern_for(_GROUPED, mark))
-    text = pc.if_else(is_grouped, ungrouped, text)
-    if mark == ",":  # The comma becomes a point in numbers such as 1,5 or 1,5e-3, but not in text.
-        is_number = pc.match_substring_regex(text, r"^[-+]?\d*,?\d*([eE][-+]?\d+)?$")
-        text = pc.if_else(is_number, pc.replace_substring(text, ",", "."), text)
-    return text
-
-
-def _reject_mixed(name: str, text: pa.ChunkedArray, mark: str) -> None:
-    """Raise `BadDataError` if a mostly numeric column has a non-numeric cell, such as a typo."""
-    import pyarrow.compute as pc
-
-    plain_number = r"^[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?$"  # such as 1, 1.5, .5 or 1e-3
-    is_number = pc.match_substring_regex(_normalize_numbers(text, mark), plain_number)
-    num_present = len(text) - text.null_count
-    if pc.sum(is_number).as_py() > 0.5 * num_present:
-        row = pc.index(is_number, False).as_py()
-        raise BadDataError(
-            f"column {name}: {str(text[row].as_py())[:40]!r} in row {row + 1} is not a number, "
-            "unlike most of the column; correct it or leave the cell empty"
-        )
 
 
 _DATES = {

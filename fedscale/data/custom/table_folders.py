@@ -86,17 +86,20 @@ def read_folder(
     train_name, test_name, unused_note = choose_splits({shard.split for shard in shards})
     shards = [shard for shard in shards if shard.split in (train_name, test_name)]
     # The next three calls make the files' columns agree.
-    _unify_types(shards, label)
-    revision, class_notes = _align_classes(shards)
-    file_notes += _drop_extra_columns(shards)
+    shards = _unify_types(shards, label)
+    shards, revision, class_notes = _align_classes(shards)
+    shards, extra_column_notes = _drop_extra_columns(shards)
+    file_notes += extra_column_notes
 
     # 3. Add a column of client IDs. `client_note` tells the user where the IDs come from.
     if clients_are_stated:
-        client_note = _add_stated_clients(shards)
+        shards, client_note = _add_stated_clients(shards)
     else:
-        has_added_column, client_note = _add_guessed_clients(shards, label, client)
-        if not has_added_column:
+        with_clients, client_note = _add_guessed_clients(shards, label, client)
+        if with_clients is None:
             roles = _without_guessed_clients(roles)
+        else:
+            shards = with_clients
 
     # 4. Concatenate the files of each split.
     client_column = _FROM_NAMES if clients_are_stated else client
@@ -113,23 +116,6 @@ def read_folder(
     return roles.describe(replace(train, revision=revision, files=read_paths)), test
 
 
-def _without_guessed_clients(roles: Assignment) -> Assignment:
-    """Correct the pattern that is shown to the user, if the paths did not supply the clients.
-
-    For example, the guessed pattern {client}.csv becomes *.csv.
-    """
-    if roles.stated:  # The pattern is the user's own `layout`, which is shown as it is.
-        return roles
-    return without_clients(roles)
-
-
-def _needs_held_out_texts(train: RawSplit, test: RawSplit | None) -> bool:
-    """Return whether the data is unlabelled texts, from which a test set must still be held out."""
-    # A split without labels stores an error message in `lacks`, in case labels are needed later.
-    is_unlabelled = bool(train.lacks)
-    return is_unlabelled and not test
-
-
 def _client_level(files: Sequence[File], label: str, text: str, client: str) -> int:
     """Return the level of the paths that `client` names, or 0 if it names none.
 
@@ -140,37 +126,6 @@ def _client_level(files: Sequence[File], label: str, text: str, client: str) -> 
     # The columns of a table without a header are called 1, 2, … and take precedence.
     first_table, _ = table_files.read_table(files[0].path, label, text)
     return 0 if client in first_table.column_names else int(client)
-
-
-def _align_classes(shards: Sequence[_Shard]) -> tuple[int, list[str]]:
-    """Give each class the same integer label in all files, in place.
-
-    Return the highest revision of any file, and notes for the user.
-    """
-    # A Hugging Face file stores the names of its integer labels, whose order may differ by file.
-    tables, _, notes = columns.align_class_columns(
-        [shard.rows for shard in shards],
-        [columns.stored_class_names(shard.rows) for shard in shards],
-    )
-    # The parser has stored each file's own revision, usually 0, in the metadata of its table.
-    revision = max(parsing.FileFormat.of(rows).revision for rows in tables)
-    for shard, rows in zip(shards, tables, strict=True):
-        was_renumbered = rows is not shard.rows
-        if was_renumbered:
-            revision = max(revision, _RENUMBERED_CLASSES_REVISION)
-        shard.rows = rows
-    return revision, notes
-
-
-def _join_shards(
-    shards: Sequence[_Shard], train_name: str, test_name: str, label: str, client: str
-) -> tuple[RawSplit, RawSplit | None]:
-    """Concatenate the files of each split. `test_name` is "" if there are no test files."""
-    training = _concatenate([shard for shard in shards if shard.split == train_name])
-    if not test_name:  # A column of the training files may still mark test rows.
-        return columns.to_splits(training, label, client)
-    testing = _concatenate([shard for shard in shards if shard.split == test_name])
-    return columns.to_split(training, label, client), columns.to_split(testing, label, client)
 
 
 def _guess(files: Sequence[File], level: int) -> Assignment:
@@ -216,12 +171,6 @@ def to_shards(roles: Assignment) -> list[_Shard]:
     """Return the files with their splits and clients, training files first."""
     shards = [_Shard(entry.file, entry.split, entry.client) for entry in roles.entries]
     return sorted(shards, key=lambda shard: shard.split not in TRAINS)
-
-
-# This function guesses the roles without reading the files, and is not a step of `read_folder`.
-def assign_splits(files: Sequence[File]) -> list[_Shard]:
-    """Assign each table file to a split (train, test, …) by its path; list training files first."""
-    return to_shards(guess_tables(files))
 
 
 def _read_shards(
@@ -298,12 +247,6 @@ def _require_labels(rows: pa.Table, label: str, client: str) -> None:
         raise BadDataError(no_labels_message)
 
 
-def _without_index(rows: pa.Table) -> pa.Table:
-    """Return a table without the columns in which pandas has stored its row index."""
-    frame = columns.select_features(rows)  # This drops the index, and wraps the remaining table.
-    return frame.columns
-
-
 def _check_has_columns(test: pa.Table, train: pa.Table, client: str) -> None:
     """Raise `BadDataError` if a test table lacks columns of the training table.
 
@@ -325,8 +268,14 @@ def _check_has_columns(test: pa.Table, train: pa.Table, client: str) -> None:
     )
 
 
-def _unify_types(shards: Sequence[_Shard], label: str) -> None:
-    """Make column types agree across a dataset's CSV files, updating `shards` in place.
+def _without_index(rows: pa.Table) -> pa.Table:
+    """Return a table without the columns in which pandas has stored its row index."""
+    frame = columns.select_features(rows)  # This drops the index, and wraps the remaining table.
+    return frame.columns
+
+
+def _unify_types(shards: Sequence[_Shard], label: str) -> list[_Shard]:
+    """Return the files with column types that agree across a dataset's CSV files.
 
     A column that holds strings in one file is read again as strings in the other files.
     """
@@ -336,31 +285,58 @@ def _unify_types(shards: Sequence[_Shard], label: str) -> None:
     textual = {
         field.name for shard in shards for field in shard.rows.schema if field.type in strings
     }
+    unified = []
     for shard in shards:
+        rows = shard.rows
         to_reread = [
             (index, field.name)
-            for index, field in enumerate(shard.rows.schema)
+            for index, field in enumerate(rows.schema)
             if field.name in textual and field.type not in (*strings, pa.null())
         ]
         if to_reread and delimited.file_extension(shard.file.path) in table_files.DELIMITED:
             # `cells` is the same table, with every cell as a string.
             cells, _, _ = delimited.read_cells(shard.file.path, label)
             for index, name in to_reread:
-                shard.rows = shard.rows.set_column(index, name, cells[index])
+                rows = rows.set_column(index, name, cells[index])
+        unified.append(replace(shard, rows=rows))
+    return unified
 
 
-def _drop_extra_columns(shards: Sequence[_Shard]) -> list[str]:
-    """Remove the columns that only a few training files have, in place; return a warning each."""
+def _align_classes(shards: Sequence[_Shard]) -> tuple[list[_Shard], int, list[str]]:
+    """Give each class the same integer label in all files.
+
+    Return the files, the highest revision of any file, and notes for the user.
+    """
+    # A Hugging Face file stores the names of its integer labels, whose order may differ by file.
+    tables, _, notes = columns.align_class_columns(
+        [shard.rows for shard in shards],
+        [columns.stored_class_names(shard.rows) for shard in shards],
+    )
+    # The parser has stored each file's own revision, usually 0, in the metadata of its table.
+    revision = max(parsing.FileFormat.of(rows).revision for rows in tables)
+    aligned = []
+    for shard, rows in zip(shards, tables, strict=True):
+        was_renumbered = rows is not shard.rows
+        if was_renumbered:
+            revision = max(revision, _RENUMBERED_CLASSES_REVISION)
+        aligned.append(replace(shard, rows=rows))
+    return aligned, revision, notes
+
+
+def _drop_extra_columns(shards: Sequence[_Shard]) -> tuple[list[_Shard], list[str]]:
+    """Return the files without the columns that only a few of them have, and a warning each."""
     training = [shard for shard in shards if shard.split in TRAINS]
     tables = {shard.file.name: _without_index(shard.rows) for shard in training}
     extra = extra_columns(tables)  # {column name: warning}
+    reduced = []
     for shard in shards:
-        shard.rows = shard.rows.drop_columns([n for n in extra if n in shard.rows.column_names])
-    return list(extra.values())
+        dropped = [name for name in extra if name in shard.rows.column_names]
+        reduced.append(replace(shard, rows=shard.rows.drop_columns(dropped)))
+    return reduced, list(extra.values())
 
 
-def _add_stated_clients(shards: Sequence[_Shard]) -> str:
-    """Add each file's client as a column, in place, and return a message for the user.
+def _add_stated_clients(shards: Sequence[_Shard]) -> tuple[list[_Shard], str]:
+    """Return the files with their clients as a further column, and a message for the user.
 
     A file whose path names no client, such as a shared test set, gets no such column.
     """
@@ -369,28 +345,37 @@ def _add_stated_clients(shards: Sequence[_Shard]) -> str:
     owned = [shard for shard in shards if shard.client]
     names = [shard.client for shard in owned]
     # `client_ids` converts the names to integers if all of them are, so that 2 sorts before 10.
-    for shard, name in zip(owned, client_ids(names).tolist(), strict=True):
-        shard.rows = shard.rows.append_column(_FROM_NAMES, pa.repeat(name, len(shard.rows)))
+    ids = dict(zip(names, client_ids(names).tolist(), strict=True))
+    with_clients = []
+    for shard in shards:
+        rows = shard.rows
+        if shard.client:
+            rows = rows.append_column(_FROM_NAMES, pa.repeat(ids[shard.client], len(rows)))
+        with_clients.append(replace(shard, rows=rows))
     clients = sorted({shard.client for shard in owned if shard.split in TRAINS})
     # An `Info` is a string that is printed as information, not as a warning.
-    return Info(f"the file names define {len(clients):,} clients: {join_first(clients, 4)}")
+    note = Info(f"the file names define {len(clients):,} clients: {join_first(clients, 4)}")
+    return with_clients, note
 
 
-def _add_guessed_clients(shards: Sequence[_Shard], label: str, client: str) -> tuple[bool, str]:
+def _add_guessed_clients(
+    shards: Sequence[_Shard], label: str, client: str
+) -> tuple[list[_Shard] | None, str]:
     """Add a client ID column, derived from the file path, to each table in a dataset folder.
 
-    Nothing is added if the tables already have client IDs or the paths name fewer than two clients.
-    Return whether the column was added, and a message about where the IDs came from, or "".
+    Return the files with that column, and a message about where the IDs came from, or "". The first
+    result is None if the tables already have client IDs or the paths name fewer than two clients.
     """
     import pyarrow as pa
 
     clients = sorted({shard.client for shard in shards if shard.split in TRAINS})
     if len(clients) < 2 or client == NO_CLIENTS:
-        return False, ""
+        return None, ""
     if column := _client_column(shards[0].rows, label, client):
-        return False, Info(f"the clients come from column {column}, not from the file names")
+        return None, Info(f"the clients come from column {column}, not from the file names")
     # The new column must not take the name of the label column.
     name = "client_id" if name_key(label) == "client" else "client"
+    with_clients = []
     for shard in shards:
         # The first file has no client column, so no other file may have one. With `client=""`, the
         # search covers all usual names of such a column.
@@ -400,17 +385,39 @@ def _add_guessed_clients(shards: Sequence[_Shard], label: str, client: str) -> t
                 "not; use the same columns in every file"
             )
         client_id = shard.client or "."  # "." stands for a path that names no client.
-        shard.rows = shard.rows.append_column(name, pa.repeat(client_id, len(shard.rows)))
+        rows = shard.rows.append_column(name, pa.repeat(client_id, len(shard.rows)))
+        with_clients.append(replace(shard, rows=rows))
     testing = [shard.file.name for shard in shards if shard.split in TESTS]
     suffix = f"; the test set is {join_first(testing)}" if testing else ""
     note = f"the file names define {len(clients):,} clients: {join_first(clients, 4)}{suffix}"
-    return True, Info(note)
+    return with_clients, Info(note)
 
 
 def _client_column(rows: pa.Table, label: str, client: str) -> str | None:
     """Return the name of a table's client ID column, or None if it has none."""
     _, column, _ = columns.find_optional_label(rows, label, client)
     return column
+
+
+def _without_guessed_clients(roles: Assignment) -> Assignment:
+    """Correct the pattern that is shown to the user, if the paths did not supply the clients.
+
+    For example, the guessed pattern {client}.csv becomes *.csv.
+    """
+    if roles.stated:  # The pattern is the user's own `layout`, which is shown as it is.
+        return roles
+    return without_clients(roles)
+
+
+def _join_shards(
+    shards: Sequence[_Shard], train_name: str, test_name: str, label: str, client: str
+) -> tuple[RawSplit, RawSplit | None]:
+    """Concatenate the files of each split. `test_name` is "" if there are no test files."""
+    training = _concatenate([shard for shard in shards if shard.split == train_name])
+    if not test_name:  # A column of the training files may still mark test rows.
+        return columns.to_splits(training, label, client)
+    testing = _concatenate([shard for shard in shards if shard.split == test_name])
+    return columns.to_split(training, label, client), columns.to_split(testing, label, client)
 
 
 def _concatenate(shards: Sequence[_Shard]) -> pa.Table:
@@ -434,3 +441,16 @@ def _concatenate(shards: Sequence[_Shard]) -> pa.Table:
             f"column types differ between the files of the dataset folder ({str(error)[:120]}); "
             "give each column the same type in every file"
         ) from None
+
+
+def _needs_held_out_texts(train: RawSplit, test: RawSplit | None) -> bool:
+    """Return whether the data is unlabelled texts, from which a test set must still be held out."""
+    # A split without labels stores an error message in `lacks`, in case labels are needed later.
+    is_unlabelled = bool(train.lacks)
+    return is_unlabelled and not test
+
+
+# This function guesses the roles without reading the files, and is not a step of `read_folder`.
+def assign_splits(files: Sequence[File]) -> list[_Shard]:
+    """Assign each table file to a split (train, test, …) by its path; list training files first."""
+    return to_shards(guess_tables(files))
