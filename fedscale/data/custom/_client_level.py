@@ -193,8 +193,8 @@ def _doubts(training_counts: Counter[SamplePath], reading: Reading) -> tuple[str
 
 def _doubtful_classes(training_counts: Counter[SamplePath], has_outer_clients: bool) -> str:
     """Return a warning if most files lie in several folders below their classes, or else ""."""
-    # `SamplePath.folders` starts with the client in CLIENT/CLASS/ and in clients/CLIENT/CLASS/, so the
-    # class comes second. In any other layout, it comes first.
+    # A path's `folders` start with the client in CLIENT/CLASS/ and in clients/CLIENT/CLASS/, so
+    # the class comes second. In any other layout, it comes first.
     starts_with_client = has_outer_clients or all(path.in_clients for path in training_counts)
     class_index = 1 if starts_with_client else 0
     deeper = sum(

@@ -50,6 +50,49 @@ _SLOT = "\0"
 _SEPARATORS = "_-. "
 
 
+def fitting_layouts(files: Sequence[File], kind: Kind, in_names: bool = False) -> list[str]:
+    """Return some patterns under which all files form a valid dataset, those with clients first.
+
+    Args:
+        files: the files of one format.
+        kind: what the files are.
+        in_names: whether the file names of images and labelled texts may state their split, as in
+            cat/test_1.png.
+    """
+    patterns: list[str] = []
+    for labelled in _label_options(kind):
+        # Without labels, each table or text may be a client, which its file name identifies.
+        client_in_name = kind in ("tables", "texts") and not labelled
+        # If file names may identify clients, every file must be examined. Otherwise, a few files
+        # represent all others in their folder.
+        examples = files if client_in_name else _examples(files, split_in_name=in_names)
+        groups = _group_paths(examples, client_in_name, split_in_name=in_names)
+        for pattern in _candidates(groups, labelled):
+            if pattern not in patterns and _fits(pattern, examples, labelled):
+                patterns.append(pattern)
+    return patterns[:_MAX_PATTERNS]
+
+
+def _label_options(kind: Kind) -> list[bool]:
+    """Return whether to try patterns with a {label} (True), without one (False), or both."""
+    if kind == "images":
+        return [True]
+    if kind == "texts":
+        return [True, False]
+    return [False]
+
+
+def _examples(files: Sequence[File], split_in_name: bool) -> list[File]:
+    """Return one file per folder, and per split if the files' names may state it."""
+    examples: dict[object, File] = {}
+    for file in files:
+        folder, _, name = file.name.rpartition("/")
+        # Numbered files, such as test_1.png and test_2.png, need only one example.
+        key = (folder, re.sub(r"\d", "", name)) if split_in_name else folder
+        examples.setdefault(key, file)
+    return list(examples.values())
+
+
 @dataclass(frozen=True)
 class _Slot:
     """What one slot holds in all paths of a group.
@@ -126,49 +169,6 @@ def _common_start(sequences: Sequence[Sequence[str]]) -> list[str]:
             break
         start.append(items[0])
     return start
-
-
-def fitting_layouts(files: Sequence[File], kind: Kind, in_names: bool = False) -> list[str]:
-    """Return some patterns under which all files form a valid dataset, those with clients first.
-
-    Args:
-        files: the files of one format.
-        kind: what the files are.
-        in_names: whether the file names of images and labelled texts may state their split, as in
-            cat/test_1.png.
-    """
-    patterns: list[str] = []
-    for labelled in _label_options(kind):
-        # Without labels, each table or text may be a client, which its file name identifies.
-        client_in_name = kind in ("tables", "texts") and not labelled
-        # If file names may identify clients, every file must be examined. Otherwise, a few files
-        # represent all others in their folder.
-        examples = files if client_in_name else _examples(files, split_in_name=in_names)
-        groups = _group_paths(examples, client_in_name, split_in_name=in_names)
-        for pattern in _candidates(groups, labelled):
-            if pattern not in patterns and _fits(pattern, examples, labelled):
-                patterns.append(pattern)
-    return patterns[:_MAX_PATTERNS]
-
-
-def _label_options(kind: Kind) -> list[bool]:
-    """Return whether to try patterns with a {label} (True), without one (False), or both."""
-    if kind == "images":
-        return [True]
-    if kind == "texts":
-        return [True, False]
-    return [False]
-
-
-def _examples(files: Sequence[File], split_in_name: bool) -> list[File]:
-    """Return one file per folder, and per split if the files' names may state it."""
-    examples: dict[object, File] = {}
-    for file in files:
-        folder, _, name = file.name.rpartition("/")
-        # Numbered files, such as test_1.png and test_2.png, need only one example.
-        key = (folder, re.sub(r"\d", "", name)) if split_in_name else folder
-        examples.setdefault(key, file)
-    return list(examples.values())
 
 
 def _group_paths(

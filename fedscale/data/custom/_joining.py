@@ -36,21 +36,6 @@ Tables = tuple[RawSplit, RawSplit | None]
 """A dataset's training split and its test split, if it has one."""
 
 
-def client_ids(names: Sequence[Any]) -> np.ndarray:
-    """Convert client names to an array of IDs.
-
-    If all names are integers, so are the IDs, and 2 sorts before 10. Otherwise the IDs are strings.
-    """
-    if all(_is_int64(text) for text in set(map(str, names))):
-        return np.array([int(name) for name in names], np.int64)
-    return np.array([str(name) for name in names], object)
-
-
-def _is_int64(text: str) -> bool:
-    """Return whether int64 holds `text` without loss: at most 18 digits, and no leading zero."""
-    return text.isdecimal() and len(text) <= 18 and text == str(int(text))
-
-
 def join_clients(
     train: Mapping[Any, RawSplit], test: Mapping[Any, RawSplit], shared: RawSplit | None = None
 ) -> Tables:
@@ -77,54 +62,6 @@ def join_clients(
         notes.append("the shared test set is ignored, because clients have their own")
     testing = _join({ids[name]: split for name, split in test.items()})
     return training.with_notes(*notes), testing
-
-
-def extra_columns(tables: Mapping[Any, pa.Table]) -> dict[str, str]:
-    """Return the columns to drop from the clients' tables, each with a warning that says so.
-
-    `tables` has one table per client. A column is dropped if fewer than half of the tables have it.
-    If exactly half have it, it is dropped only if it seems to hold free-text remarks. Any other
-    difference is left to cause an error later, because the model would lose a feature or the label.
-    """
-    clients_by_column: dict[str, list[Any]] = {}
-    for client, table in tables.items():
-        for name in table.column_names:
-            clients_by_column.setdefault(name, []).append(client)
-    extra = {}
-    for name, clients in clients_by_column.items():
-        # `LABELS` and `CLIENTS` list the usual names of label and client ID columns.
-        has_role = name_key(name) in (*LABELS, *CLIENTS)
-        in_majority = 2 * len(clients) > len(tables)
-        if not name or has_role or in_majority:
-            continue
-        in_minority = 2 * len(clients) < len(tables)
-        columns = [tables[client][name] for client in clients]
-        is_text_or_empty = all(
-            _is_string(column) or column.null_count == len(column) for column in columns
-        )
-        if in_minority or is_text_or_empty:
-            client_names = join_first([str(client) for client in clients])
-            extra[name] = f"column {name} is ignored: only {client_names} has it"
-    # If every table has an extra column, the clients probably spell one column differently. Nothing
-    # is dropped then, so that the mismatch is reported as an error.
-    if all(extra.keys() & set(table.column_names) for table in tables.values()):
-        return {}
-    return extra
-
-
-def _without_extra_columns(by_client: Mapping[Any, RawSplit]) -> Mapping[Any, RawSplit]:
-    """Drop the `extra_columns` from tabular data, with a note; return other data unchanged."""
-    # A `Frame` holds tabular samples, as an Arrow table in its attribute `columns`.
-    if not all(isinstance(split.items, Frame) for split in by_client.values()):
-        return by_client
-    extra = extra_columns({client: split.items.columns for client, split in by_client.items()})
-    reduced = {}
-    for client, split in by_client.items():
-        dropped = [name for name in extra if name in split.items.columns.column_names]
-        items = Frame(split.items.columns.drop_columns(dropped))
-        notes = [extra[name] for name in dropped]
-        reduced[client] = replace(split, items=items).with_notes(*notes)
-    return reduced
 
 
 def _join(by_client: Mapping[Any, RawSplit]) -> RawSplit:
@@ -167,6 +104,54 @@ def _join(by_client: Mapping[Any, RawSplit]) -> RawSplit:
     # A client's own data may have had client IDs too. The new IDs replace them, and a note says so.
     id_sources = dict.fromkeys(split.client for split in splits if split.client)
     return joined.with_notes(*notes, ignored_note("client IDs within each client", id_sources))
+
+
+def _without_extra_columns(by_client: Mapping[Any, RawSplit]) -> Mapping[Any, RawSplit]:
+    """Drop the `extra_columns` from tabular data, with a note; return other data unchanged."""
+    # A `Frame` holds tabular samples, as an Arrow table in its attribute `columns`.
+    if not all(isinstance(split.items, Frame) for split in by_client.values()):
+        return by_client
+    extra = extra_columns({client: split.items.columns for client, split in by_client.items()})
+    reduced = {}
+    for client, split in by_client.items():
+        dropped = [name for name in extra if name in split.items.columns.column_names]
+        items = Frame(split.items.columns.drop_columns(dropped))
+        notes = [extra[name] for name in dropped]
+        reduced[client] = replace(split, items=items).with_notes(*notes)
+    return reduced
+
+
+def extra_columns(tables: Mapping[Any, pa.Table]) -> dict[str, str]:
+    """Return the columns to drop from the clients' tables, each with a warning that says so.
+
+    `tables` has one table per client. A column is dropped if fewer than half of the tables have it.
+    If exactly half have it, it is dropped only if it seems to hold free-text remarks. Any other
+    difference is left to cause an error later, because the model would lose a feature or the label.
+    """
+    clients_by_column: dict[str, list[Any]] = {}
+    for client, table in tables.items():
+        for name in table.column_names:
+            clients_by_column.setdefault(name, []).append(client)
+    extra = {}
+    for name, clients in clients_by_column.items():
+        # `LABELS` and `CLIENTS` list the usual names of label and client ID columns.
+        has_role = name_key(name) in (*LABELS, *CLIENTS)
+        in_majority = 2 * len(clients) > len(tables)
+        if not name or has_role or in_majority:
+            continue
+        in_minority = 2 * len(clients) < len(tables)
+        columns = [tables[client][name] for client in clients]
+        is_text_or_empty = all(
+            _is_string(column) or column.null_count == len(column) for column in columns
+        )
+        if in_minority or is_text_or_empty:
+            client_names = join_first([str(client) for client in clients])
+            extra[name] = f"column {name} is ignored: only {client_names} has it"
+    # If every table has an extra column, the clients probably spell one column differently. Nothing
+    # is dropped then, so that the mismatch is reported as an error.
+    if all(extra.keys() & set(table.column_names) for table in tables.values()):
+        return {}
+    return extra
 
 
 def _check_alike(by_client: Mapping[Any, RawSplit]) -> None:
@@ -219,11 +204,6 @@ def _describe_array(values: np.ndarray, role: str) -> str:
     return f"{dtype} of shape {shape}"
 
 
-def _are_ragged(parts: Sequence[Any]) -> bool:
-    """Return whether the clients' arrays differ in width, as separately padded tokens do."""
-    return isinstance(parts[0], np.ndarray) and len({part.shape[1:] for part in parts}) > 1
-
-
 def _join_samples(parts: Sequence[Any]) -> Any:
     """Concatenate the clients' samples or labels, which are all of one kind."""
     first = parts[0]
@@ -244,6 +224,11 @@ def _join_samples(parts: Sequence[Any]) -> Any:
             for part in parts
         ]
     return np.concatenate(parts)
+
+
+def _are_ragged(parts: Sequence[Any]) -> bool:
+    """Return whether the clients' arrays differ in width, as separately padded tokens do."""
+    return isinstance(parts[0], np.ndarray) and len({part.shape[1:] for part in parts}) > 1
 
 
 def _join_images(parts: Sequence[EncodedImages]) -> EncodedImages:
@@ -292,3 +277,18 @@ def _join_indices(splits: Sequence[RawSplit]) -> np.ndarray | None:
         joined.append(start + ranks)
         start += len(indices)
     return np.concatenate(joined)
+
+
+def client_ids(names: Sequence[Any]) -> np.ndarray:
+    """Convert client names to an array of IDs.
+
+    If all names are integers, so are the IDs, and 2 sorts before 10. Otherwise the IDs are strings.
+    """
+    if all(_is_int64(text) for text in set(map(str, names))):
+        return np.array([int(name) for name in names], np.int64)
+    return np.array([str(name) for name in names], object)
+
+
+def _is_int64(text: str) -> bool:
+    """Return whether int64 holds `text` without loss: at most 18 digits, and no leading zero."""
+    return text.isdecimal() and len(text) <= 18 and text == str(int(text))

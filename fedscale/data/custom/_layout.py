@@ -174,38 +174,6 @@ class Layout:
         return sorted(missing)
 
 
-def _tokenize(text: str) -> tuple[list[str], list[str]]:
-    """Divide a pattern into literal texts and tokens, which are its fields and wildcards.
-
-    Every token lies between two literal texts, which may be empty. For example, "a/{label}/*" has
-    the literals ["a/", "/", ""] and the tokens ["{label}", "*"].
-    """
-    path = normalize("NFC", text).replace("\\", "/").removeprefix("./")
-    if path.endswith("/"):
-        path += "*"
-    parts = _TOKEN.split(path)  # Literals and tokens alternate in this list.
-    literals = parts[::2]
-    tokens = parts[1::2]
-    has_stray_brace = re.search("[{}]", "".join(literals))
-    if not path or has_stray_brace:
-        raise BadDataError(
-            f"data.layout has the empty or unbalanced pattern {text!r}; write one such as "
-            "{client}/{split}/{label}/*"
-        )
-    return literals, tokens
-
-
-def _ends_with_lone_token(literals: Sequence[str]) -> bool:
-    """Return whether a pattern's last path component is one token, as in "a/*" but not "a/b*"."""
-    if len(literals) < 2:  # The pattern has no token.
-        return False
-    before_last_token, after_last_token = literals[-2:]
-    if after_last_token:
-        return False
-    is_whole_pattern = len(literals) == 2 and not before_last_token
-    return is_whole_pattern or before_last_token.endswith("/")
-
-
 class _Pattern:
     """One pattern, as a regular expression with a group for each field and wildcard."""
 
@@ -308,6 +276,38 @@ class _Pattern:
             elif text not in parts[field]:
                 parts[field].append(text)
         return Entry(file, split, "/".join(parts[CLIENT]), "/".join(parts[LABEL]), self.text, rest)
+
+
+def _tokenize(text: str) -> tuple[list[str], list[str]]:
+    """Divide a pattern into literal texts and tokens, which are its fields and wildcards.
+
+    Every token lies between two literal texts, which may be empty. For example, "a/{label}/*" has
+    the literals ["a/", "/", ""] and the tokens ["{label}", "*"].
+    """
+    path = normalize("NFC", text).replace("\\", "/").removeprefix("./")
+    if path.endswith("/"):
+        path += "*"
+    parts = _TOKEN.split(path)  # Literals and tokens alternate in this list.
+    literals = parts[::2]
+    tokens = parts[1::2]
+    has_stray_brace = re.search("[{}]", "".join(literals))
+    if not path or has_stray_brace:
+        raise BadDataError(
+            f"data.layout has the empty or unbalanced pattern {text!r}; write one such as "
+            "{client}/{split}/{label}/*"
+        )
+    return literals, tokens
+
+
+def _ends_with_lone_token(literals: Sequence[str]) -> bool:
+    """Return whether a pattern's last path component is one token, as in "a/*" but not "a/b*"."""
+    if len(literals) < 2:  # The pattern has no token.
+        return False
+    before_last_token, after_last_token = literals[-2:]
+    if after_last_token:
+        return False
+    is_whole_pattern = len(literals) == 2 and not before_last_token
+    return is_whole_pattern or before_last_token.endswith("/")
 
 
 def _split_names(token: str, statements: Sequence[str]) -> dict[str, str]:

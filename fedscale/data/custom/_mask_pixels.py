@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -50,7 +50,7 @@ class _FilePair(NamedTuple):
     """The image files and the mask files of a split, and the position of one sample in both."""
 
     images: EncodedImages
-    masks: EncodedImages
+    masks: Any  # also `EncodedImages`, although `RawSplit.labels` is declared as an array
     position: int
 
 

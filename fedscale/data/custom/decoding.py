@@ -32,178 +32,6 @@ _COLOUR16 = re.compile(r"(RGB[AX]?|LA);16([BLN])")
 """Pillow's raw modes for 16-bit multi-channel pixels: the channels, then the byte order."""
 
 
-def decode_image(
-    source: Any, size: tuple[int, int] | None = None, shift: int = 8, shrink: bool = False
-) -> np.ndarray:
-    """Decode one image to uint8 (H, W, 3), applying EXIF rotation and a white background.
-
-    Args:
-        source: a path, the bytes of a file, or a PIL image.
-        size: target (W, H); other sizes are centre-cropped and resized (bicubic).
-        shift: number of low bits dropped from 16-bit values.
-        shrink: whether a JPEG may be decoded at reduced resolution, which is faster.
-
-    Raises:
-        ValueError: the image has 32-bit values, whose range is unknown.
-    """
-    from PIL import Image, ImageOps
-
-    image = source if isinstance(source, Image.Image) else Image.open(_file(source))
-    with image:
-        if image.mode in ("I", "F") and not _is_grey16(image):
-            raise ValueError(
-                f"images with 32-bit pixels (Pillow mode {image.mode}) are not supported; save the "
-                "image with 8 or 16 bits per channel"
-            )
-        if shrink and size:  # `draft` lets the JPEG decoder scale down to at least this size.
-            image.draft(None, (2 * max(size), 2 * max(size)))
-
-        # Rotate the image upright and reduce it to 8 bits. `_values16` returns the rotated pixels
-        # of a 16-bit image, as (H, W) for grey or (H, W, channels), and None for an 8-bit image.
-        values = _values16(image)
-        if values is None:
-            image = ImageOps.exif_transpose(image)
-        else:
-            reduced = np.minimum(values >> shift, 255).astype(np.uint8)
-            has_alpha = values.shape[2:] == (4,)
-            if has_alpha:  # Alpha always spans the full 16 bits, even if the colours do not.
-                reduced[..., 3] = values[..., 3] >> 8
-            image = Image.fromarray(reduced)
-
-        if image.has_transparency_data:
-            image = image.convert("RGBA")
-            image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)
-        colour = image.convert("RGB")
-    if size and colour.size != size:
-        colour = ImageOps.fit(colour, size, Image.Resampling.BICUBIC)
-    return np.asarray(colour)
-
-
-def _file(source: str | bytes) -> Any:
-    return BytesIO(source) if isinstance(source, bytes) else source
-
-
-def _is_grey16(image: Any) -> bool:
-    # Pillow's mode "I" has 32-bit integers, but a PNG file holds at most 16 bits per channel.
-    return bool(image.mode.startswith("I;16") or (image.mode == "I" and image.format == "PNG"))
-
-
-def _colour16(image: Any) -> re.Match[str] | None:
-    """Detect a 16-bit colour PNG or TIFF image that Pillow has opened but not yet decoded.
-
-    Return a regex match of its raw pixel format, such as "RGB;16B", or None for other images.
-    """
-    tiles = getattr(image, "tile", None)
-    if not tiles or image.format not in ("PNG", "TIFF"):
-        return None
-    # Until it decodes an image, Pillow keeps a list of tiles, (decoder, box, offset, arguments).
-    # `arguments` is the raw mode, that is, the file's pixel format, or a tuple that starts with it.
-    arguments = tiles[0][3]
-    raw_mode = arguments if isinstance(arguments, str) else arguments[0]
-    return _COLOUR16.fullmatch(raw_mode)
-
-
-def lossless_source(image: Any) -> Any:
-    """Replace a 16-bit colour PIL image by its file's bytes; return other inputs unchanged.
-
-    Pillow would reduce such an image to 8 bits, whereas the bytes can be decoded at full depth.
-    """
-    # The method `getbands` identifies a PIL image.
-    if not hasattr(image, "getbands") or not _colour16(image):
-        return image
-    image.fp.seek(0)
-    return image.fp.read()
-
-
-def _values16(image: Any) -> np.ndarray | None:
-    """Return a 16-bit image's full-depth pixels after EXIF rotation; None for other images."""
-    from PIL import ImageOps
-
-    if _is_grey16(image):
-        return np.asarray(ImageOps.exif_transpose(image))
-    match = _colour16(image)
-    if not match:
-        return None
-
-    # Pillow keeps only the high byte of each value in a 16-bit image with several channels. To get
-    # the low bytes too, the file is decoded with another raw mode than its own.
-    content = lossless_source(image)
-    raw_mode = match[0]  # For example, "RGB;16B"
-    channels, byte_order = match.groups()  # The order is B (big-endian), L (little) or N (native).
-    if channels == "LA":
-        # A pixel has two bytes of grey (L) and two of alpha (A). Decoding it as 8-bit RGBA keeps
-        # all four bytes, which are then viewed as two big-endian 16-bit values.
-        grey_and_alpha = _decode_as(content, "RGBA").view(">u2")  # (H, W, 2)
-        return grey_and_alpha[..., [0, 0, 0, 1]]  # RGBA, in which R, G and B are the grey value
-    # With the opposite byte order, the byte that Pillow keeps is the low one.
-    is_big_endian = byte_order == "B" or (byte_order == "N" and sys.byteorder == "big")
-    opposite_order = "L" if is_big_endian else "B"
-    low_bytes = _decode_as(content, f"{channels};16{opposite_order}")
-    return (_decode_as(content, raw_mode).astype(np.uint16) << 8) | low_bytes
-
-
-def _decode_as(content: bytes, raw_mode: str) -> np.ndarray:
-    """Decode an image file, unpacking its pixels with the given Pillow raw mode."""
-    from PIL import Image, ImageOps
-
-    image: Any
-    with Image.open(BytesIO(content)) as image:
-        for index, tile in enumerate(image.tile):
-            # Replace the raw mode in the tile's last field, the decoder's arguments.
-            old = tile[3]
-            arguments = raw_mode if isinstance(old, str) else (raw_mode, *old[1:])
-            # The new tile needs the type of the old one. That is a named tuple, which `_make`
-            # creates, in recent versions of Pillow, and a plain tuple in older ones.
-            make_tile = getattr(tile, "_make", tuple)
-            image.tile[index] = make_tile((*tile[:3], arguments))
-        return np.asarray(ImageOps.exif_transpose(image))
-
-
-def brightest_value(image: Any) -> int:
-    """Return the brightest value of a 16-bit PIL image, or 0 for any other image."""
-    values = _values16(image)
-    if values is None:
-        return 0
-    return int(np.atleast_3d(values)[..., :3].max())  # The slice leaves out an alpha channel.
-
-
-def bits_to_drop(most: int) -> int:
-    """Return the right shift that converts 16-bit pixels with the maximum `most` to 8 bits.
-
-    Scanners often use only 10 or 12 of the 16 bits. For example, a maximum of 4095 gives 4.
-    """
-    return max(0, most.bit_length() - 8)
-
-
-def inspect_image(source: str | bytes) -> tuple[tuple[int, int], int]:
-    """Return an image file's (width, height) after EXIF rotation, and its largest pixel value.
-
-    The pixel value is measured only for 16-bit images; it is 0 for 8-bit images.
-    """
-    size, brightest, _, _ = _inspect(source)
-    return size, brightest
-
-
-def _inspect(source: str | bytes) -> tuple[tuple[int, int], int, bool, bool]:
-    """Return an image file's (size, brightest value, is 16-bit colour, has several frames).
-
-    The size is (width, height) after EXIF rotation, and the brightest value is 0 for 8-bit files.
-    """
-    from PIL import ExifTags, Image
-
-    with Image.open(_file(source)) as image:
-        width, height = image.size
-        # These two calls need an undecoded image, so they precede `getexif`, which may decode it.
-        is_colour16 = bool(_colour16(image))
-        brightest = brightest_value(image)
-        # These EXIF orientations turn the image by 90 degrees.
-        is_rotated = image.getexif().get(ExifTags.Base.Orientation, 1) in (5, 6, 7, 8)
-        size = (height, width) if is_rotated else (width, height)
-        # The further frames of a camera's JPEG file (MPO) are only previews.
-        has_frames = image.format != "MPO" and getattr(image, "is_animated", False)
-        return size, brightest, is_colour16, has_frames
-
-
 class _Scan(NamedTuple):
     """What a pass over all files has found.
 
@@ -354,3 +182,178 @@ class Decoder:
                 f"{len(broken):,} of {len(self.encoded):,} files are not readable 8-bit or 16-bit "
                 f"images: {join_first(sorted(broken))}; replace or remove them"
             )
+
+
+def decode_image(
+    source: Any, size: tuple[int, int] | None = None, shift: int = 8, shrink: bool = False
+) -> np.ndarray:
+    """Decode one image to uint8 (H, W, 3), applying EXIF rotation and a white background.
+
+    Args:
+        source: a path, the bytes of a file, or a PIL image.
+        size: target (W, H); other sizes are centre-cropped and resized (bicubic).
+        shift: number of low bits dropped from 16-bit values.
+        shrink: whether a JPEG may be decoded at reduced resolution, which is faster.
+
+    Raises:
+        ValueError: the image has 32-bit values, whose range is unknown.
+    """
+    from PIL import Image, ImageOps
+
+    image = source if isinstance(source, Image.Image) else Image.open(_file(source))
+    with image:
+        if image.mode in ("I", "F") and not _is_grey16(image):
+            raise ValueError(
+                f"images with 32-bit pixels (Pillow mode {image.mode}) are not supported; save the "
+                "image with 8 or 16 bits per channel"
+            )
+        if shrink and size:  # `draft` lets the JPEG decoder scale down to at least this size.
+            image.draft(None, (2 * max(size), 2 * max(size)))
+
+        # Rotate the image upright and reduce it to 8 bits. `_values16` returns the rotated pixels
+        # of a 16-bit image, as (H, W) for grey or (H, W, channels), and None for an 8-bit image.
+        values = _values16(image)
+        if values is None:
+            image = ImageOps.exif_transpose(image)
+        else:
+            reduced = np.minimum(values >> shift, 255).astype(np.uint8)
+            has_alpha = values.shape[2:] == (4,)
+            if has_alpha:  # Alpha always spans the full 16 bits, even if the colours do not.
+                reduced[..., 3] = values[..., 3] >> 8
+            image = Image.fromarray(reduced)
+
+        if image.has_transparency_data:
+            image = image.convert("RGBA")
+            image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)
+        colour = image.convert("RGB")
+    if size and colour.size != size:
+        colour = ImageOps.fit(colour, size, Image.Resampling.BICUBIC)
+    return np.asarray(colour)
+
+
+def _file(source: str | bytes) -> Any:
+    return BytesIO(source) if isinstance(source, bytes) else source
+
+
+def inspect_image(source: str | bytes) -> tuple[tuple[int, int], int]:
+    """Return an image file's (width, height) after EXIF rotation, and its largest pixel value.
+
+    The pixel value is measured only for 16-bit images; it is 0 for 8-bit images.
+    """
+    size, brightest, _, _ = _inspect(source)
+    return size, brightest
+
+
+def _inspect(source: str | bytes) -> tuple[tuple[int, int], int, bool, bool]:
+    """Return an image file's (size, brightest value, is 16-bit colour, has several frames).
+
+    The size is (width, height) after EXIF rotation, and the brightest value is 0 for 8-bit files.
+    """
+    from PIL import ExifTags, Image
+
+    with Image.open(_file(source)) as image:
+        width, height = image.size
+        # These two calls need an undecoded image, so they precede `getexif`, which may decode it.
+        is_colour16 = bool(_colour16(image))
+        brightest = brightest_value(image)
+        # These EXIF orientations turn the image by 90 degrees.
+        is_rotated = image.getexif().get(ExifTags.Base.Orientation, 1) in (5, 6, 7, 8)
+        size = (height, width) if is_rotated else (width, height)
+        # The further frames of a camera's JPEG file (MPO) are only previews.
+        has_frames = image.format != "MPO" and getattr(image, "is_animated", False)
+        return size, brightest, is_colour16, has_frames
+
+
+def brightest_value(image: Any) -> int:
+    """Return the brightest value of a 16-bit PIL image, or 0 for any other image."""
+    values = _values16(image)
+    if values is None:
+        return 0
+    return int(np.atleast_3d(values)[..., :3].max())  # The slice leaves out an alpha channel.
+
+
+def bits_to_drop(most: int) -> int:
+    """Return the right shift that converts 16-bit pixels with the maximum `most` to 8 bits.
+
+    Scanners often use only 10 or 12 of the 16 bits. For example, a maximum of 4095 gives 4.
+    """
+    return max(0, most.bit_length() - 8)
+
+
+# Pillow reduces 16-bit colour images to 8 bits. The functions below read their full depth.
+
+
+def _values16(image: Any) -> np.ndarray | None:
+    """Return a 16-bit image's full-depth pixels after EXIF rotation; None for other images."""
+    from PIL import ImageOps
+
+    if _is_grey16(image):
+        return np.asarray(ImageOps.exif_transpose(image))
+    match = _colour16(image)
+    if not match:
+        return None
+
+    # Pillow keeps only the high byte of each value in a 16-bit image with several channels. To get
+    # the low bytes too, the file is decoded with another raw mode than its own.
+    content = lossless_source(image)
+    raw_mode = match[0]  # For example, "RGB;16B"
+    channels, byte_order = match.groups()  # The order is B (big-endian), L (little) or N (native).
+    if channels == "LA":
+        # A pixel has two bytes of grey (L) and two of alpha (A). Decoding it as 8-bit RGBA keeps
+        # all four bytes, which are then viewed as two big-endian 16-bit values.
+        grey_and_alpha = _decode_as(content, "RGBA").view(">u2")  # (H, W, 2)
+        return grey_and_alpha[..., [0, 0, 0, 1]]  # RGBA, in which R, G and B are the grey value
+    # With the opposite byte order, the byte that Pillow keeps is the low one.
+    is_big_endian = byte_order == "B" or (byte_order == "N" and sys.byteorder == "big")
+    opposite_order = "L" if is_big_endian else "B"
+    low_bytes = _decode_as(content, f"{channels};16{opposite_order}")
+    return (_decode_as(content, raw_mode).astype(np.uint16) << 8) | low_bytes
+
+
+def _is_grey16(image: Any) -> bool:
+    # Pillow's mode "I" has 32-bit integers, but a PNG file holds at most 16 bits per channel.
+    return bool(image.mode.startswith("I;16") or (image.mode == "I" and image.format == "PNG"))
+
+
+def _colour16(image: Any) -> re.Match[str] | None:
+    """Detect a 16-bit colour PNG or TIFF image that Pillow has opened but not yet decoded.
+
+    Return a regex match of its raw pixel format, such as "RGB;16B", or None for other images.
+    """
+    tiles = getattr(image, "tile", None)
+    if not tiles or image.format not in ("PNG", "TIFF"):
+        return None
+    # Until it decodes an image, Pillow keeps a list of tiles, (decoder, box, offset, arguments).
+    # `arguments` is the raw mode, that is, the file's pixel format, or a tuple that starts with it.
+    arguments = tiles[0][3]
+    raw_mode = arguments if isinstance(arguments, str) else arguments[0]
+    return _COLOUR16.fullmatch(raw_mode)
+
+
+def lossless_source(image: Any) -> Any:
+    """Replace a 16-bit colour PIL image by its file's bytes; return other inputs unchanged.
+
+    Pillow would reduce such an image to 8 bits, whereas the bytes can be decoded at full depth.
+    """
+    # The method `getbands` identifies a PIL image.
+    if not hasattr(image, "getbands") or not _colour16(image):
+        return image
+    image.fp.seek(0)
+    return image.fp.read()
+
+
+def _decode_as(content: bytes, raw_mode: str) -> np.ndarray:
+    """Decode an image file, unpacking its pixels with the given Pillow raw mode."""
+    from PIL import Image, ImageOps
+
+    image: Any
+    with Image.open(BytesIO(content)) as image:
+        for index, tile in enumerate(image.tile):
+            # Replace the raw mode in the tile's last field, the decoder's arguments.
+            old = tile[3]
+            arguments = raw_mode if isinstance(old, str) else (raw_mode, *old[1:])
+            # The new tile needs the type of the old one. That is a named tuple, which `_make`
+            # creates, in recent versions of Pillow, and a plain tuple in older ones.
+            make_tile = getattr(tile, "_make", tuple)
+            image.tile[index] = make_tile((*tile[:3], arguments))
+        return np.asarray(ImageOps.exif_transpose(image))

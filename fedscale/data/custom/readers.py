@@ -127,68 +127,30 @@ def read_path(  # noqa: PLR0917 (released signature)
     return train.with_notes(*notes), test
 
 
-def _label_is_next_character(names: tuple[str, str, str], label: str, text: str) -> bool:
-    """Return whether a table with the columns (client, window, character) predicts the character.
+def _read_folder(listed: Sequence[File], settings: _Settings) -> Tables:
+    """Read a dataset folder as LEAF files, images, tables, texts or arrays, in this order."""
+    layout = Layout(settings.layout) if settings.layout else None
+    # Excel keeps a lock file such as ~$north.csv beside an open table. Such files are dropped.
+    all_files = [file for file in listed if "/~$" not in f"/{file.name}"]
+    selected = _match_layout(all_files, settings, layout) if layout else all_files
+    has_images = any(file.name.lower().endswith(IMAGE_EXTENSIONS) for file in selected)
+    non_images = [file for file in selected if not file.name.lower().endswith(IMAGE_EXTENSIONS)]
+    json_files = _with_extension(non_images, ".json")
 
-    It does unless the settings `label` and `text`, or its header, make it an ordinary table.
-    """
-    _, _, character_column = names
-    # This is the column that `label` names or that has a usual name such as "y", or else None.
-    label_column = columns.find_column(names, [name_key(label)] if label else LABELS)
-    if label_column == character_column:
-        return True
-    if label_column:  # One of the other two columns holds the labels.
-        return False
-    user_names_a_column = bool(label or text)
-    return not user_names_a_column
-
-
-def _read_images(files: Sequence[File], settings: _Settings, layout: Layout | None) -> Tables:
-    """Read images with their masks if the task is segmentation, and otherwise by their classes."""
-    images = [file for file in files if file.name.lower().endswith(IMAGE_EXTENSIONS)]
-    if settings.masks:
-        return _read_segmentation(images, settings.client, layout)
-    # The task is classification. If every image has a mask, however, the user has probably
-    # forgotten to choose segmentation, and is told so in one of the two ways below.
-    with_masks = _pairs_or_none(images, settings.client, layout)
-    try:
-        train, test = image_folders.read(
-            files, label="", client=settings.client, layout=layout, natural=settings.natural
+    # The readers of LEAF files and of images get `all_files`, because they may need files that the
+    # pattern does not select, such as a table of labels or the masks.
+    if leaf.is_dataset(json_files, beside_images=has_images):
+        return leaf.read(json_files, all_files, layout)
+    if has_images and settings.label:  # A table holds the images' labels.
+        return image_folders.read(
+            all_files, settings.label, settings.client, layout, settings.natural
         )
-    except BadDataError:
-        # The images have no classes. If they have masks, these are returned, so that the task's own
-        # check of the labels can tell the user to choose segmentation.
-        if with_masks:
-            return with_masks
-        raise
-    note = (
-        "every image has a mask of the same name, but the masks are read as samples; for "
-        "segmentation, set task.name=segmentation (data.masks=true in `fedscale data show`)"
-    )
-    return train.with_notes(note if with_masks else ""), test
+    if has_images:
+        return _read_images(all_files, settings, layout)
+    return _read_without_images(selected, settings, layout)
 
 
-def _pairs_or_none(images: list[File], client: str, layout: Layout | None) -> Tables | None:
-    """Read images with their masks, or return None unless they form pairs."""
-    try:
-        return read_pairs(images, client, layout)  # This is None for a folder without masks.
-    except BadDataError:  # For example, one image lacks its mask.
-        return None
-
-
-def _read_segmentation(images: list[File], client: str, layout: Layout | None) -> Tables:
-    """Read images with their masks. Raise BadDataError if they do not form pairs."""
-    if with_masks := read_pairs(images, client, layout):
-        return with_masks
-    folders = sorted({file.name.rpartition("/")[0] or "." for file in images})
-    raise BadDataError(
-        f"segmentation needs pairs such as images/a.jpg and masks/a.png, but the files are in "
-        f"{join_first(folders, 4)}; name the two folders images and masks, or link to them "
-        "under these names from a new folder"
-    )
-
-
-def _select(files: Sequence[File], settings: _Settings, layout: Layout) -> list[File]:
+def _match_layout(files: Sequence[File], settings: _Settings, layout: Layout) -> list[File]:
     """Return the files that match the pattern `layout`.
 
     Raises:
@@ -235,34 +197,56 @@ def _no_match_message(files: list[File], layout: Layout) -> str:
     )
 
 
-def _read_folder(listed: Sequence[File], settings: _Settings) -> Tables:
-    """Read a dataset folder as LEAF files, images, tables, texts or arrays, in this order."""
-    layout = Layout(settings.layout) if settings.layout else None
-    # Excel keeps a lock file such as ~$north.csv beside an open table. Such files are dropped.
-    all_files = [file for file in listed if "/~$" not in f"/{file.name}"]
-    selected = _select(all_files, settings, layout) if layout else all_files
-    has_images = any(file.name.lower().endswith(IMAGE_EXTENSIONS) for file in selected)
-    non_images = [file for file in selected if not file.name.lower().endswith(IMAGE_EXTENSIONS)]
-    json_files = _having(non_images, ".json")
-
-    # The readers of LEAF files and of images get `all_files`, because they may need files that the
-    # pattern does not select, such as a table of labels or the masks.
-    if leaf.is_dataset(json_files, beside_images=has_images):
-        return leaf.read(json_files, all_files, layout)
-    if has_images and settings.label:  # A table holds the images' labels.
-        return image_folders.read(
-            all_files, settings.label, settings.client, layout, settings.natural
+def _read_images(files: Sequence[File], settings: _Settings, layout: Layout | None) -> Tables:
+    """Read images with their masks if the task is segmentation, and otherwise by their classes."""
+    images = [file for file in files if file.name.lower().endswith(IMAGE_EXTENSIONS)]
+    if settings.masks:
+        return _read_segmentation(images, settings.client, layout)
+    # The task is classification. If every image has a mask, however, the user has probably
+    # forgotten to choose segmentation, and is told so in one of the two ways below.
+    with_masks = _pairs_or_none(images, settings.client, layout)
+    try:
+        train, test = image_folders.read(
+            files, label="", client=settings.client, layout=layout, natural=settings.natural
         )
-    if has_images:
-        return _read_images(all_files, settings, layout)
-    return _read_without_images(selected, settings, layout)
+    except BadDataError:
+        # The images have no classes. If they have masks, these are returned, so that the task's own
+        # check of the labels can tell the user to choose segmentation.
+        if with_masks:
+            return with_masks
+        raise
+    note = (
+        "every image has a mask of the same name, but the masks are read as samples; for "
+        "segmentation, set task.name=segmentation (data.masks=true in `fedscale data show`)"
+    )
+    return train.with_notes(note if with_masks else ""), test
+
+
+def _read_segmentation(images: list[File], client: str, layout: Layout | None) -> Tables:
+    """Read images with their masks. Raise BadDataError if they do not form pairs."""
+    if with_masks := read_pairs(images, client, layout):
+        return with_masks
+    folders = sorted({file.name.rpartition("/")[0] or "." for file in images})
+    raise BadDataError(
+        f"segmentation needs pairs such as images/a.jpg and masks/a.png, but the files are in "
+        f"{join_first(folders, 4)}; name the two folders images and masks, or link to them "
+        "under these names from a new folder"
+    )
+
+
+def _pairs_or_none(images: list[File], client: str, layout: Layout | None) -> Tables | None:
+    """Read images with their masks, or return None unless they form pairs."""
+    try:
+        return read_pairs(images, client, layout)  # This is None for a folder without masks.
+    except BadDataError:  # For example, one image lacks its mask.
+        return None
 
 
 def _read_without_images(files: list[File], settings: _Settings, layout: Layout | None) -> Tables:
     """Read a folder's files as tables, texts or arrays, in this order of preference."""
-    texts = _having(files, text_files.EXTENSION)
+    texts = _with_extension(files, text_files.EXTENSION)
     tables = _choose_tables(files, texts, settings.label)
-    arrays = _having(files, ".npz") or _having(files, ".npy")
+    arrays = _with_extension(files, ".npz") or _with_extension(files, ".npy")
     if tables:
         return _read_tables_or_arrays(files, tables, arrays, settings, layout)
     if texts and len(texts) >= len(arrays):
@@ -276,10 +260,12 @@ def _read_without_images(files: list[File], settings: _Settings, layout: Layout 
 
 def _choose_tables(files: list[File], texts: list[File], label: str) -> list[File]:
     """Return the files to read as tables, given the .txt files among them as `texts`."""
-    if usual_tables := _having(files, *TABLE_EXTENSIONS):  # CSV, Parquet or Arrow files
+    if usual_tables := _with_extension(files, *TABLE_EXTENSIONS):  # CSV, Parquet or Arrow files
         return usual_tables
     # JSON Lines, .data and JSON files may be tables, but they may also only describe other files.
-    possible_tables = _having(files, *table_files.JSON_LINES, ".data") or _having(files, ".json")
+    possible_tables = _with_extension(files, *table_files.JSON_LINES, ".data") or _with_extension(
+        files, ".json"
+    )
     if label:  # The user has named a column, so the data is a table, even if it is in .txt files.
         return possible_tables or texts
     if len(texts) > len(possible_tables):  # The more numerous kind of file is taken for the data.
@@ -304,7 +290,7 @@ def _read_tables_or_arrays(
             tables, settings.label, settings.text, settings.client, layout
         )
     except BadDataError:
-        tables_may_describe_arrays = arrays and tables == _having(files, ".json")
+        tables_may_describe_arrays = arrays and tables == _with_extension(files, ".json")
         if not tables_may_describe_arrays:
             raise
     return _read_arrays(arrays, settings, layout)
@@ -321,7 +307,7 @@ def _read_texts_or_arrays(
     try:
         return text_files.read(files, settings.client, layout, settings.natural)
     except BadDataError:
-        texts_may_describe_arrays = arrays and not _having(files, ".json")
+        texts_may_describe_arrays = arrays and not _with_extension(files, ".json")
         if not texts_may_describe_arrays:
             raise
     return _read_arrays(arrays, settings, layout)
@@ -331,7 +317,7 @@ def _read_arrays(arrays: list[File], settings: _Settings, layout: Layout | None)
     return _array_folders.read_folder(arrays, settings.label, settings.client, layout)
 
 
-def _having(files: list[File], *extensions: str) -> list[File]:
+def _with_extension(files: list[File], *extensions: str) -> list[File]:
     """Return the files that have one of the extensions."""
     return [file for file in files if delimited.file_extension(file.path) in extensions]
 
@@ -368,3 +354,19 @@ def _keep_alive(table: RawSplit, scratch: Any) -> RawSplit:
     if not isinstance(table.items, EncodedImages):
         return table
     return replace(table, items=replace(table.items, folder=scratch))
+
+
+def _label_is_next_character(names: tuple[str, str, str], label: str, text: str) -> bool:
+    """Return whether a table with the columns (client, window, character) predicts the character.
+
+    It does unless the settings `label` and `text`, or its header, make it an ordinary table.
+    """
+    _, _, character_column = names
+    # This is the column that `label` names or that has a usual name such as "y", or else None.
+    label_column = columns.find_column(names, [name_key(label)] if label else LABELS)
+    if label_column == character_column:
+        return True
+    if label_column:  # One of the other two columns holds the labels.
+        return False
+    user_names_a_column = bool(label or text)
+    return not user_names_a_column

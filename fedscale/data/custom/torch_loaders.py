@@ -168,16 +168,6 @@ def finite(values: Iterable[Any], name: str) -> Iterator[Any]:
         yield value
 
 
-def _draw(sampler: Any) -> Epoch:
-    """Iterate over a PyTorch sampler for one epoch and return its batches of dataset indices."""
-    batches = []
-    for drawn in finite(sampler, "DataLoader's sampler"):
-        # A batch sampler yields whole batches, and any other sampler yields single indices.
-        batch = drawn if isinstance(drawn, list) or np.ndim(drawn) else [drawn]
-        batches.append([index.item() if hasattr(index, "item") else index for index in batch])
-    return Epoch(batches)
-
-
 def plan_epoch(loader: Any) -> Epoch:
     """Return the dataset indices that a `DataLoader` visits in one epoch.
 
@@ -215,6 +205,16 @@ def plan_epoch(loader: Any) -> Epoch:
     if not shuffled and not has_default_collate(loader):
         return Epoch(first.batches, note)
     return _sorted_epoch(first, second, batch_size, note)
+
+
+def _draw(sampler: Any) -> Epoch:
+    """Iterate over a PyTorch sampler for one epoch and return its batches of dataset indices."""
+    batches = []
+    for drawn in finite(sampler, "DataLoader's sampler"):
+        # A batch sampler yields whole batches, and any other sampler yields single indices.
+        batch = drawn if isinstance(drawn, list) or np.ndim(drawn) else [drawn]
+        batches.append([index.item() if hasattr(index, "item") else index for index in batch])
+    return Epoch(batches)
 
 
 def _sorted_epoch(first: Epoch, second: Epoch, batch_size: int, note: str) -> Epoch:

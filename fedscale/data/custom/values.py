@@ -41,38 +41,6 @@ TEXT_NOT_IMAGES = (
 )
 
 
-class Concatenation:
-    """Training and test arrays that can be read as one array without copying them."""
-
-    def __init__(self, train: np.ndarray, test: np.ndarray) -> None:
-        """Wrap training and test arrays that have the same dtype and sample shape."""
-        self.train = train
-        self.test = test
-        self.dtype = train.dtype
-        self.nbytes = train.nbytes + test.nbytes
-        self.shape = (len(train) + len(test), *train.shape[1:])
-
-    def __len__(self) -> int:
-        """Return the total number of samples."""
-        return self.shape[0]
-
-    def __getitem__(self, rows: slice | np.ndarray) -> np.ndarray:
-        """Index the training and test samples as one array, by a slice or by sorted indices."""
-        count = len(self.train)
-        if isinstance(rows, slice):
-            start, stop, _ = rows.indices(len(self))
-            if stop <= count:
-                return self.train[start:stop]
-            rows = np.arange(start, stop)
-        first = rows[rows < count]
-        second = rows[rows >= count] - count
-        return np.concatenate([self.train[first], self.test[second]])
-
-    def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
-        """Copy the training and test samples into one array."""
-        return np.concatenate([self.train, self.test], dtype=dtype)
-
-
 @dataclass(frozen=True)
 class Samples:
     """Samples converted to a model's input type, with a record of how they were converted.
@@ -316,6 +284,86 @@ def _is_quantized(array: np.ndarray) -> bool:
     return 2 < len(np.unique(array[::stride])) <= _LEVELS
 
 
+def match_training_format(
+    samples: Any, kind: np.dtype, shape: tuple[int, ...], black_white: PixelRange
+) -> np.ndarray:
+    """Convert an array to the dtype, layout and pixel range that a model was trained on.
+
+    Args:
+        samples: (N, …), in the same form as the training data.
+        kind, shape: the dtype and shape of a converted training sample.
+        black_white: the pixel range of the training images.
+
+    Raises:
+        BadDataError: the samples are incompatible with the training data.
+    """
+    array = np.asarray(samples)
+    is_numeric = array.dtype.kind in "buif"
+    training_dtype = kind  # This argument is a whole dtype, unlike the letter `dtype.kind`.
+    trained_on_features = training_dtype.kind == "f"
+    trained_on_images = training_dtype == np.uint8
+
+    if trained_on_features and is_numeric:  # Such a model takes any numbers without rescaling.
+        _check_finite(array.astype(np.float32, copy=False))
+        return array.astype(np.float32, copy=False)
+    # If the training images were standardized, black and white have one value per channel.
+    has_range_per_channel = np.ndim(black_white[0]) > 0
+    if has_range_per_channel:
+        return _restore_pixels(array, *black_white)
+    if not trained_on_images and array.dtype.kind in "ui":  # The samples are token IDs.
+        return array
+
+    low, high = (array.min(), array.max()) if array.size else (0, 0)
+    # A model that was trained on 0 to 255 or on 0 to 1 accepts both ranges.
+    accepts_both_ranges = black_white in (UINT8_RANGE, (0.0, 1.0))
+    if trained_on_images and is_numeric:
+        unflattened = unflatten_images(array, *shape[:2])  # It is None unless the images are flat.
+        pixels = array if unflattened is None else unflattened
+        pixel_range = black_white
+        if accepts_both_ranges:
+            pixel_range = _range_of_new_images(array, high, black_white)
+        if converted := to_images(pixels, pixel_range):
+            images, _ = converted
+            return images
+
+    # No conversion has succeeded.
+    if not trained_on_images:
+        expected = f"{training_dtype}"
+    elif accepts_both_ranges:
+        expected = "images: integers from 0 to 255, or floats from 0 to 1"
+    else:
+        expected = f"images with values from {black_white[0]:g} to {black_white[1]:g}"
+    raise BadDataError(
+        f"the samples are {array.dtype} from {low:.3g} to {high:.3g}, but this model was trained "
+        f"on {expected}; convert the samples to that format"
+    )
+
+
+def _restore_pixels(array: np.ndarray, black: Any, white: Any) -> np.ndarray:
+    """Convert float images that were standardized like the training images to uint8 images.
+
+    `black` and `white` hold, for each channel, the standardized values of the pixels 0 and 255.
+    """
+    if (
+        array.dtype.kind == "f"
+        and _float_images.channel_axis("float32", array.shape[1:]) is not None
+    ):
+        _check_finite(array)
+        return _float_images.to_pixels(array.astype(np.float32), black, white)
+    raise BadDataError(
+        f"the samples are {array.dtype} {array.shape[1:]}, but this model was trained on "
+        "standardized float images; apply the same transform as for training"
+    )
+
+
+def _range_of_new_images(array: np.ndarray, high: Any, training_range: PixelRange) -> PixelRange:
+    """Choose between the ranges 0 to 1 and 0 to 255 for new images whose maximum is `high`."""
+    # Integers up to 1 are very dark 8-bit pixels if the model was trained on 0 to 255. In all other
+    # cases, values up to 1 are fractions of white.
+    may_be_fractions = array.dtype.kind == "f" or training_range != UINT8_RANGE
+    return (0.0, 1.0) if high <= 1 and may_be_fractions else UINT8_RANGE
+
+
 def resize_to_square(items: np.ndarray, side: int) -> np.ndarray:
     """Resize images to side × side, or reshape flattened images of that size.
 
@@ -414,81 +462,33 @@ def padding_note(least: int, most: int) -> str:
     )
 
 
-def _restore_pixels(array: np.ndarray, black: Any, white: Any) -> np.ndarray:
-    """Convert float images that were standardized like the training images to uint8 images.
+class Concatenation:
+    """Training and test arrays that can be read as one array without copying them."""
 
-    `black` and `white` hold, for each channel, the standardized values of the pixels 0 and 255.
-    """
-    if (
-        array.dtype.kind == "f"
-        and _float_images.channel_axis("float32", array.shape[1:]) is not None
-    ):
-        _check_finite(array)
-        return _float_images.to_pixels(array.astype(np.float32), black, white)
-    raise BadDataError(
-        f"the samples are {array.dtype} {array.shape[1:]}, but this model was trained on "
-        "standardized float images; apply the same transform as for training"
-    )
+    def __init__(self, train: np.ndarray, test: np.ndarray) -> None:
+        """Wrap training and test arrays that have the same dtype and sample shape."""
+        self.train = train
+        self.test = test
+        self.dtype = train.dtype
+        self.nbytes = train.nbytes + test.nbytes
+        self.shape = (len(train) + len(test), *train.shape[1:])
 
+    def __len__(self) -> int:
+        """Return the total number of samples."""
+        return self.shape[0]
 
-def _range_of_new_images(array: np.ndarray, high: Any, training_range: PixelRange) -> PixelRange:
-    """Choose between the ranges 0 to 1 and 0 to 255 for new images whose maximum is `high`."""
-    # Integers up to 1 are very dark 8-bit pixels if the model was trained on 0 to 255. In all other
-    # cases, values up to 1 are fractions of white.
-    may_be_fractions = array.dtype.kind == "f" or training_range != UINT8_RANGE
-    return (0.0, 1.0) if high <= 1 and may_be_fractions else UINT8_RANGE
+    def __getitem__(self, rows: slice | np.ndarray) -> np.ndarray:
+        """Index the training and test samples as one array, by a slice or by sorted indices."""
+        count = len(self.train)
+        if isinstance(rows, slice):
+            start, stop, _ = rows.indices(len(self))
+            if stop <= count:
+                return self.train[start:stop]
+            rows = np.arange(start, stop)
+        first = rows[rows < count]
+        second = rows[rows >= count] - count
+        return np.concatenate([self.train[first], self.test[second]])
 
-
-def match_training_format(
-    samples: Any, kind: np.dtype, shape: tuple[int, ...], black_white: PixelRange
-) -> np.ndarray:
-    """Convert an array to the dtype, layout and pixel range that a model was trained on.
-
-    Args:
-        samples: (N, …), in the same form as the training data.
-        kind, shape: the dtype and shape of a converted training sample.
-        black_white: the pixel range of the training images.
-
-    Raises:
-        BadDataError: the samples are incompatible with the training data.
-    """
-    array = np.asarray(samples)
-    is_numeric = array.dtype.kind in "buif"
-    training_dtype = kind  # This argument is a whole dtype, unlike the letter `dtype.kind`.
-    trained_on_features = training_dtype.kind == "f"
-    trained_on_images = training_dtype == np.uint8
-
-    if trained_on_features and is_numeric:  # Such a model takes any numbers without rescaling.
-        _check_finite(array.astype(np.float32, copy=False))
-        return array.astype(np.float32, copy=False)
-    # If the training images were standardized, black and white have one value per channel.
-    has_range_per_channel = np.ndim(black_white[0]) > 0
-    if has_range_per_channel:
-        return _restore_pixels(array, *black_white)
-    if not trained_on_images and array.dtype.kind in "ui":  # The samples are token IDs.
-        return array
-
-    low, high = (array.min(), array.max()) if array.size else (0, 0)
-    # A model that was trained on 0 to 255 or on 0 to 1 accepts both ranges.
-    accepts_both_ranges = black_white in (UINT8_RANGE, (0.0, 1.0))
-    if trained_on_images and is_numeric:
-        unflattened = unflatten_images(array, *shape[:2])  # It is None unless the images are flat.
-        pixels = array if unflattened is None else unflattened
-        pixel_range = black_white
-        if accepts_both_ranges:
-            pixel_range = _range_of_new_images(array, high, black_white)
-        if converted := to_images(pixels, pixel_range):
-            images, _ = converted
-            return images
-
-    # No conversion has succeeded.
-    if not trained_on_images:
-        expected = f"{training_dtype}"
-    elif accepts_both_ranges:
-        expected = "images: integers from 0 to 255, or floats from 0 to 1"
-    else:
-        expected = f"images with values from {black_white[0]:g} to {black_white[1]:g}"
-    raise BadDataError(
-        f"the samples are {array.dtype} from {low:.3g} to {high:.3g}, but this model was trained "
-        f"on {expected}; convert the samples to that format"
-    )
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
+        """Copy the training and test samples into one array."""
+        return np.concatenate([self.train, self.test], dtype=dtype)
