@@ -1,7 +1,7 @@
 """Recognize Python data that is already divided among clients.
 
 Below, a, b, c and d are sample sets, such as datasets or (x, y) pairs. A collection holds the data
-of two or more clients, as [a, b, c] and {"north": a, "south": b} do. `find` accepts three forms:
+of two or more clients, as [a, b, c] and {"north": a, "south": b} do. `ClientFinder.find` accepts:
 
 - Clients first: a collection, in which each client may have its own (train, test) pair.
 - Splits first: a training collection, with a test collection or a shared test set.
@@ -22,17 +22,12 @@ Sequences of two or three entries could be either splits or clients, and are rea
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from fedscale.data.custom._client_data import (
-    has_sample_and_label_keys,
-    has_splits,
-    is_client,
-    is_sample_set,
-)
+from fedscale.data.custom._client_data import ClientForms, has_sample_and_label_keys
 from fedscale.data.custom._split_names import split_words, whole_split
 from fedscale.data.custom.listing import choose_splits
 from fedscale.data.custom.table import TESTS, TRAINS, BadDataError, join_first
@@ -53,159 +48,12 @@ class Clients:
     notes: list[str] = field(default_factory=list)  # Messages for the user; empty ones are ignored.
 
 
-def find(value: Any) -> Clients | None:
-    """Return the clients' data, or None if the value is not divided among clients.
-
-    Raises:
-        BadDataError: it is unclear which parts are clients and which are splits.
-    """
-    is_federated_dataset = hasattr(value, "load_partition") and hasattr(value, "load_split")
-    if is_federated_dataset:
-        return _from_federated_dataset(value)
-    splits = _outer_splits(value)
-    if splits is not None:
-        return _from_splits_first(splits)
-    return _from_clients_first(value)
-
-
 class _OuterSplits(NamedTuple):
     """The two splits at the outer level of the user's data. Each may be a collection."""
 
     train: Any
     test: Any
     note: str = ""
-
-
-def _outer_splits(value: Any) -> _OuterSplits | None:
-    """Return the two splits at a value's outer level, or None if that level holds anything else."""
-    if isinstance(value, Mapping):
-        train_key, test_key, note = choose_splits([str(key) for key in value])
-        return _OuterSplits(value[train_key], value.get(test_key), note) if train_key else None
-
-    if not isinstance(value, tuple | list) or len(value) not in (2, 3):
-        return None
-    # A short tuple always holds splits, but a short list may hold clients.
-    if isinstance(value, list) and not _list_holds_splits(value):
-        return None
-    if len(value) == 2:
-        return _OuterSplits(train=value[0], test=value[1])
-    if all(_collection_entries(split) for split in value):
-        raise BadDataError(
-            "three splits were passed for the clients, but only two are supported; pass "
-            "data=(train, test), and set data.validation if you need a validation set"
-        )
-    return None
-
-
-def _list_holds_splits(value: list[Any]) -> bool:
-    """Return whether a list of two or three entries starts with a training collection."""
-    first = value[0]
-    if not isinstance(first, list | Mapping):
-        return False
-    if not _collection_entries(first):
-        return False
-    if not is_client(first):
-        return True
-    # The first entry, such as [a, b], is either two clients or one client's [train, test]. Only two
-    # splits are supported, so three such entries must be clients.
-    if len(value) == 3:
-        return False
-    raise BadDataError(
-        "two lists of two datasets could be clients or splits; pass a dictionary of "
-        "(train, test) pairs by client"
-    )
-
-
-def _from_splits_first(splits: _OuterSplits) -> Clients | None:
-    """Return the clients within the two splits, or None if the splits do not hold clients."""
-    train_entries = _collection_entries(splits.train)
-    if train_entries is None:
-        return None
-    training = _unpack_collection(train_entries)
-    notes = [*training.notes, splits.note]
-
-    test_entries = _collection_entries(splits.test)
-    if test_entries is None:
-        if splits.test is None or is_sample_set(splits.test):
-            return Clients(training.first_sets, training.second_sets, splits.test, notes)
-        return None
-
-    testing = _unpack_collection(test_entries)
-    # Within one split, a client must not have a (train, test) pair of its own.
-    has_nested_pairs = bool(training.second_sets or testing.second_sets)
-    # Two lists are matched by position, so they must be equally long.
-    are_lists = isinstance(splits.train, list) and isinstance(splits.test, list)
-    if has_nested_pairs or (are_lists and len(train_entries) != len(test_entries)):
-        raise BadDataError(
-            f"the data of {len(train_entries):,} training clients cannot be paired with that "
-            f"of {len(test_entries):,} test clients; pass a dictionary of (train, test) pairs "
-            "by client"
-        )
-    return Clients(training.first_sets, testing.first_sets, training.shared_test, notes)
-
-
-def _from_clients_first(value: Any) -> Clients | None:
-    """Return the clients at a value's outer level, or None if it is not a collection."""
-    # Here, [a, b] is a training and a test set, although it is a collection inside a split. A
-    # partitioner holds clients even if its class derives from `list`.
-    is_plain_list = isinstance(value, list) and not is_partitioner(value)
-    if is_plain_list and len(value) == 2 and not has_splits(value[0]):
-        return None
-    entries = _collection_entries(value)
-    if entries is None:
-        return None
-    collection = _unpack_collection(entries)
-    notes = collection.notes
-    if isinstance(value, list) and len(value) == 3 and not collection.second_sets:
-        notes = [*notes, _THREE_CLIENTS]
-    return Clients(collection.first_sets, collection.second_sets, collection.shared_test, notes)
-
-
-def _collection_entries(value: Any) -> dict[Any, Any] | None:
-    """Return a collection's entries by key or position, or None if the value is not a collection.
-
-    Raises:
-        BadDataError: the value is a collection, but one of its clients has no samples.
-    """
-    if is_partitioner(value):
-        return _from_partitioner(value)
-    if isinstance(value, Mapping):
-        has_training_key = any(_splits_in(key) & set(TRAINS) for key in value)
-        if has_training_key or has_sample_and_label_keys(value):
-            return None
-        entries = dict(value)
-    elif isinstance(value, list) or (isinstance(value, tuple) and len(value) > 3):
-        # The value may be a long list of samples. To save time, its start is tested first.
-        if not any(map(is_client, value[:3])):
-            return None
-        entries = dict(enumerate(value))
-    else:
-        return None
-
-    non_clients = {key: entry for key, entry in entries.items() if not is_client(entry)}
-    if len(entries) - len(non_clients) < 2:
-        return None
-    if not non_clients:
-        return entries
-    # In [a, b, []], the empty entry was meant to be a client. Any other kind of entry, as in
-    # [a, b, 3], shows that the value is not a collection.
-    if all(map(_is_empty, non_clients.values())):
-        names = join_first([str(key) for key in non_clients])
-        raise BadDataError(f"client {names} has no samples; leave it out of the data")
-    return None
-
-
-def _splits_in(key: Any) -> set[str]:
-    """Return the splits that a key names as separate words, such as {"train"} for "site_train"."""
-    return {word.split for word in split_words(str(key)) if word.is_separate}
-
-
-def _is_empty(value: Any) -> bool:
-    """Return whether a value is None, has length 0, or is a tuple of only such values."""
-    parts = value if isinstance(value, tuple) else [value]
-    with suppress(TypeError):  # A value without a length is not empty.
-        return all(part is None or len(part) == 0 for part in parts)
-    return False
 
 
 class _Collection(NamedTuple):
@@ -221,37 +69,186 @@ class _Collection(NamedTuple):
     notes: list[str]
 
 
-def _unpack_collection(entries: Mapping[Any, Any]) -> _Collection:
-    """Take the sample sets out of a collection's entries."""
-    first_sets: dict[Any, Any] = {}
-    second_sets: dict[Any, Any] = {}
-    shared_test: Any = None
-    notes = []
-    for key, entry in entries.items():
-        is_named_test = whole_split(str(key)) in TESTS
-        if is_named_test and shared_test is None and is_sample_set(entry):
-            shared_test = entry
-        elif _splits_in(key) & set(TESTS):  # as in "a_test"
+class ClientFinder:
+    """Finds the clients in an object; `is_dataset` recognizes one table, dataset or loader."""
+
+    def __init__(self, is_dataset: Callable[[Any], bool]) -> None:
+        self._forms = ClientForms(is_dataset)
+
+    def find(self, value: Any) -> Clients | None:
+        """Return the clients' data, or None if the value is not divided among clients.
+
+        Raises:
+            BadDataError: it is unclear which parts are clients and which are splits.
+        """
+        is_federated_dataset = hasattr(value, "load_partition") and hasattr(value, "load_split")
+        if is_federated_dataset:
+            return _from_federated_dataset(value)
+        splits = self._outer_splits(value)
+        if splits is not None:
+            return self._from_splits_first(splits)
+        return self._from_clients_first(value)
+
+    def _outer_splits(self, value: Any) -> _OuterSplits | None:
+        """Return the two splits at a value's outer level, or None if it holds anything else."""
+        if isinstance(value, Mapping):
+            train_key, test_key, note = choose_splits([str(key) for key in value])
+            return _OuterSplits(value[train_key], value.get(test_key), note) if train_key else None
+
+        if not isinstance(value, tuple | list) or len(value) not in (2, 3):
+            return None
+        # A short tuple always holds splits, but a short list may hold clients.
+        if isinstance(value, list) and not self._list_holds_splits(value):
+            return None
+        if len(value) == 2:
+            return _OuterSplits(train=value[0], test=value[1])
+        if all(self._collection_entries(split) for split in value):
             raise BadDataError(
-                f"{key} could be a client or a split; pass a dictionary of (train, test) pairs "
+                "three splits were passed for the clients, but only two are supported; pass "
+                "data=(train, test), and set data.validation if you need a validation set"
+            )
+        return None
+
+    def _list_holds_splits(self, value: list[Any]) -> bool:
+        """Return whether a list of two or three entries starts with a training collection."""
+        first = value[0]
+        if not isinstance(first, list | Mapping):
+            return False
+        if not self._collection_entries(first):
+            return False
+        if not self._forms.is_client(first):
+            return True
+        # The first entry, such as [a, b], is either two clients or one client's [train, test]. Only
+        # two splits are supported, so three such entries must be clients.
+        if len(value) == 3:
+            return False
+        raise BadDataError(
+            "two lists of two datasets could be clients or splits; pass a dictionary of "
+            "(train, test) pairs by client"
+        )
+
+    def _from_splits_first(self, splits: _OuterSplits) -> Clients | None:
+        """Return the clients within the two splits, or None if the splits do not hold clients."""
+        train_entries = self._collection_entries(splits.train)
+        if train_entries is None:
+            return None
+        training = self._unpack_collection(train_entries)
+        notes = [*training.notes, splits.note]
+
+        test_entries = self._collection_entries(splits.test)
+        if test_entries is None:
+            if splits.test is None or self._forms.is_sample_set(splits.test):
+                return Clients(training.first_sets, training.second_sets, splits.test, notes)
+            return None
+
+        testing = self._unpack_collection(test_entries)
+        # Within one split, a client must not have a (train, test) pair of its own.
+        has_nested_pairs = bool(training.second_sets or testing.second_sets)
+        # Two lists are matched by position, so they must be equally long.
+        are_lists = isinstance(splits.train, list) and isinstance(splits.test, list)
+        if has_nested_pairs or (are_lists and len(train_entries) != len(test_entries)):
+            raise BadDataError(
+                f"the data of {len(train_entries):,} training clients cannot be paired with that "
+                f"of {len(test_entries):,} test clients; pass a dictionary of (train, test) pairs "
                 "by client"
             )
-        elif is_sample_set(entry):
-            first_sets[key] = entry
-        elif isinstance(entry, Mapping):  # as in {"train": a, "test": b}
-            train_key, test_key, note = choose_splits([str(name) for name in entry])
-            first_sets[key] = entry[train_key]
-            if test_key:
-                second_sets[key] = entry[test_key]
-            notes.append(note)
-        elif len(entry) == 2:
-            first_sets[key], second_sets[key] = entry
+        return Clients(training.first_sets, testing.first_sets, training.shared_test, notes)
+
+    def _from_clients_first(self, value: Any) -> Clients | None:
+        """Return the clients at a value's outer level, or None if it is not a collection."""
+        # Here, [a, b] is a training and a test set, although it is a collection inside a split. A
+        # partitioner holds clients even if its class derives from `list`.
+        is_plain_list = isinstance(value, list) and not is_partitioner(value)
+        if is_plain_list and len(value) == 2 and not self._forms.has_splits(value[0]):
+            return None
+        entries = self._collection_entries(value)
+        if entries is None:
+            return None
+        collection = self._unpack_collection(entries)
+        notes = collection.notes
+        if isinstance(value, list) and len(value) == 3 and not collection.second_sets:
+            notes = [*notes, _THREE_CLIENTS]
+        return Clients(collection.first_sets, collection.second_sets, collection.shared_test, notes)
+
+    def _collection_entries(self, value: Any) -> dict[Any, Any] | None:
+        """Return a collection's entries by key or position, or None for any other value.
+
+        Raises:
+            BadDataError: the value is a collection, but one of its clients has no samples.
+        """
+        if is_partitioner(value):
+            return _from_partitioner(value)
+        if isinstance(value, Mapping):
+            has_training_key = any(_splits_in(key) & set(TRAINS) for key in value)
+            if has_training_key or has_sample_and_label_keys(value):
+                return None
+            entries = dict(value)
+        elif isinstance(value, list) or (isinstance(value, tuple) and len(value) > 3):
+            # The value may be a long list of samples. To save time, its start is tested first.
+            if not any(map(self._forms.is_client, value[:3])):
+                return None
+            entries = dict(enumerate(value))
         else:
-            raise BadDataError(
-                f"client {key} has three splits, but only two are supported; pass (train, "
-                "test), and set data.validation if you need a validation set"
-            )
-    return _Collection(first_sets, second_sets, shared_test, notes)
+            return None
+
+        non_clients = {
+            key: entry for key, entry in entries.items() if not self._forms.is_client(entry)
+        }
+        if len(entries) - len(non_clients) < 2:
+            return None
+        if not non_clients:
+            return entries
+        # In [a, b, []], the empty entry was meant to be a client. Any other kind of entry, as in
+        # [a, b, 3], shows that the value is not a collection.
+        if all(map(_is_empty, non_clients.values())):
+            names = join_first([str(key) for key in non_clients])
+            raise BadDataError(f"client {names} has no samples; leave it out of the data")
+        return None
+
+    def _unpack_collection(self, entries: Mapping[Any, Any]) -> _Collection:
+        """Take the sample sets out of a collection's entries."""
+        first_sets: dict[Any, Any] = {}
+        second_sets: dict[Any, Any] = {}
+        shared_test: Any = None
+        notes = []
+        for key, entry in entries.items():
+            is_named_test = whole_split(str(key)) in TESTS
+            if is_named_test and shared_test is None and self._forms.is_sample_set(entry):
+                shared_test = entry
+            elif _splits_in(key) & set(TESTS):  # as in "a_test"
+                raise BadDataError(
+                    f"{key} could be a client or a split; pass a dictionary of (train, test) pairs "
+                    "by client"
+                )
+            elif self._forms.is_sample_set(entry):
+                first_sets[key] = entry
+            elif isinstance(entry, Mapping):  # as in {"train": a, "test": b}
+                train_key, test_key, note = choose_splits([str(name) for name in entry])
+                first_sets[key] = entry[train_key]
+                if test_key:
+                    second_sets[key] = entry[test_key]
+                notes.append(note)
+            elif len(entry) == 2:
+                first_sets[key], second_sets[key] = entry
+            else:
+                raise BadDataError(
+                    f"client {key} has three splits, but only two are supported; pass (train, "
+                    "test), and set data.validation if you need a validation set"
+                )
+        return _Collection(first_sets, second_sets, shared_test, notes)
+
+
+def _splits_in(key: Any) -> set[str]:
+    """Return the splits that a key names as separate words, such as {"train"} for "site_train"."""
+    return {word.split for word in split_words(str(key)) if word.is_separate}
+
+
+def _is_empty(value: Any) -> bool:
+    """Return whether a value is None, has length 0, or is a tuple of only such values."""
+    parts = value if isinstance(value, tuple) else [value]
+    with suppress(TypeError):  # A value without a length is not empty.
+        return all(part is None or len(part) == 0 for part in parts)
+    return False
 
 
 # Flower Datasets is recognized by its interfaces, so that it need not be installed.

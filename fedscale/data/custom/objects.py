@@ -12,11 +12,11 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.data.custom import _per_client, arrays, columns, hub, torch_datasets
+from fedscale.data.custom import arrays, columns, hub, torch_datasets
 from fedscale.data.custom._client_data import as_dataset
 from fedscale.data.custom._joining import join_clients
 from fedscale.data.custom._packing import InputArrays
-from fedscale.data.custom._per_client import Clients
+from fedscale.data.custom._per_client import ClientFinder, Clients
 from fedscale.data.custom.frame import Frame
 from fedscale.data.custom.listing import choose_splits
 from fedscale.data.custom.table import NO_CLIENTS, BadDataError, RawSplit, client_keys
@@ -33,7 +33,18 @@ SUPPORTED_OBJECTS = (
 
 def find_clients(value: Any) -> Clients | None:
     """Return each client's data if a Python object is divided among clients, or else None."""
-    return _per_client.find(value)
+    return ClientFinder(_is_table_or_dataset).find(value)
+
+
+def _is_table_or_dataset(value: Any) -> bool:
+    return _is_table(value) or torch_datasets.is_dataset(value)
+
+
+def _is_table(value: Any) -> bool:
+    """Return whether a value is a pandas, Polars or Arrow table, without converting it."""
+    library = type(value).__module__.partition(".")[0]
+    kind = type(value).__name__
+    return library in ("pandas", "polars", "pyarrow") and kind in ("DataFrame", "Table")
 
 
 def read_clients(clients: Clients) -> tuple[RawSplit, RawSplit | None]:
