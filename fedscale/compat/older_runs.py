@@ -1,11 +1,22 @@
 """Find results that an older release saved for the same command under a different run ID.
 
-IDs differ if a default has changed or if custom code or data was hashed differently. If the saved
-run computes the same as the planned one, the sweep reuses it. Otherwise, the sweep prints the
-settings that reproduce the old run.
+A run ID hashes the dict `run.content()`. An older release may have built that dict differently in
+three independent ways:
 
-A run ID hashes the dict `run.content()`. The search therefore rewrites that dict as each older
-release would have built it, hashes it again, and looks for the result among the stored runs.
+1. A setting had another default.
+2. Custom code or data had another hash.
+3. The dict lacked the label of a bug fix that has since changed a built-in component's results.
+
+For example, the same command may give these entries:
+
+                    current release      older release
+    merge.loops     50                   5
+    data.sha256     "9f2c…"              "41d7…"
+    merge.code      "corrected: …"       (absent)
+
+The search hashes every combination of such changes, and looks for the resulting IDs among the
+stored runs. If a stored run computes the same as the planned one, the sweep reuses it. Otherwise,
+the sweep prints the settings that reproduce the old run.
 """
 
 from __future__ import annotations
@@ -14,7 +25,7 @@ import json
 from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import suppress
-from itertools import combinations
+from itertools import combinations, product
 from typing import Any, NamedTuple
 
 from fedscale.compat._source_hash import source_hash
@@ -25,7 +36,7 @@ from fedscale.identity.fingerprint import SOURCE_HASH_LENGTH
 from fedscale.lazy import nx
 from fedscale.part import CORRECTION_PREFIX
 from fedscale.records import checkpoint, files, packs
-from fedscale.records.keys import LATER
+from fedscale.records.keys import LATER as NEUTRAL_VALUES
 from fedscale.records.listing import LIVE, folder_of, list_results, without_overlaps
 from fedscale.records.schemas import update_run_row
 from fedscale.records.tables import concatenate_tables, read_file, select_runs
@@ -40,6 +51,10 @@ CHANGED_DEFAULTS: tuple[tuple[str, Any, Any, tuple[str, ...]], ...] = (
 
 docs/upgrading.md lists the same changes.
 """
+
+
+_Content = dict[str, Any]
+"""The settings that a run ID hashes, by dotted key."""
 
 
 class _OlderId(NamedTuple):
@@ -65,30 +80,16 @@ def match_older_runs(
         planned: the runs that the sweep asks for.
         stored: the sweep's `runs` table.
     """
-    stored_ids = set(stored["run_id"])
-    # Only a stored run that is not planned can be an older form of a planned run that is missing.
-    unplanned = stored[~stored["run_id"].isin([run.run_id for run in planned])]
-    candidates = set(unplanned["run_id"])
-    missing = [run for run in planned if run.run_id not in stored_ids] if candidates else []
-    # Release 0.1b (commit ff312ef) identified a custom component by a hash of its source text. Such
-    # hashes are computed only if a stored run has one.
-    by_source = bool(missing) and any(map(_has_source_hash, unplanned["config"]))
-
     hints = Counter[str]()  # the number of similar runs that are not reused, by explanation
     adopted_ids: dict[str, str] = {}  # old ID → current ID of the runs that are reused
-    for run in missing:
-        matches = (guess for guess in _older_ids(run, by_source) if guess.run_id in candidates)
-        older = next(matches, None)
-        if older is None:
-            continue
-        candidates.remove(older.run_id)  # A stored run matches at most one planned run.
+    for run, older in _find_older_runs(planned, stored):
         is_reusable = not older.predates_fix and _is_equivalent(run, older.defaults)
         if is_reusable:
             with suppress(files.StoreError):  # A damaged run is trained again.
                 _adopt(root, sweep, older.run_id, run)
                 adopted_ids[older.run_id] = run.run_id
         else:
-            hints[_hint(older.defaults, older.predates_fix)] += 1
+            hints[_why_not_reused(older)] += 1
 
     messages = [f"{n} stored run(s) {hint} (see docs/upgrading.md)" for hint, n in hints.items()]
     if adopted := len(adopted_ids):
@@ -99,13 +100,28 @@ def match_older_runs(
     return messages + reuse_warnings(planned, stored.replace({"run_id": adopted_ids}))
 
 
-def _hint(defaults: dict[str, Any], predates_fix: bool) -> str:
-    """Return the end of the message about stored runs that are similar but are not reused."""
-    keys = " ".join(f"{key}={value}" for key, value in defaults.items())
-    if not predates_fix:
-        return f"differ only in a default that has changed; to reuse or resume them, add: {keys}"
-    advice = f"; for their old defaults, add: {keys}" if keys else ""
-    return f"predate a correction that affects their results and are trained again{advice}"
+def _find_older_runs(
+    planned: Collection[RunConfig], stored: Any
+) -> Iterator[tuple[RunConfig, _OlderId]]:
+    """Yield each planned run that is stored only under an older ID, together with that ID."""
+    stored_ids = set(stored["run_id"])
+    unplanned_rows = stored[~stored["run_id"].isin([run.run_id for run in planned])]
+    unmatched_ids = set(unplanned_rows["run_id"])
+    if not unmatched_ids:
+        return
+    missing_runs = [run for run in planned if run.run_id not in stored_ids]
+    if not missing_runs:
+        return
+
+    # Release 0.1b (commit ff312ef) identified a custom component by a hash of its source text. Such
+    # hashes are computed only if a stored run has one.
+    tries_source_hashes = any(map(_has_source_hash, unplanned_rows["config"]))
+    for run in missing_runs:
+        for older in _older_ids(run, tries_source_hashes):
+            if older.run_id in unmatched_ids:
+                unmatched_ids.remove(older.run_id)  # A stored run matches at most one planned run.
+                yield run, older
+                break
 
 
 def _has_source_hash(config: str) -> bool:
@@ -116,55 +132,52 @@ def _has_source_hash(config: str) -> bool:
     )
 
 
-def _older_ids(run: RunConfig, by_source: bool) -> Iterator[_OlderId]:
-    """Yield the IDs that older releases may have given to this run.
-
-    With `by_source`, they include IDs that identify custom components by a hash of their source.
-    """
+def _older_ids(run: RunConfig, tries_source_hashes: bool) -> Iterator[_OlderId]:
+    """Yield the IDs that older releases may have given to this run, fewest old defaults first."""
     content = run.content()
+    fix_labels = {key for key, value in content.items() if str(value).startswith(CORRECTION_PREFIX)}
+    for defaults, settings in _older_contents(run, content, tries_source_hashes):
+        yield _OlderId(run_id_of(settings), defaults, predates_fix=False)
+        if fix_labels:
+            before_fixes = _without(settings, fix_labels)
+            yield _OlderId(run_id_of(before_fixes), defaults, predates_fix=True)
+
+
+def _older_contents(
+    run: RunConfig, content: _Content, tries_source_hashes: bool
+) -> Iterator[tuple[dict[str, Any], _Content]]:
+    """Yield (old defaults, content) for every combination of old defaults and older hashes."""
+    default_choices = _old_default_subsets(run.method, content)
+    hash_variants = _hash_variants(run, content, tries_source_hashes)
+    for defaults, variant in product(default_choices, hash_variants):
+        yield defaults, _with_old_defaults(variant, defaults)
+
+
+def _old_default_subsets(method: str, content: _Content) -> Iterator[dict[str, Any]]:
+    """Yield every subset of the old defaults that apply to a run, starting with the empty one.
+
+    The defaults changed at different times, so a stored run may have any of these subsets.
+    """
     old_defaults = [
         (key, old)
         for key, old, current, methods in CHANGED_DEFAULTS
-        if content.get(key) == current and (not methods or run.method in methods)
+        if content.get(key) == current and (not methods or method in methods)
     ]
-    # If a bug fix has changed a built-in component's results, the component adds an entry with this
-    # prefix to the content. A run from before the fix lacks that entry.
-    corrections = {
-        key for key, value in content.items() if str(value).startswith(CORRECTION_PREFIX)
-    }
-    variants = _hash_variants(run, content, by_source)
-    # The stored run may predate any subset of the changed defaults.
-    for defaults in _subsets(old_defaults):
-        # A setting that a later release has added is left out of the ID while it has the value in
-        # `LATER`. That also applies if an old default has this value.
-        omitted = {key for key, value in defaults.items() if LATER.get(key) == value}
-        for variant in variants:
-            settings = {k: v for k, v in (variant | defaults).items() if k not in omitted}
-            yield _OlderId(run_id_of(settings), defaults, predates_fix=False)
-            if corrections:
-                uncorrected = {k: v for k, v in settings.items() if k not in corrections}
-                yield _OlderId(run_id_of(uncorrected), defaults, predates_fix=True)
+    for count in range(len(old_defaults) + 1):
+        for subset in combinations(old_defaults, count):
+            yield dict(subset)
 
 
-def _hash_variants(
-    run: RunConfig, content: dict[str, Any], by_source: bool
-) -> list[dict[str, Any]]:
+def _hash_variants(run: RunConfig, content: _Content, tries_source_hashes: bool) -> list[_Content]:
     """Return a run's `content`, followed by its forms with older hashes of custom code and data."""
     code_variants = [content]
-    if by_source:
+    if tries_source_hashes:
         code_variants.append({**content, **_source_hashes(run)})
     # `with_earlier_hashes` returns a copy for each hash that the run's datasets used to have.
     data_variants = [
         earlier for variant in code_variants for earlier in with_earlier_hashes(variant)
     ]
     return code_variants + data_variants
-
-
-def _subsets(items: list[tuple[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Yield every subset of (key, value) pairs as a dict, from the empty one to the largest."""
-    for count in range(len(items) + 1):
-        for subset in combinations(items, count):
-            yield dict(subset)
 
 
 def _source_hashes(run: RunConfig) -> dict[str, str]:
@@ -180,6 +193,20 @@ def _source_hashes(run: RunConfig) -> dict[str, str]:
                 settings[f"{component.slot}.{component.selector}"] = component.display_name
                 settings[f"{component.slot}.code"] = digest.code
     return settings
+
+
+def _with_old_defaults(content: _Content, defaults: dict[str, Any]) -> _Content:
+    """Return the content that a run has with the old `defaults`.
+
+    A setting that a later release has added is left out of run IDs while it has its neutral value,
+    which gives the earlier behaviour. For example, data.scale=none removes the entry `data.scale`.
+    """
+    neutral_keys = {key for key, value in defaults.items() if NEUTRAL_VALUES.get(key) == value}
+    return _without(content | defaults, neutral_keys)
+
+
+def _without(content: _Content, keys: Collection[str]) -> _Content:
+    return {key: value for key, value in content.items() if key not in keys}
 
 
 def _is_equivalent(run: RunConfig, defaults: dict[str, Any]) -> bool:
@@ -200,7 +227,9 @@ def _is_equivalent(run: RunConfig, defaults: dict[str, Any]) -> bool:
 def _adopt(root: str, sweep: str, old_id: str, run: RunConfig) -> None:
     """Copy the checkpoint and results stored under `old_id` to the run's current ID.
 
-    The original is deleted unless it is a completed run.
+    A completed original is kept, so that programs which refer to its ID still find its results. An
+    unfinished one is deleted: training continues only in the copy, so the original would stay in
+    the results as a run that never finishes.
     """
     system, folder = folder_of(root, sweep)
     tables = _read_tables(system, folder, old_id)
@@ -230,3 +259,12 @@ def _read_tables(system: Any, folder: str, run_id: str) -> dict[str, Any]:
             parts = [read_file(system, table, file) for file in run_files]
             tables[table] = concatenate_tables(parts)
     return tables
+
+
+def _why_not_reused(older: _OlderId) -> str:
+    """Return the end of the message about stored runs that are similar but are not reused."""
+    keys = " ".join(f"{key}={value}" for key, value in older.defaults.items())
+    if not older.predates_fix:
+        return f"differ only in a default that has changed; to reuse or resume them, add: {keys}"
+    advice = f"; for their old defaults, add: {keys}" if keys else ""
+    return f"predate a correction that affects their results and are trained again{advice}"
