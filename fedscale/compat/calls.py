@@ -11,13 +11,15 @@ The "first release" is commit a9610d0. An "older release" is any release before 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from fedscale.compat import clusters, settings
+from fedscale.compat._old_overrides import is_legacy_key, renaming_notes, translate_overrides
+from fedscale.compat._unused_overrides import MakeRun, build_leniently
 from fedscale.compat.aliases import resolve_old_name
 from fedscale.compat.decorators import called_by_package, warn_once
 from fedscale.part import ConfigError
@@ -27,14 +29,6 @@ if TYPE_CHECKING:
     from fedscale.config import RunConfig
 
 Settings = Mapping[str, Any]
-_Make = Callable[[Settings, list[str] | None], "RunConfig"]
-"""The current `preset` for a fixed method and scale, called as `make(overrides, spare)`.
-
-`spare` decides what happens to an override that the method does not use:
-
-- `make(overrides, None)` raises a ConfigError.
-- `make(overrides, some_list)` skips the override, and appends its key to the list.
-"""
 MODEL_INPUT_PREFIXES = ("backbone.", "data.", "task.")
 """Prefixes of the settings that a language model needs to form a valid configuration."""
 
@@ -67,19 +61,19 @@ def preset(
     def make(changes: Settings, spare: list[str] | None) -> RunConfig:
         return original(method, scale, changes, spare, benchmark=benchmark)
 
-    if any(map(_is_legacy_key, changes)):
-        changes = _translate(changes, _provisional_run(make, changes))
+    if any(map(is_legacy_key, changes)):
+        changes = translate_overrides(changes, _provisional_run(make, changes))
     try:
         if spare is not None:  # The caller has asked for unused settings to be dropped.
-            return _build_leniently(make, changes, spare)
+            return build_leniently(make, changes, spare)
         # Without that request, settings are dropped only for programs that may have been written
         # for the first release. Calls that fedscale itself makes are never such programs.
         if _overrides_whole_component(changes) or called_by_package():
             return make(changes, None)
-        return _build_leniently(make, changes, None)
+        return build_leniently(make, changes, None)
     except ConfigError as error:
         # The error names the translated keys, so notes relate them to what the user wrote.
-        notes = _renaming_notes(overrides or {})
+        notes = renaming_notes(overrides or {})
         # `METHOD_NOTES` explains the method names whose meaning has changed, such as "fedavg". It
         # used to train prompts, so prompt settings suggest that the old method is meant.
         if method in settings.METHOD_NOTES and any(key.startswith("prompts.") for key in changes):
@@ -87,26 +81,7 @@ def preset(
         raise ConfigError(f"{error} ({'; '.join(notes)})" if notes else str(error)) from None
 
 
-def _overrides_whole_component(changes: Settings) -> bool:
-    """Return whether an override replaces a component as a whole, as merge="ot" does.
-
-    The first release could only override single settings, as in {"merge.name": "ot"}, so such a
-    call comes from a newer program.
-    """
-    component_names = settings.UNIVERSAL_SETTINGS.keys()  # "data", "local", "merge" and so on
-    return not changes.keys().isdisjoint(component_names)
-
-
-def _is_legacy_key(key: str) -> bool:
-    """Return whether a setting key from an older release may need translation."""
-    # These keys kept their names, but used to select or configure another component as well. For
-    # example, a nonzero `local.mu` selected FedProx.
-    if key in ("prompts.init", "prompts.pool", "local.mu"):
-        return True
-    return settings.current_key(key) != key  # The setting was renamed.
-
-
-def _provisional_run(make: _Make, changes: Settings) -> RunConfig:
+def _provisional_run(make: MakeRun, changes: Settings) -> RunConfig:
     """Build an approximation of the requested run before its overrides have been translated.
 
     The translation depends on the run's components, such as whether it has prompts. These follow
@@ -120,196 +95,29 @@ def _provisional_run(make: _Make, changes: Settings) -> RunConfig:
         model_and_data = {
             key: value
             for key, value in changes.items()
-            if key.startswith(MODEL_INPUT_PREFIXES) and not _is_legacy_key(key)
+            if key.startswith(MODEL_INPUT_PREFIXES) and not is_legacy_key(key)
         }
         return make(model_and_data, [])
 
 
-def _build_leniently(make: _Make, changes: Settings, spare: list[str] | None) -> RunConfig:
-    """Build a run configuration, dropping overrides that older programs pass but the method lacks.
+def _overrides_whole_component(changes: Settings) -> bool:
+    """Return whether an override replaces a component as a whole, as merge="ot" does.
 
-    For example, an older program may pass `merge.epsilon` to a method whose aggregation rule has no
-    such setting. The dropped keys are appended to `spare` or, if that is None, named in a warning.
+    The first release could only override single settings, as in {"merge.name": "ot"}, so such a
+    call comes from a newer program.
     """
-    try:
-        return make(changes, spare)
-    except ConfigError as error:
-        rejection = error  # It is raised below if dropping overrides is not a valid remedy.
-
-    reduced = _build_without_unused(make, changes)
-    if reduced is None:
-        raise rejection from None
-    run, unused_keys = reduced
-    # Only the settings that the first release accepted for every method may be dropped.
-    if not all(settings.was_universal(key) for key in unused_keys):
-        raise rejection from None
-    if spare is not None:
-        spare += unused_keys
-        return run
-    if _would_lose_weights(run, changes, unused_keys):  # A warning is too weak in this case.
-        raise rejection from None
-    warn_once(f"{run.method} has no use for {', '.join(unused_keys)}; ignoring these settings")
-    return run
-
-
-def _build_without_unused(make: _Make, changes: Settings) -> tuple[RunConfig, list[str]] | None:
-    """Build a run without the overrides that its method does not use; return it and their keys.
-
-    Return None if the run is invalid even without them.
-    """
-    unused_keys: list[str] = []
-    try:
-        return make(changes, unused_keys), unused_keys  # `make` fills the list.
-    except ConfigError:
-        if "diagnostics" in changes:
-            return _build_without_diagnostics(make, changes)
-        return None
-
-
-def _build_without_diagnostics(make: _Make, changes: Settings) -> tuple[RunConfig, list[str]]:
-    """Build a run without `diagnostics` and other unused overrides; return it and their keys.
-
-    `diagnostics=True` records the quantities in a method's convergence bound. If the method has no
-    such bound, `make` raises an error for this setting, even if it may skip unused overrides.
-    """
-    unused_keys = ["diagnostics"]
-    other_changes = {key: value for key, value in changes.items() if key != "diagnostics"}
-    return make(other_changes, unused_keys), unused_keys
-
-
-def _would_lose_weights(run: RunConfig, changes: Settings, unused_keys: list[str]) -> bool:
-    """Return whether dropping `unused_keys` would ignore a weights file that used to be loaded."""
-    names_weights_file = changes.get("backbone.weights", "random") not in ("random", "pretrained")
-    drops_weights_file = names_weights_file and "backbone.weights" in unused_keys
-    # For the CNN, the first release ignored the file too.
-    return drops_weights_file and run.backbone.key != "cnn"
-
-
-def _renaming_notes(overrides: Settings) -> list[str]:
-    """Return "OLD is now NEW" for each renamed key, except those that are still valid keys."""
-    # The `REUSED` keys, `server.name` and `server.lr`, have both an old and a current meaning.
-    new_key_of = {key: settings.current_key(key) for key in overrides if key not in settings.REUSED}
-    return [f"{key} is now {new_key}" for key, new_key in new_key_of.items() if key != new_key]
+    component_names = settings.UNIVERSAL_SETTINGS.keys()  # "data", "local", "merge" and so on
+    return not changes.keys().isdisjoint(component_names)
 
 
 def replace(
     original: Any, run: RunConfig, overrides: Settings, spare: list[str] | None = None
 ) -> RunConfig:
     """Call `RunConfig.replace` with setting keys of older releases translated to current ones."""
-    changes = _translate(overrides, run) if any(map(_is_legacy_key, overrides)) else overrides
-    return original(run, changes, spare)
-
-
-def _translate(changes: Settings, run: RunConfig) -> dict[str, Any]:
-    """Return the overrides `changes` with setting keys of older releases replaced by current ones.
-
-    The translation depends on `run`, the configuration that the overrides will be applied to.
-    """
-    # The `REUSED` keys, `server.name` and `server.lr`, have both an old and a current meaning. They
-    # are exempt from renaming if the current one is meant.
-    exempt_keys = settings.REUSED if _means_server_optimizer(changes, run) else ()
-    # `translate_keys` renames old keys, such as `local.momentum` to `optimizer.momentum`.
-    translated = settings.translate_keys(
-        {key: changes[key] for key in changes if key not in exempt_keys}
+    changes = (
+        translate_overrides(overrides, run) if any(map(is_legacy_key, overrides)) else overrides
     )
-    translated |= {key: changes[key] for key in exempt_keys if key in changes}
-    # The remaining keys kept their names, but used to select or configure another component.
-    _translate_prompts(translated, run)
-    _translate_mu(translated, run)
-    _translate_mixed_optimizer(translated, run, given=changes)
-    return translated
-
-
-def _means_server_optimizer(changes: Settings, run: RunConfig) -> bool:
-    """Return whether the overrides `server.name` and `server.lr` refer to the server optimizer.
-
-    In the first release, the same keys configured the server-side distillation of one-shot methods.
-    """
-    # A name settles the question. `DISTILLATION` has the old names, "dense" and "coboosting", and
-    # any other name is that of a server optimizer, such as "adam".
-    name = changes.get("server.name", changes.get("server", "none"))
-    if name != "none":
-        return name not in settings.DISTILLATION
-    # Without a name, `server.lr` belongs to the run's server optimizer if there is one.
-    if run.server is not None:
-        return True
-    # Otherwise, it adds a server optimizer, except in the runs in which it had its old meaning.
-    return not (_uses_distillation(changes, run) or _is_one_shot(run.method))
-
-
-def _uses_distillation(changes: Settings, run: RunConfig) -> bool:
-    """Return whether the run aggregates by distillation once the overrides have been applied."""
-    # Distillation is now an aggregation rule. `run.merge.key` is the name of the run's rule.
-    return changes.get("merge.name", run.merge.key) in settings.DISTILLATION
-
-
-def _is_one_shot(method: str) -> bool:
-    """Return whether a method is built in and has a single round of communication."""
-    from fedscale.methods import METHODS
-
-    # A built-in method's `parts` is a dict of the components and settings that define it.
-    definition = getattr(METHODS.get(method), "parts", {})
-    return bool(definition.get("rounds") == 1)
-
-
-def _translate_prompts(translated: dict[str, Any], run: RunConfig) -> None:
-    """Translate the overrides `prompts.init` and `prompts.pool` in place."""
-    if run.prompts is None:
-        # `prompts.init` used to set the initialization of models without prompts too.
-        if "prompts.init" in translated:
-            translated["backbone.init"] = translated.pop("prompts.init")
-        return
-    if "prompts.pool" not in translated or "prompts.name" in translated:
-        return
-    # The pool size used to choose the kind of prompts too, and 0 meant that all prompts are used.
-    if int(translated["prompts.pool"]) == 0:
-        translated["prompts.name"] = "all"
-        del translated["prompts.pool"]
-    elif run.prompts.key != "batch_pool":  # "batch_pool" is already a kind of pool, and is kept.
-        translated["prompts.name"] = "pool"
-
-
-def _translate_mu(translated: dict[str, Any], run: RunConfig) -> None:
-    """Translate in place the proximal weight `local.mu`, which selected FedProx unless it was 0."""
-    if "local.mu" not in translated:
-        return
-    # `run.local` is the local update rule. It is None if the method does no local training.
-    if run.local is None:
-        return
-    rule_has_mu = "mu" in type(run.local).model_fields
-    user_chooses_rule = "local" in translated or "local.name" in translated
-    if rule_has_mu or user_chooses_rule:
-        return
-    if float(translated["local.mu"]) != 0:
-        # `local.on` says to which parameters the proximal term applies.
-        translated |= {"local.name": "fedprox", "local.on": "prompts" if run.prompts else "all"}
-    elif run.local.display_name == "train":  # `display_name` is the value of `local.name`.
-        # The rule is plain local training, which is what mu=0 used to mean.
-        del translated["local.mu"]
-
-
-def _translate_mixed_optimizer(translated: dict[str, Any], run: RunConfig, given: Settings) -> None:
-    """Correct `translated` in place if the run's optimizer is "mixed".
-
-    The mixed optimizer gives the clients different variants of SGD. One setting now selects it,
-    where the first release needed two:
-
-        first release                               current release
-        local.optimizer=sgd local.devices=mixed     optimizer.name=mixed
-        local.optimizer=sgd local.devices=same      optimizer.name=sgd
-
-    The translation needs a correction if the user overrides just one of the two old keys. `given`
-    holds the overrides as the user wrote them.
-    """
-    if run.optimizer is None or run.optimizer.display_name != "mixed":
-        return
-    if given.get("local.devices") == "same":
-        # This leads to the second row, unless the user has also named another optimizer.
-        translated.setdefault("optimizer.name", "sgd")
-    elif "local.optimizer" in given and translated.get("optimizer.name") == "sgd":
-        # local.optimizer=sgd alone leaves the run in the first row. Its literal translation,
-        # optimizer.name=sgd, would lead to the second row, so it is removed.
-        del translated["optimizer.name"]
+    return original(run, changes, spare)
 
 
 def check_key(original: Any, key: str, value: Any = "") -> None:
@@ -424,20 +232,23 @@ def sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
         kwargs = {**dict(zip(SWEEP_PARAMETERS, args, strict=False)), **kwargs}
         args = ()
 
-    # A call is certainly old if it has an argument that no longer exists. A call that is valid in
-    # both releases is treated as an old one too, but with a warning.
-    is_certainly_old = "space" in kwargs or "paper_overrides" in kwargs
-    is_ambiguous = not is_certainly_old and _may_be_old_sweep_call(args, kwargs)
-    if not (is_certainly_old or is_ambiguous):
-        original(self, *args, **kwargs)
-        return
-    if is_ambiguous:
+    has_removed_argument = "space" in kwargs or "paper_overrides" in kwargs
+    if has_removed_argument:
+        _initialize_old_sweep(original, self, args, kwargs)
+    elif _may_be_old_sweep_call(args, kwargs):
         warn_once(
             "Sweep(name=…, methods=…, overrides=…) applies the overrides at offline scale only; "
             "use offline= for that, or Sweep(METHODS, overrides=…) for every scale"
         )
+        _initialize_old_sweep(original, self, args, kwargs)
+    else:
+        original(self, *args, **kwargs)
 
-    # The rest of this function translates an old call.
+
+def _initialize_old_sweep(
+    original: Any, self: Any, args: Sequence[Any], kwargs: dict[str, Any]
+) -> None:
+    """Initialize a `Sweep` from the first release's arguments."""
     methods = args[0] if args else kwargs.pop("methods")
     baseline_methods = kwargs.get("references", {}).values()  # The keys are the baselines' labels.
     _warn_about_changed_methods((*methods, *baseline_methods))

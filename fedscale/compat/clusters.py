@@ -47,13 +47,15 @@ DEFAULT_CLUSTERING = dict(zip(CURRENT_SETTINGS, EQUIVALENTS["sound", "by_rule"],
 """The defaults of the current settings, by name."""
 
 
-def _implied_settings(equivalent: tuple[str, ...]) -> dict[str, str]:
-    """Return the choices that a value of `EQUIVALENTS` makes, by the current setting's name.
-
-    For example, ("cycle", "by_rule", "by_rule") gives {"clustering": "cycle"}.
-    """
-    named = zip(CURRENT_SETTINGS, equivalent, strict=True)
-    return {name: value for name, value in named if value != "by_rule"}
+def to_old_settings(now: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert SSD-FL's clustering settings to the old form, which used `rule` and `accept`."""
+    rule, accept = _best_fitting_pair(now)
+    implied = _implied_settings(EQUIVALENTS[rule, accept])
+    old = {"rule": rule, "accept": accept}
+    for name in _KEPT_SETTINGS:
+        # A value that already follows from `rule` and `accept` is not repeated.
+        old[name] = "by_rule" if name in implied else now[name]
+    return old
 
 
 def _best_fitting_pair(now: Mapping[str, Any]) -> tuple[str, str]:
@@ -78,15 +80,13 @@ def _best_fitting_pair(now: Mapping[str, Any]) -> tuple[str, str]:
     )
 
 
-def to_old_settings(now: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert SSD-FL's clustering settings to the old form, which used `rule` and `accept`."""
-    rule, accept = _best_fitting_pair(now)
-    implied = _implied_settings(EQUIVALENTS[rule, accept])
-    old = {"rule": rule, "accept": accept}
-    for name in _KEPT_SETTINGS:
-        # A value that already follows from `rule` and `accept` is not repeated.
-        old[name] = "by_rule" if name in implied else now[name]
-    return old
+def _implied_settings(equivalent: tuple[str, ...]) -> dict[str, str]:
+    """Return the choices that a value of `EQUIVALENTS` makes, by the current setting's name.
+
+    For example, ("cycle", "by_rule", "by_rule") gives {"clustering": "cycle"}.
+    """
+    named = zip(CURRENT_SETTINGS, equivalent, strict=True)
+    return {name: value for name, value in named if value != "by_rule"}
 
 
 def to_current_settings(before: Mapping[str, Any]) -> dict[str, Any] | None:

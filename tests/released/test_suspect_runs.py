@@ -9,8 +9,8 @@ import pytest
 from torch import nn
 
 import fedscale as fs
+from fedscale.compat._corrections import CORRECTIONS
 from fedscale.compat.older_runs import match_older_runs
-from fedscale.compat.suspect_runs import _CORRECTIONS
 from fedscale.records import provenance
 from fedscale.records.schemas import SCHEMAS
 
@@ -215,7 +215,7 @@ def test_a_warning_has_two_sentences_and_names_at_most_two_causes():
 
 def test_the_headings_that_warnings_name_are_in_the_manual():
     page = (Path(__file__).parents[2] / "docs/upgrading.md").read_text()
-    causes = " ".join(correction.cause for correction in _CORRECTIONS)
+    causes = " ".join(correction.cause for correction in CORRECTIONS)
     headings = re.findall(r"under '(.+?)'", causes)
     assert headings and all(f"### {heading}\n" in page for heading in headings)
 

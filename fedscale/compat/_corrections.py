@@ -1,0 +1,362 @@
+"""The corrected bugs that leave run IDs unchanged, and the runs that each of them may affect.
+
+The table `CORRECTIONS`, at the end of this file, has one entry per bug. The functions before it are
+its longer conditions, and each can be read on its own. docs/upgrading.md lists the same bugs.
+
+The conditions read a run's components, such as `run.backbone` (the model) or `run.privacy`. A
+component that the run lacks is None. A component's `key` is its name in the settings, and its
+`origin` is None if the component is built in.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from fedscale.compat.members import is_builtin_class
+from fedscale.config.run import RunConfig
+from fedscale.models._lora_targets import PATTERN_SYNTAX
+from fedscale.models.factories import CallableComponent
+from fedscale.models.full.custom import ModuleBackbone
+from fedscale.models.named import PretrainedBackbone
+from fedscale.part import Part, has_custom_hook, overrides_hook
+from fedscale.regimes.asynchronous import AsyncGossip, Asynchronous
+from fedscale.regimes.push_sum import PushSum
+
+
+class Correction(NamedTuple):
+    """A corrected bug that leaves run IDs unchanged.
+
+    Two kinds of run are involved. A planned run is one that the current sweep asks for, and has a
+    `RunConfig`. A stored run has already been trained, and is only a row of the sweep's `runs`
+    table. If `may_affect` holds for a planned run, the warning names the stored runs from before
+    `release` that the sweep may reuse for it. The last two fields narrow these down.
+    """
+
+    release: str
+    """The first release without the bug."""
+    may_affect: Callable[[RunConfig], object]
+    """Returns a true value if a planned run with this configuration can be affected."""
+    cause: str
+    """The condition that completes the sentence "the stored runs are wrong if ...".
+
+    A quoted phrase in it, such as 'Your model', is a heading in docs/upgrading.md.
+    """
+    may_affect_stored: Callable[[Any], Any] = lambda stored: True
+    """Returns which stored runs can be affected, for a bug that depends on how they were trained.
+
+    It takes a DataFrame with one row per stored run, and returns either one bool per run or a
+    single bool for all of them.
+    """
+    required_setting: str = ""
+    """The key of a setting without which the bug cannot occur, or "" if there is none.
+
+    For example, a wrong simulated time needs "devices.name". A stored run without that setting is
+    not reported, even if it resembles a planned run that has the setting.
+    """
+
+
+def _has_local_layers(run: RunConfig) -> bool:
+    """Return whether a custom component keeps some layers on the clients."""
+    # `run.parts` lists all components. A hook is a component's method that the engine calls, and it
+    # is custom if it is defined outside fedscale. The hook `not_sent` names the local layers.
+    return any(has_custom_hook(part, "not_sent") for part in run.parts)
+
+
+def _has_hook_that_reads_data(run: RunConfig) -> bool:
+    """Return whether a custom component defines a hook that can read the clients' data."""
+    hooks = (
+        "initial",
+        "train",
+        "merge",
+        "receive",
+        "eval_parameters",
+        "finalize",
+        "collect_client_stats",
+        "feature_statistics",
+    )
+    for part in run.parts:
+        for hook in hooks:
+            if callable(getattr(type(part), hook, None)) and has_custom_hook(part, hook):
+                return True
+    return False
+
+
+def _downloads_differ_from_uploads(run: RunConfig) -> bool:
+    """Return whether the server's message can have another size than a client's message."""
+    overrides_size = any(type(part).message_bytes is not Part.message_bytes for part in run.parts)
+    # With `from_statistics`, clients upload feature statistics and download the fitted classifier.
+    # `run.merge` is the aggregation rule. The rule "products" (FedEx-LoRA) also sends a residual
+    # for each LoRA layer, and the rule "pfpt" changes the number of soft prompts.
+    return overrides_size or run.head.from_statistics or run.merge.key in ("products", "pfpt")
+
+
+def _continued_a_shorter_run(stored: Any) -> Any:
+    """Return which stored runs were continued from a shorter run, as their warnings tell."""
+    # `reindex` selects a column, and fills it with NaN if an older release did not write it.
+    warnings = stored.reindex(columns=["warnings"])["warnings"]
+    # The warning reads "rounds 1 to N are those of RUN_ID".
+    return warnings.map(lambda text: "are those of" in str(text))
+
+
+def _trains_custom_model(run: RunConfig) -> bool:
+    """Return whether a run trains the user's module, or a pretrained model with weight decay."""
+    # A `ModuleBackbone` wraps a `torch.nn.Module`. Its subclass `PretrainedBackbone` is for named
+    # models, such as `timm:resnet18`, which also have an `origin`.
+    if not (run.trains and run.backbone.origin and isinstance(run.backbone, ModuleBackbone)):
+        return False
+    if isinstance(run.backbone, PretrainedBackbone):
+        return bool(run.optimizer.weight_decay)
+    return True
+
+
+def _has_algorithm(run: RunConfig, *names: str) -> bool:
+    """Return whether a run uses one of the named built-in algorithms, or a subclass of it."""
+    bases = filter(is_builtin_class, type(run.algorithm).__mro__)
+    return any(getattr(base, "key", "") in names for base in bases)
+
+
+_SAFE_WIDTH = 16
+"""From this many channels on, no processor used oneDNN's faulty 1 × 1 convolution."""
+
+
+def _trains_thin_resnet(run: RunConfig) -> bool:
+    """Return whether a built-in ResNet has few enough channels for oneDNN's faulty convolution."""
+    is_resnet = run.backbone.key in ("resnet18", "resnet20")
+    return is_resnet and getattr(run.backbone, "width", _SAFE_WIDTH) < _SAFE_WIDTH
+
+
+def _gossips_between_unequal_devices(run: RunConfig) -> bool:
+    """Return whether devices may differ in speed in synchronous rounds without a server."""
+    # `run.devices` is the simulated hardware, and `run.regime` is the communication protocol.
+    if not run.devices or run.regime.server or isinstance(run.regime, Asynchronous):
+        return False
+    has_custom_devices = bool(run.devices.origin)
+    return has_custom_devices or run.devices.key != "uniform"  # "uniform" devices are all equal.
+
+
+def _uses_chat_template(run: RunConfig) -> bool:
+    """Return whether `backbone.template` allows a chat template and has an effect in this run."""
+    if getattr(run.backbone, "template", "") not in ("auto", "chat"):
+        return False
+    return "template" not in run.backbone.ignored_settings(run)
+
+
+def _personalizes_custom_model(run: RunConfig) -> bool:
+    """Return whether each client evaluates its own version of a custom, trainable model."""
+    if not run.backbone.origin or run.backbone.frozen:
+        return False
+    if _has_local_layers(run):
+        return True
+    # `run.local` is the local training, whose hook `eval_parameters` chooses the evaluated weights.
+    return bool(run.local and overrides_hook(run.local, "eval_parameters"))
+
+
+def _any_run_lacks_prompts(stored: Any) -> Any:
+    """Return whether any stored run has no prompts, as a single bool for the whole table.
+
+    A run without prompts could spoil every later run on the same worker.
+    """
+    return stored.reindex(columns=["prompts.count"]).eq(0).any(axis=None)
+
+
+def _measures_flops(run: RunConfig) -> object:
+    """Return a true value if simulated times rely on operations that are counted on the model."""
+    # A nonzero `sample_flops` states the operations per sample instead.
+    return run.devices and not run.devices.sample_flops
+
+
+def _clients_may_miss_rounds(run: RunConfig) -> object:
+    """Return a true value if clients are sampled, or have simulated devices that may drop out."""
+    # A protocol offers "all clients" if every client participates in every round.
+    samples_clients = "all clients" not in run.regime.offers
+    return samples_clients or run.devices
+
+
+def _has_prompts_on_custom_or_named_model(run: RunConfig) -> object:
+    """Return a true value if a run has prompts on a custom, `timm:` or `hf:` model.
+
+    Causal language models, which predict tokens, do not count.
+    """
+    if not run.backbone.origin or getattr(run.backbone, "predicts_tokens", False):
+        return False
+    return run.prompts and run.prompts.held  # `held` is the number of prompts per client.
+
+
+def _has_metric_function_on_custom_task(run: RunConfig) -> bool:
+    """Return whether the user's function scores a custom task that is not multiclass."""
+    if is_builtin_class(type(run.task)) or run.task._target_type == "multiclass":
+        return False
+    return isinstance(run.metric, CallableComponent)  # This class wraps a plain function.
+
+
+# Each entry gives the release, the condition on a planned run, and the cause. A warning names only
+# the first causes that apply, so the privacy bugs of a release come before its other bugs.
+CORRECTIONS = (
+    Correction(
+        "0.7.0",
+        _trains_thin_resnet,
+        "they ran on a CPU, where oneDNN could corrupt the gradients of a thin ResNet's shortcuts",
+    ),
+    Correction(
+        "0.7.0",
+        # The devices "csv" are read from a file. Unseen clients are held out from training.
+        lambda run: run.devices and run.devices.key == "csv" and run.data.unseen_clients,
+        "the device file names its clients, who got other clients' devices",
+        required_setting="data.unseen_clients",
+    ),
+    Correction(
+        "0.6.0",
+        _trains_custom_model,
+        "the model has a feature listed under 'Your model', such as hooks or padding_idx",
+    ),
+    Correction(
+        "0.6.0",
+        lambda run: run.algorithm and not is_builtin_class(type(run.algorithm)),
+        "the algorithm does something listed under 'Your method', such as selecting samples by "
+        "boolean mask",
+    ),
+    Correction(
+        "0.6.0",
+        lambda run: run.algorithm and run.data.unseen_clients,
+        "you use the unseen clients' score of a method with private weights",
+        required_setting="data.unseen_clients",
+    ),
+    Correction(
+        "0.6.0",
+        lambda run: _has_algorithm(run, "fedbabu", "fedper", "fedrep", "lg_fedavg"),
+        "you use bytes_downloaded or simulated times, which included the clients' private layers",
+    ),
+    Correction(
+        "0.6.0",
+        lambda run: _has_algorithm(run, "cfl", "fedproto") and _clients_may_miss_rounds(run),
+        "clients missed rounds, which left CFL's groups unsplit and FedProto's prototypes stale",
+    ),
+    Correction(
+        "0.5.0",
+        lambda run: run.privacy and has_custom_hook(run.privacy, "clip_update"),
+        "clip_update() can exceed the L2 bound, which makes privacy_epsilon too small",
+        required_setting="privacy.name",
+    ),
+    Correction(
+        "0.5.0",
+        lambda run: run.privacy and (run.regime.origin or has_custom_hook(run.merge, "merge")),
+        "a custom protocol or aggregation rule reads client data, which voids privacy_epsilon",
+        required_setting="privacy.name",
+    ),
+    Correction(
+        "0.5.0",
+        lambda run: run.privacy and run.trains and (run.local.origin or run.optimizer.origin),
+        "custom training uses other clients' data or statistics, which voids privacy_epsilon",
+        required_setting="privacy.name",
+    ),
+    Correction(
+        "0.5.0",
+        lambda run: run.devices and _downloads_differ_from_uploads(run),
+        "you compare simulated times, which had a wrong size for the server's message",
+        required_setting="devices.name",
+    ),
+    Correction(
+        "0.5.0",
+        # `backbone.texts` is true for a model that takes text as input.
+        lambda run: _measures_flops(run) and run.lora and run.backbone.texts,
+        "you compare simulated times, which left out a part of LoRA's operations",
+        required_setting="devices.name",
+    ),
+    Correction(
+        "0.5.0",
+        lambda run: isinstance(run.regime, AsyncGossip),
+        "sending a model takes a noticeable part of a client's time, because exchanges did not "
+        "share its links",
+    ),
+    Correction(
+        "0.5.0",
+        lambda run: isinstance(run.regime, PushSum) or (run.graph and run.merge.origin),
+        "you use bytes_downloaded, which left out push-sum's weights and a rule's "
+        "neighbourhood.loss",
+    ),
+    Correction(
+        "0.5.0",
+        lambda run: _measures_flops(run) and run.backbone.origin,
+        "you compare simulated times and the model has grouped convolutions, bilinear layers or "
+        "matrix-vector products",
+        required_setting="devices.name",
+    ),
+    Correction(
+        "0.5.0",
+        _gossips_between_unequal_devices,
+        "you compare simulated times and some clients download more slowly than they train",
+        required_setting="devices.name",
+    ),
+    Correction(
+        "0.5.0",
+        _has_hook_that_reads_data,
+        "a custom hook reads data in a way listed under 'Your method', such as clients.features",
+    ),
+    Correction(
+        "0.5.0",
+        # With these settings, the last round is evaluated differently from the other rounds.
+        lambda run: run.eval_every > 1 or run.data.eval_size,
+        "you use their intermediate evaluations, which include the last one of a shorter run",
+        may_affect_stored=_continued_a_shorter_run,
+    ),
+    Correction(
+        "0.5.0",
+        # With `graph.resample`, the communication graph changes during the run.
+        lambda run: run.compression and run.graph and run.graph.resample,
+        "you use their bytes or simulated times, whose first rounds are those of a shorter run",
+        may_affect_stored=_continued_a_shorter_run,
+        required_setting="compression.name",
+    ),
+    Correction(
+        "0.5.0",
+        lambda run: run.devices and run.devices.key == "csv",
+        "the device file has rates in bytes, client names, other column names or error cells",
+        required_setting="devices.file",
+    ),
+    Correction(
+        "0.5.0",
+        lambda run: run.graph and run.graph.key == "edge_list" and getattr(run.graph, "file", ""),
+        "the edge list names the receiver first or has an invalid first row or error cells",
+        required_setting="graph.file",
+    ),
+    Correction(
+        "0.5.0",
+        # The search succeeds if the targets are a regular expression and not a list of names.
+        lambda run: run.lora and PATTERN_SYNTAX.search(run.lora.target_modules),
+        "lora.target_modules matches a layer that was left out, such as lm_head or an embedding",
+        required_setting="lora.target_modules",
+    ),
+    Correction(
+        "0.5.0",
+        _uses_chat_template,
+        "the model's chat template prints the date or random text",
+    ),
+    Correction(
+        "0.5.0",
+        lambda run: run.task.key == "generation",
+        "you use rouge_l or exact_match of answers that are not ASCII",
+    ),
+    Correction(
+        "0.4.0",
+        _has_prompts_on_custom_or_named_model,
+        "they followed a run without prompts on the same worker",
+        may_affect_stored=_any_run_lacks_prompts,
+    ),
+    Correction(
+        "0.4.0",
+        lambda run: run.backbone.origin and not isinstance(run.backbone, PretrainedBackbone),
+        "the model applies dropout in eval mode",
+    ),
+    Correction(
+        "0.4.0",
+        _personalizes_custom_model,
+        "the personalized model has BatchNorm layers",
+    ),
+    Correction("0.4.0", _has_local_layers, "not_sent() returns layer names such as 'bn'"),
+    Correction(
+        "0.4.0",
+        _has_metric_function_on_custom_task,
+        "the metric evaluates several regression outputs",
+    ),
+)
