@@ -16,6 +16,7 @@ from fedscale.algorithms._runtime.declarations import protocol
 from fedscale.benchmarks._base import Benchmark
 from fedscale.compat.decorators import backward_compatible
 from fedscale.config import _benchmarks
+from fedscale.config._benchmark_values import starting_values
 from fedscale.config._custom_methods import custom_method, missing_class
 from fedscale.config.run import BASES, RunConfig, build
 from fedscale.config.settings import ConfigError, combine
@@ -135,7 +136,7 @@ def preset(
 
     if chosen_benchmark is None:
         return _at_scale(base_method, name, custom_class, scale, changes, spare)
-    values = _benchmarks.starting_values(chosen_benchmark, name, custom_class, changes)
+    values = starting_values(chosen_benchmark, name, custom_class, changes)
     run = build(values, changes, spare)  # This applies the overrides and validates the result.
     # Whether a method tunes prompts is read from its usual backbone, not from the benchmark's.
     usual_backbone = SCALES[METHODS[base_method].family]["offline"]["backbone"]

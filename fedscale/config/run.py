@@ -19,7 +19,7 @@ import json
 from collections.abc import Mapping
 from functools import cached_property
 from itertools import pairwise
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
 import numpy as np
 from pydantic import ConfigDict, Field, SkipValidation, ValidationError, model_validator
@@ -28,30 +28,30 @@ from fedscale import seeds
 from fedscale.algorithms._runtime.base import Algorithm
 from fedscale.benchmarks._base import NAME as SCALE_NAME
 from fedscale.compat.decorators import backward_compatible, renamed_attributes
-from fedscale.compat.members import is_neutral_addition, legacy_members, names_used
+from fedscale.compat.members import legacy_members, names_used
+from fedscale.config._benchmark_changes import overridden_keys
 from fedscale.config._early_stopping import EarlyStopping
+from fedscale.config._needs import check_needs
+from fedscale.config._optional_slots import switch_optional_slots, without_unsupported_additions
 from fedscale.config._personalization import is_personalized
+from fedscale.config._run_id_keys import keys_outside_run_id
 from fedscale.config._warm_start import WarmStart
 from fedscale.config.settings import (
     ConfigError,
     Leaf,
     apply_overrides,
-    check_needs,
     choices,
     find_component_class,
     format_validation_error,
     gpu_share,
-    iter_settings,
     suggest_keys,
 )
 from fedscale.config.slots import (
     BASES,
-    DEFAULTS,
     call_config_hook,
     check_columns,
     component_settings,
     fill_slot,
-    is_switched_off,
     reconcile_task_and_data,
     requested_task,
     resolve_component,
@@ -69,13 +69,8 @@ from fedscale.metrics._component import Metric
 from fedscale.models.base import Backbone, Prompts
 from fedscale.models.lora import LoRA
 from fedscale.part import Part, overrides_hook
-from fedscale.records.keys import (
-    ALWAYS_CONNECTED,
-    ALWAYS_OMITTED,
-    LATER,
-    LAYOUT_KEYS,
-    OPTIONAL_SLOTS,
-)
+from fedscale.records.keys import ALWAYS_CONNECTED, OPTIONAL_SLOTS
+from fedscale.records.keys import LATER as NEUTRAL_VALUES
 from fedscale.regimes.base import Regime
 from fedscale.server_optimizers.base import ServerOptimizer
 from fedscale.tasks.base import Task
@@ -222,41 +217,9 @@ class RunConfig(PortableModel):
         # This inherited method hashes the source code of the custom components. The hashes enter
         # the run ID, so that editing such a component gives a new run.
         self._identify(self.own_parts)
-        if not self.case.isprintable():
-            raise ValueError(
-                f"case={self.case!a}: this run label contains a control character; use printable "
-                "characters only"
-            )
-        if self.rounds == 0 and not self.regime.forms_clusters:
-            raise ValueError(
-                f"rounds=0: must be at least 1 when {self.regime.as_setting} (0 is only "
-                "valid for methods that form clusters, such as ssdfl)"
-            )
-        # A step is one communication round. `total_steps` usually equals `rounds`, but is larger in
-        # protocols in which that setting counts cycles of several steps.
-        if self.total_steps > MAX_STEPS:
-            raise ValueError(
-                f"rounds={self.rounds}: the run would have {self.total_steps} steps, but at most "
-                f"{MAX_STEPS} are supported; reduce rounds, or the communication steps per round "
-                "(regime.tau_a and regime.tau_r)"
-            )
+        _check_case_and_rounds(self)
         _check_components(self)
-        # With `fast_paths=false`, the model is trained as an ordinary `nn.Module`. This is called
-        # the plain path, and not every model has one.
-        if not (self.fast_paths or self.backbone._has_plain_path):
-            raise ValueError(
-                f"fast_paths=false: {self.backbone.as_setting} has no plain path in this run, "
-                "because prompt tuning, pretrained language models and custom learners have their "
-                "own training code; remove the setting"
-            )
-        # A protocol records diagnostics by overriding the method `observer`.
-        regime_has_diagnostics = type(self.regime).observer is not Regime.observer
-        if self.diagnostics and not (regime_has_diagnostics or self.merge.has_diagnostics):
-            raise ValueError(
-                f"diagnostics=True: there is nothing to record with {self.merge.as_setting} and "
-                f"{self.regime.as_setting}, which define no convergence diagnostics; remove this "
-                "setting"
-            )
+        _check_supported_options(self)
         # These two calls raise an error if the settings of the workers are invalid.
         self.blocks()
         gpu_share(self.gpus_per_worker)
@@ -422,41 +385,8 @@ class RunConfig(PortableModel):
         if has_custom_graph and uses_custom_weights(self):
             settings["graph.mixing"] = "as drawn"
 
-        omitted = self._keys_outside_run_id(settings)
+        omitted = keys_outside_run_id(self, settings)
         return {key: value for key, value in settings.items() if key not in omitted}
-
-    def _keys_outside_run_id(self, settings: Mapping[str, Leaf]) -> list[str]:
-        """Return the keys that are left out when the run's `settings` are hashed."""
-        # `LAYOUT_KEYS` are the labels, such as `case`, and hardware settings, such as `workers`.
-        omitted = [*LAYOUT_KEYS, *_file_location_keys(self, settings)]
-        # `LATER` maps each setting that was added after the first release to the value that gives
-        # the previous behaviour. For example, a run with `fast_paths=True` is hashed without that
-        # key, and so has the same ID as before the setting existed.
-        for key, previous_value in LATER.items():
-            if settings.get(key) == previous_value and self._may_omit(key):
-                omitted.append(key)
-        return omitted
-
-    def _may_omit(self, key: str) -> bool:
-        """Return whether a key from `LATER` may be left out of this run's ID.
-
-        It may be, unless it belongs to a custom component whose author has declared a field of the
-        same name. For example, a user's own attack may have had a field `first_round` before the
-        built-in attacks got one. Its value has always been hashed, and must remain so.
-        """
-        slot, _, name = key.partition(".")
-        is_top_level = not name
-        if is_top_level:
-            return True
-        # `ALWAYS_OMITTED` has a few keys of `LATER` that an earlier release omitted even for custom
-        # components. They are still omitted, so that the run IDs of that release stay valid.
-        if key in ALWAYS_OMITTED:
-            return True
-        component = getattr(self, slot)
-        if not component.origin:  # The component is built in.
-            return True
-        # A custom class may omit the setting only if it inherits the field from a built-in class.
-        return is_neutral_addition(component, name)
 
     @cached_property
     def run_id(self) -> str:
@@ -477,6 +407,28 @@ class RunConfig(PortableModel):
         return build({k: value for k, value in fields if value is not None}, overrides, spare)
 
 
+def _check_case_and_rounds(run: RunConfig) -> None:
+    """Raise a ValueError if the case label or the number of rounds is invalid."""
+    if not run.case.isprintable():
+        raise ValueError(
+            f"case={run.case!a}: this run label contains a control character; use printable "
+            "characters only"
+        )
+    if run.rounds == 0 and not run.regime.forms_clusters:
+        raise ValueError(
+            f"rounds=0: must be at least 1 when {run.regime.as_setting} (0 is only "
+            "valid for methods that form clusters, such as ssdfl)"
+        )
+    # A step is one communication round. `total_steps` usually equals `rounds`, but is larger in
+    # protocols in which that setting counts cycles of several steps.
+    if run.total_steps > MAX_STEPS:
+        raise ValueError(
+            f"rounds={run.rounds}: the run would have {run.total_steps} steps, but at most "
+            f"{MAX_STEPS} are supported; reduce rounds, or the communication steps per round "
+            "(regime.tau_a and regime.tau_r)"
+        )
+
+
 def _check_components(run: RunConfig) -> None:
     """Let each component reject a run that it cannot work in."""
     # An algorithm and a privacy mechanism have mandatory checks in `_check_run`. These are separate
@@ -495,23 +447,24 @@ def _check_components(run: RunConfig) -> None:
             check_columns(part, type(run).model_fields.keys() - OPTIONAL_SLOTS)
 
 
-def _file_location_keys(run: RunConfig, settings: Mapping[str, Leaf]) -> list[str]:
-    """Return the keys that only say where a file is, so that moving it keeps the run ID.
-
-    A setting named `sha256` identifies such a file by a hash of its contents instead.
-    """
-    keys = []
-    if settings.get("backbone.sha256"):
-        keys.append("backbone.weights")
-    if settings["data.sha256"]:
-        keys.append("data.name")
-    else:  # The name identifies this dataset, so its empty hash is left out instead.
-        keys.append("data.sha256")
-    # `derived` lists a component's computed settings. It has "sha256" if a file is read.
-    for part in (run.devices, run.graph):
-        if part and "sha256" in part.derived:
-            keys.append(f"{part.slot}.file")
-    return [*keys, "warm_start.path", "warm_start.run"]
+def _check_supported_options(run: RunConfig) -> None:
+    """Raise a ValueError if the components cannot honour `fast_paths=false` or `diagnostics`."""
+    # With `fast_paths=false`, the model is trained as an ordinary `nn.Module`. This is called
+    # the plain path, and not every model has one.
+    if not (run.fast_paths or run.backbone._has_plain_path):
+        raise ValueError(
+            f"fast_paths=false: {run.backbone.as_setting} has no plain path in this run, "
+            "because prompt tuning, pretrained language models and custom learners have their "
+            "own training code; remove the setting"
+        )
+    # A protocol records diagnostics by overriding the method `observer`.
+    regime_has_diagnostics = type(run.regime).observer is not Regime.observer
+    if run.diagnostics and not (regime_has_diagnostics or run.merge.has_diagnostics):
+        raise ValueError(
+            f"diagnostics=True: there is nothing to record with {run.merge.as_setting} and "
+            f"{run.regime.as_setting}, which define no convergence diagnostics; remove this "
+            "setting"
+        )
 
 
 def run_id_of(content: Mapping[str, Leaf]) -> str:
@@ -519,34 +472,6 @@ def run_id_of(content: Mapping[str, Leaf]) -> str:
     text = json.dumps(content, sort_keys=True, separators=(",", ":"))
     digest = hashlib.sha256(text.encode()).hexdigest()[:12]
     return f"{content['method']}-s{content['seed']}-{digest}"
-
-
-# The decorator accepts the earlier keys of renamed settings without calling this function.
-@backward_compatible("calls.check_key")
-def check_key(key: str, value: Any = "") -> None:
-    """Reject a key that is neither a top-level setting nor a dotted key such as `merge.epsilon`.
-
-    Raises:
-        ConfigError: suggests the three closest keys.
-    """
-    # A custom component may have any setting, so only the slot of a dotted key is checked here.
-    is_component_setting = key.partition(".")[0] in BASES and "." in key
-    if is_component_setting or key in _known_keys():
-        return
-    if key in BASES:  # For "merge", this suggests "merge.name".
-        raise ConfigError(f"{key}={value}: unknown key; did you mean {key}.{BASES[key].selector}?")
-    raise ConfigError(f"{key}={value}: unknown key; {suggest_keys(key, _known_keys())}")
-
-
-def _known_keys() -> list[str]:
-    """Return the keys of the run settings and of all built-in components."""
-    # `overridden` is maintained automatically, so users cannot set it.
-    keys = [key for key in RunConfig.model_fields if key not in (*BASES, "overridden")]
-    for slot, base in BASES.items():
-        # `choices` returns the slot's built-in classes by name.
-        names = [name for cls in choices(base).values() for name in cls.model_fields]
-        keys += [f"{slot}.{name}" for name in dict.fromkeys([base.selector, *names])]
-    return keys
 
 
 # The decorator translates overrides of SSD-FL's earlier clustering settings to the current ones.
@@ -573,7 +498,7 @@ def build(
     #   example, `server.lr` applies to FedAvg, but is only appended to the list for gossip.
 
     # 1. Add or remove the optional components that the overrides switch on or off.
-    switched_values, overrides = _switch_optional_slots(values, typed, spare)
+    switched_values, overrides = switch_optional_slots(values, typed, spare)
 
     # 2. Apply the overrides. Only then is it known which of them have no effect on the run.
     run = _create_run(values, switched_values, overrides, spare)
@@ -605,9 +530,7 @@ def _create_run(
     `switched_values` are the run's fields after optional components were switched on or off.
     `base_values` are its fields from before that, and serve only to find out what has changed.
     """
-    # The fields are divided into the components and the top-level settings, such as `rounds`.
     parts = with_defaults(switched_values)
-    run_settings = {key: value for key, value in switched_values.items() if key not in BASES}
     task = requested_task(overrides)  # It is None unless the overrides select a task.
     if task:
         # `reading` returns data settings that parse the labels in the way that the task needs.
@@ -615,121 +538,96 @@ def _create_run(
         is_segmentation = task._target_type == "masks"
         parts["data"] = parts["data"].reading(is_regression, is_segmentation)
 
-    overrides_by_slot = _apply_in_place(overrides, run_settings, parts, spare)
-    if spare is not None:
-        _drop_unsupported_additions(parts, base_values, overrides_by_slot)
+    grouped = _group_overrides(overrides, parts)
+    run_settings = {key: value for key, value in switched_values.items() if key not in BASES}
+    run_settings |= grouped.top_level
+    parts |= grouped.components
+    for slot, settings in grouped.by_slot.items():
+        if settings:
+            parts[slot] = _override(parts[slot], settings, spare)
+
+    is_sweep = spare is not None
+    if is_sweep:  # `_reject_unused_components` reports the overrides of a dropped one as spare.
+        parts = without_unsupported_additions(parts, base_values, grouped.by_slot)
     is_on_benchmark = base_values.get("overridden") is not None
     if is_on_benchmark:
-        run_settings["overridden"] = _overridden(base_values, run_settings | parts, overrides)
+        run_settings["overridden"] = overridden_keys(
+            base_values, run_settings | parts, overrides, RunConfig.model_fields
+        )
 
     run = _validate(run_settings, parts, task)
-    _reject_unused_components(run, parts, overrides_by_slot, spare)
+    _reject_unused_components(run, parts, grouped.by_slot, spare)
     return run
 
 
-def _drop_unsupported_additions(
-    parts: dict[str, Any], base_values: Mapping[str, Any], overrides_by_slot: Mapping[str, Any]
-) -> None:
-    """Delete the optional components that the overrides have added but the run cannot support.
+class _GroupedOverrides(NamedTuple):
+    """The user's overrides, grouped by what they change."""
 
-    For example, a sweep with `server.lr=0.1` adds a server optimizer to each of its methods. This
-    function deletes it from the `parts` of a gossip method, which would be invalid with it.
-    `base_values` are the run's fields without the overrides.
-    """
-    for slot in OPTIONAL_SLOTS:
-        is_added = base_values.get(slot) is None and slot in overrides_by_slot
-        if is_added and not _is_supported(slot, parts):
-            del parts[slot]  # `_reject_unused_components` later reports its overrides as spare.
+    top_level: dict[str, Any]
+    """The settings that belong to no component, such as {"rounds": 10}."""
+    components: dict[str, Part]
+    """The components that are replaced as a whole, such as {"merge": Median()}."""
+    by_slot: dict[str, dict[str, Any]]
+    """The settings of every overridden slot, such as {"local": {"lr": 0.1}, "merge": {}}."""
 
 
-def _apply_in_place(
-    overrides: Mapping[str, Any],
-    run_settings: dict[str, Any],
-    parts: dict[str, Any],
-    spare: list[str] | None,
-) -> dict[str, dict[str, Any]]:
-    """Apply overrides to the top-level `run_settings` and to the components in `parts`.
-
-    Return the overridden settings by slot, such as {"local": {"lr": 0.1}}. A slot whose component
-    was only replaced as a whole has an empty dict.
-    """
+def _group_overrides(overrides: Mapping[str, Any], parts: Mapping[str, Part]) -> _GroupedOverrides:
+    """Check the overrides' keys, group them, and build the components that replace `parts`."""
+    top_level = {}
+    components = {}
     by_slot: dict[str, dict[str, Any]] = {}
     for key, value in overrides.items():
-        slot, dot, name = key.partition(".")
-        if slot in BASES and not dot:  # a whole component, as in merge=Median()
-            parts[slot] = resolve_component(slot, parts[slot], value)
-            by_slot.setdefault(slot, {})
+        if key in BASES:
+            components[key] = resolve_component(key, parts[key], value)
+            by_slot.setdefault(key, {})
             continue
         check_key(key, value)
+        slot, dot, name = key.partition(".")
         if dot:
             by_slot.setdefault(slot, {})[name] = value
         else:
-            run_settings[key] = value
-    for slot, settings in by_slot.items():
-        if settings:
-            parts[slot] = _override(parts[slot], settings, spare)
-    return by_slot
+            top_level[key] = value
+    return _GroupedOverrides(top_level, components, by_slot)
 
 
-def _overridden(
-    before: Mapping[str, Any], after: Mapping[str, Any], overrides: Mapping[str, Any]
-) -> str:
-    """Return the keys, separated by spaces, in which a run differs from its benchmark.
+def _override(component: Part, settings: Mapping[str, Any], spare: list[str] | None) -> Part:
+    """Return a copy of a component, such as the optimizer, with the given settings changed.
 
-    `before` and `after` are the run's fields without and with the `overrides`. The keys that
-    `before` already lists as overridden are kept.
+    If `spare` is a list, unknown keys are appended to it instead of raising an error.
     """
-    keys = before["overridden"].split()
-    old_parts = with_defaults(before)
-    keys += _changed_run_settings(before, after, overrides)
-    for slot, base in BASES.items():
-        old = old_parts.get(slot)
-        new = after.get(slot)
-        if type(old) is not type(new):
-            # Replacing a component changes the benchmark, unless the new one is the method that is
-            # being tested. If a user tests the class `MyMethod`, the run's `method` is "MyMethod".
-            is_tested_method = type(new).__name__ == before["method"]
-            if not is_tested_method:
-                keys.append(f"{slot}.{base.selector}")
-        if new is not None and new is not old:
-            keys += _changed_component_settings(slot, old, new, overrides)
-    return " ".join(dict.fromkeys(keys))
+    base = BASES[component.slot]
+    if spare is not None:
+        # The settings may also select another class, whose fields then apply.
+        new_class = find_component_class(base, settings.get(base.selector, type(component)))
+        known = {base.selector, *new_class.model_fields}
+        spare += [f"{base.slot}.{name}" for name in settings if name not in known]
+        settings = {name: value for name, value in settings.items() if name in known}
+    return apply_overrides(component, base, settings)
 
 
-def _changed_run_settings(
-    before: Mapping[str, Any], after: Mapping[str, Any], overrides: Mapping[str, Any]
-) -> list[str]:
-    """Return the top-level settings, such as `rounds`, to which the overrides give a new value.
+def _validate(
+    run_settings: Mapping[str, Any], parts: Mapping[str, Part], task: Task | None
+) -> RunConfig:
+    """Build and validate a `RunConfig` from top-level settings and components.
 
-    The seed, the labels and the hardware settings (`LAYOUT_KEYS`) do not change a benchmark.
+    `task` is the task that the user chose, if any. Raise ConfigError if it does not suit the
+    dataset's labels, as with classification of fractional labels.
     """
-    changed = []
-    for key in overrides:
-        is_top_level_setting = key in after and key not in BASES
-        if not is_top_level_setting or key in ("seed", *LAYOUT_KEYS):
-            continue
-        old_value = before.get(key, RunConfig.model_fields[key].default)
-        # The values are compared as text, because an override may still be a string like "true".
-        if str(old_value).lower() != str(after[key]).lower():
-            changed.append(key)
-    return changed
-
-
-def _changed_component_settings(
-    slot: str, old: Part | None, new: Part, overrides: Mapping[str, Any]
-) -> list[str]:
-    """Return the dotted keys of the settings that the user gave `new` and that differ in `old`."""
-    # The user gives a setting either by its dotted key, or as an argument of a whole component, as
-    # in merge=OT(epsilon=0.1). Pydantic records such arguments in `model_fields_set`.
-    arguments = new.model_fields_set if slot in overrides else ()
-    changed = []
-    for name, value in iter_settings(new):
-        # If the old component lacks the setting, the value is compared with its default instead.
-        default = getattr(type(new).model_fields.get(name), "default", None)
-        is_given = name in arguments or f"{slot}.{name}" in overrides
-        if is_given and getattr(old, name, default) != value:
-            changed.append(f"{slot}.{name}")
-    return changed
+    is_language_model = getattr(parts["backbone"], "predicts_tokens", False)
+    # A language model predicts tokens instead of the default task, classification.
+    if is_language_model and task is None and parts["task"] == CLASSES:
+        parts = {**parts, "task": Tokens()}
+    try:
+        run = RunConfig(**run_settings, **parts)
+    except ValidationError as error:
+        raise ConfigError(format_validation_error(error)) from None
+    # Validation replaces classification by regression if the labels have fractions.
+    if task and type(run.task) is not type(task):
+        raise ConfigError(
+            f"{task.as_setting}: the labels of {run.data.name} have fractions, so they cannot be "
+            "class indices; use task.name=regression"
+        )
+    return run
 
 
 def _reject_unused_components(
@@ -763,121 +661,41 @@ def _reject_unused_components(
 def _ignored_overrides(run: RunConfig, overrides: Mapping[str, Any]) -> list[str]:
     """Return the keys of the user's overrides that have no effect on this run.
 
-    A setting that was added after the first release is not reported while it has its value from
-    `LATER`, which gives the previous behaviour. Programs can therefore still pass the whole output
-    of `RunConfig.flat()` as overrides.
+    A setting that was added after the first release is not reported while it has its neutral value,
+    which gives the previous behaviour. Programs can therefore still pass the whole output of
+    `RunConfig.flat()` as overrides.
     """
     keys = sorted(overrides.keys() & run.ignored_settings.keys())
-    return [key for key in keys if key not in LATER or run.flat().get(key) != LATER[key]]
+    return [
+        key
+        for key in keys
+        if key not in NEUTRAL_VALUES or run.flat().get(key) != NEUTRAL_VALUES[key]
+    ]
 
 
-def _override(component: Part, settings: Mapping[str, Any], spare: list[str] | None) -> Part:
-    """Return a copy of a component, such as the optimizer, with the given settings changed.
+# The decorator accepts the earlier keys of renamed settings without calling this function.
+@backward_compatible("calls.check_key")
+def check_key(key: str, value: Any = "") -> None:
+    """Reject a key that is neither a top-level setting nor a dotted key such as `merge.epsilon`.
 
-    If `spare` is a list, unknown keys are appended to it instead of raising an error.
+    Raises:
+        ConfigError: suggests the three closest keys.
     """
-    base = BASES[component.slot]
-    if spare is not None:
-        # The settings may also select another class, whose fields then apply.
-        new_class = find_component_class(base, settings.get(base.selector, type(component)))
-        known = {base.selector, *new_class.model_fields}
-        spare += [f"{base.slot}.{name}" for name in settings if name not in known]
-        settings = {name: value for name, value in settings.items() if name in known}
-    return apply_overrides(component, base, settings)
+    # A custom component may have any setting, so only the slot of a dotted key is checked here.
+    is_component_setting = key.partition(".")[0] in BASES and "." in key
+    if is_component_setting or key in _known_keys():
+        return
+    if key in BASES:  # For "merge", this suggests "merge.name".
+        raise ConfigError(f"{key}={value}: unknown key; did you mean {key}.{BASES[key].selector}?")
+    raise ConfigError(f"{key}={value}: unknown key; {suggest_keys(key, _known_keys())}")
 
 
-def _switch_optional_slots(
-    values: Mapping[str, Any], overrides: Mapping[str, Any], spare: list[str] | None
-) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Enable or disable optional components, such as the server optimizer, from the overrides.
-
-    The name "none" disables a component, and overriding one of its settings enables it. Return
-    copies of `values` and `overrides`; the latter lacks the keys of the slots that stay empty.
-    """
-    values = {**values}
-    overrides = {**overrides}
-    for slot in OPTIONAL_SLOTS:
-        selector = f"{slot}.{BASES[slot].selector}"
-        keys = [key for key in overrides if key.partition(".")[0] == slot]
-        # The user chooses a component as in `server.name=adam`, or as in `server="adam"`.
-        choice = overrides.get(selector, overrides.get(slot, ""))
-        is_empty = values.get(slot) is None
-        if is_switched_off(slot, choice):
-            values[slot] = None
-            _discard_overrides(slot, keys, overrides, spare)
-        elif keys and is_empty:
-            if _should_fill_slot(slot, keys, is_sweep=spare is not None):
-                values[slot] = DEFAULTS[slot]  # `build` then applies the overrides to it.
-            else:
-                _discard_overrides(slot, keys, overrides, spare)
-    return values, overrides
-
-
-def _discard_overrides(
-    slot: str, keys: list[str], overrides: dict[str, Any], spare: list[str] | None
-) -> None:
-    """Delete the `keys` of a slot that stays empty from `overrides`.
-
-    Any settings of the missing component would have no effect. They are appended to `spare` or, if
-    that is None, raise a ConfigError.
-    """
-    selector = f"{slot}.{BASES[slot].selector}"
-    ignored = [key for key in keys if key not in (slot, selector)]
-    if spare is not None:
-        spare += ignored
-    elif ignored:
-        raise ConfigError(
-            f"{ignored[0]}={overrides[ignored[0]]}: this setting has no effect with "
-            f"{selector}=none, which disables that component; remove one of the two settings"
-        )
-    for key in keys:
-        del overrides[key]
-
-
-def _should_fill_slot(slot: str, keys: list[str], is_sweep: bool) -> bool:
-    """Return whether overriding `keys` adds the default component to the empty `slot`.
-
-    In a single run, any key does. In a sweep, a key must choose the slot's component or be a
-    setting of the default one. For example, `server.tau` is meant for the sweep's methods with an
-    adaptive server optimizer. It must not add the default one, SGD, to a method that has none.
-    """
-    if not is_sweep:
-        return True
-    default_settings = (f"{slot}.{name}" for name in type(DEFAULTS[slot]).model_fields)
-    known = {slot, f"{slot}.{BASES[slot].selector}", *default_settings}
-    return any(key in known for key in keys)
-
-
-def _is_supported(slot: str, parts: Mapping[str, Part]) -> bool:
-    """Return whether an optional component, such as a server optimizer, can be added to a run.
-
-    `slot` names the kind of component. The run's existing components (`parts`) must provide every
-    capability listed in the `needs` attribute of that kind's base class.
-    """
-    offered = {capability for part in parts.values() for capability in part.offers}
-    return set(BASES[slot].needs) <= offered
-
-
-def _validate(
-    run_settings: Mapping[str, Any], parts: Mapping[str, Part], task: Task | None
-) -> RunConfig:
-    """Build and validate a `RunConfig` from top-level settings and components.
-
-    `task` is the task that the user chose, if any. Raise ConfigError if it does not suit the
-    dataset's labels, as with classification of fractional labels.
-    """
-    is_language_model = getattr(parts["backbone"], "predicts_tokens", False)
-    # A language model predicts tokens instead of the default task, classification.
-    if is_language_model and task is None and parts["task"] == CLASSES:
-        parts = {**parts, "task": Tokens()}
-    try:
-        run = RunConfig(**run_settings, **parts)
-    except ValidationError as error:
-        raise ConfigError(format_validation_error(error)) from None
-    # Validation replaces classification by regression if the labels have fractions.
-    if task and type(run.task) is not type(task):
-        raise ConfigError(
-            f"{task.as_setting}: the labels of {run.data.name} have fractions, so they cannot be "
-            "class indices; use task.name=regression"
-        )
-    return run
+def _known_keys() -> list[str]:
+    """Return the keys of the run settings and of all built-in components."""
+    # `overridden` is maintained automatically, so users cannot set it.
+    keys = [key for key in RunConfig.model_fields if key not in (*BASES, "overridden")]
+    for slot, base in BASES.items():
+        # `choices` returns the slot's built-in classes by name.
+        names = [name for cls in choices(base).values() for name in cls.model_fields]
+        keys += [f"{slot}.{name}" for name in dict.fromkeys([base.selector, *names])]
+    return keys

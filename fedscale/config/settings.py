@@ -5,8 +5,8 @@ of a `Part` subclass, whose fields are its settings. One setting of each slot se
 as in `merge.name=ot` or `data.partition=iid`.
 
 In this order, the functions here find the class that a name selects, create a component from its
-settings, replace a component, and check that a run's components are compatible. The last two
-functions format pydantic's errors and parse the run's setting `gpus_per_worker`.
+settings, and replace a component. The last two functions format pydantic's errors and parse the
+run's setting `gpus_per_worker`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from fedscale.data import _flower
 from fedscale.data.component import Data
 from fedscale.models.factories import unsettable_reason, uses_function_default
 from fedscale.part import CORRECTION_PREFIX, ConfigError, Part, declaring_class, slot_base_class
-from fedscale.records.keys import OPTIONAL_SLOTS, SPELLINGS, spell_setting
+from fedscale.records.keys import SPELLINGS
 
 Leaf = int | float | str | bool
 
@@ -37,7 +37,7 @@ def choices(base: type[Part]) -> dict[str, type[Part]]:
 
     A class's key is the name that selects it and that is stored in results, such as "mean".
     """
-    return dict(_choices(base))
+    return dict(_built_in_subclasses(base))
 
 
 def documented_choices(base: type[Part]) -> dict[str, type[Part]]:
@@ -49,11 +49,11 @@ def documented_choices(base: type[Part]) -> dict[str, type[Part]]:
     # names of this setting that differ, as {documented name: key}.
     spellings = SPELLINGS.get(f"{base.slot}.{base.selector}", {})
     documented_name_of = {key: documented for documented, key in spellings.items()}
-    return {documented_name_of.get(key, key): cls for key, cls in _choices(base)}
+    return {documented_name_of.get(key, key): cls for key, cls in _built_in_subclasses(base)}
 
 
 @functools.cache
-def _choices(base: type[Part]) -> tuple[tuple[str, type[Part]], ...]:
+def _built_in_subclasses(base: type[Part]) -> tuple[tuple[str, type[Part]], ...]:
     """Return (key, class) for all direct and indirect built-in subclasses of `base`, sorted."""
     # `__subclasses__` finds only classes that have been imported, and importing `methods` imports
     # the built-in components. The assertion uses that import, so that linters do not remove it.
@@ -125,7 +125,7 @@ def make_component(kind: type[Part], values: Mapping[str, Any]) -> Any:
         if name not in kind.model_fields:
             raise ConfigError(f"{kind.slot}.{name}={value}: {_explain_unknown_setting(kind, name)}")
     try:
-        part = kind(**{name: _option(kind, name, value) for name, value in values.items()})
+        part = kind(**{name: _literal_option(kind, name, value) for name, value in values.items()})
     except ValidationError as error:
         raise ConfigError(format_validation_error(error, f"{kind.slot}.")) from None
     for name, value in iter_settings(part):
@@ -140,7 +140,7 @@ def make_component(kind: type[Part], values: Mapping[str, Any]) -> Any:
     return part
 
 
-def _option(kind: type[Part], name: str, value: Any) -> Any:
+def _literal_option(kind: type[Part], name: str, value: Any) -> Any:
     """Convert a string to the matching option of a Literal field, such as "2" to 2.
 
     Any other value is returned unchanged.
@@ -262,100 +262,6 @@ def apply_overrides(old: Part, base: type[Part], typed: Mapping[str, Any]) -> Pa
         if unsettable_reason(kind, name):
             raise ConfigError(f"{base.slot}.{name}={value}: {_explain_unknown_setting(kind, name)}")
     return make_component(kind, {**inherited_settings(old, kind, settings), **settings})
-
-
-def check_needs(parts: Sequence[Part]) -> None:
-    """Check that a run's components are compatible with each other.
-
-    Each requirement in a component's `needs`, such as "server", must be in the `offers` of some
-    component.
-
-    Raises:
-        ValueError: names the settings that would provide a missing capability.
-    """
-    offered = {capability for part in parts for capability in part.offers}
-    for part in parts:
-        if missing := sorted(set(type(part).needs) - offered):
-            raise ValueError(
-                f"{part.as_setting}: needs {_required_settings(missing, parts)}; change the "
-                f"configuration accordingly, or {_advice_to_replace(part)}"
-            )
-
-
-def _required_settings(missing: Sequence[str], parts: Sequence[Part]) -> str:
-    """Return the settings that provide all `missing` capabilities, as in "A or B and C"."""
-    # A remedy is a text such as "A" or "A or B", in which each alternative provides one capability.
-    remedies = [_remedy_for(capability, parts) for capability in missing]
-    distinct_remedies = list(dict.fromkeys(remedy for remedy in remedies if remedy))
-    needed = [
-        remedy
-        for remedy in distinct_remedies
-        if not any(_is_stricter(other, remedy) for other in distinct_remedies)
-    ]
-    if not needed:
-        return f"{', '.join(missing)}, which no available component offers"
-    return " and ".join(needed)
-
-
-def _is_stricter(first: str, second: str) -> bool:
-    """Return whether the remedy `first` allows only some of the alternatives of `second`.
-
-    For example, "A" is stricter than "A or B". A message that asks for "A" need not ask for the
-    other one too.
-    """
-    return set(first.split(" or ")) < set(second.split(" or "))
-
-
-def _advice_to_replace(part: Part) -> str:
-    """Tell the user how to do without a component whose requirements are not met."""
-    if part.slot in OPTIONAL_SLOTS:
-        built_in_names = list(choices(slot_base_class(type(part))))
-        if built_in_names == [part.key]:  # There is no other class to choose.
-            return f"remove the {part.slot}.* settings"
-    return f"choose another {part.slot}.{part.selector}"
-
-
-def _remedy_for(capability: str, parts: Sequence[Part]) -> str:
-    """Suggest a `key=value` setting that gives a run a missing capability, such as "server".
-
-    Several alternatives are joined as "A or B". The result is "" if there is none.
-    """
-    for part in parts:
-        if remedy := _setting_that_offers(part, capability):
-            return remedy
-    # Most models that support LoRA have names such as timm:NAME, which `choices` does not list.
-    if capability == "lora":
-        return (
-            "backbone.train=lora and a model that supports it (backbone.name=mlp, timm:NAME, "
-            "hf:NAME or FILE.py:FUNCTION)"
-        )
-    # No setting of the current components helps, so look for other built-in classes that do.
-    remedies = []
-    for part in parts:
-        base = slot_base_class(type(part))
-        for name, kind in choices(base).items():
-            default = kind.model_construct()  # It has the default settings, without validation.
-            if capability in default.offers or _setting_that_offers(default, capability):
-                # `spell_setting` writes "key=value" with the value's documented name.
-                remedies.append(spell_setting(f"{base.slot}.{base.selector}", name))
-    return " or ".join(remedies)
-
-
-def _setting_that_offers(part: Part, capability: str) -> str:
-    """Find a `key=value` override that makes a component provide a feature another one needs.
-
-    `capability` names the feature. Each setting of `part` is tried with its default, its `Literal`
-    options and, if boolean, both values. Return "" if none works.
-    """
-    for name, field in type(part).model_fields.items():
-        options = get_args(field.annotation) if get_origin(field.annotation) is Literal else ()
-        if field.annotation is bool:
-            options = (True, False)
-        for value in (field.default, *options):
-            if capability in part.model_copy(update={name: value}).offers:
-                text = f"{value:g}" if type(value) is float else str(value)
-                return f"{part.slot}.{name}={text}"
-    return ""
 
 
 def format_validation_error(error: ValidationError, prefix: str = "") -> str:

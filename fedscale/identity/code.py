@@ -77,6 +77,17 @@ class Instruction(NamedTuple):
     value: Any
 
 
+class _Bytecode(NamedTuple):
+    """The normalized bytecode of a function and its nested functions."""
+
+    lines: list[str]
+    """All instructions as text."""
+    constants: list[Any]
+    """The constants that they load."""
+    bodies: list[list[Instruction]]
+    """The instructions of each function."""
+
+
 _UNCONDITIONAL_JUMPS = {
     "JUMP_FORWARD",
     "JUMP_BACKWARD",
@@ -90,10 +101,7 @@ _cache: dict[int, tuple[CodeType, Code]] = {}
 def normalize_bytecode(code: CodeType) -> Code:
     """Return a function's bytecode without line numbers or file paths, for hashing into run IDs."""
     if id(code) not in _cache:
-        lines: list[str] = []
-        constants: list[Any] = []
-        bodies: list[list[Instruction]] = []
-        _collect_bytecode(_with_assertions(code), lines, constants, bodies)
+        lines, constants, bodies = _collect_bytecode(_with_assertions(code))
         # Imports are found first, because a nested function may use a name that another one
         # imports.
         imported = {name: ref for steps in bodies for name, ref in _import_statements(steps)}
@@ -102,31 +110,29 @@ def normalize_bytecode(code: CodeType) -> Code:
     return _cache[id(code)][1]
 
 
-def _collect_bytecode(
-    code: CodeType, lines: list[str], constants: list[Any], bodies: list[list[Instruction]]
-) -> None:
-    """Collect the bytecode of a function and its nested functions for hashing.
-
-    Append the instructions as text to `lines`, the constants that they load to `constants`, and
-    each function's instruction list to `bodies`.
-    """
+def _collect_bytecode(code: CodeType) -> _Bytecode:
+    """Return the bytecode of a function, with that of each nested function where it is defined."""
     has_args = bool(code.co_flags & inspect.CO_VARARGS)
     has_kwargs = bool(code.co_flags & inspect.CO_VARKEYWORDS)
     parameter_count = code.co_argcount + code.co_kwonlyargcount + has_args + has_kwargs
     signature = (code.co_argcount, code.co_posonlyargcount, code.co_flags & SIGNATURE_FLAGS)
-    lines.append(f"code {signature} {code.co_varnames[:parameter_count]}")
+    lines = [f"code {signature} {code.co_varnames[:parameter_count]}"]
+    constants: list[Any] = []
     steps, exception_table = _disassemble(code)
-    bodies.append(steps)
+    bodies = [steps]
     for name, value in steps:
         if isinstance(value, CodeType):
-            lines.append(name)
-            _collect_bytecode(value, lines, constants, bodies)
+            nested = _collect_bytecode(value)
+            lines += [name, *nested.lines]
+            constants += nested.constants
+            bodies += nested.bodies
         elif name in ("LOAD_CONST", "RETURN_CONST", "LOAD_SMALL_INT", "KW_NAMES"):
             lines.append("LOAD_CONST" if name == "LOAD_SMALL_INT" else name)
             constants.append(value)
         else:
             lines.append(f"{name} {value}")
     lines.append(f"end {exception_table}")
+    return _Bytecode(lines, constants, bodies)
 
 
 def _disassemble(code: CodeType) -> tuple[list[Instruction], list[Any]]:

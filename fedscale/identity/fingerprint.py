@@ -14,7 +14,8 @@ from dataclasses import dataclass, field
 from types import ModuleType
 
 from fedscale.identity import modules
-from fedscale.identity.walk import Walk, hashes_before_runs
+from fedscale.identity._graph import hashes_before_runs
+from fedscale.identity.walk import Walk
 from fedscale.part import ConfigError, Part
 
 log = logging.getLogger(__name__)
