@@ -72,7 +72,7 @@ def partition_clients(data: Data, train: Split, seed: int, validation: float = 0
 
     def all_parts(examples: Split) -> Partition:
         """Return the training, held-out and early-stopping parts, in that order."""
-        training_and_held_out = _divide(data, examples, seed)
+        training_and_held_out = _training_and_held_out_parts(data, examples, seed)
         return _with_early_stopping_parts(training_and_held_out, data, seed, fraction=validation)
 
     # For most datasets, `train.partition(all_parts)` simply returns `all_parts(train)`. A tokenized
@@ -90,6 +90,106 @@ def partition_clients(data: Data, train: Split, seed: int, validation: float = 0
         data=data,
         seed=seed,
     )
+
+
+def _training_and_held_out_parts(data: Data, train: Split, seed: int) -> Partition:
+    """Return the M + N training parts, followed by the M + N held-out parts."""
+    splits = data.client_splits
+    parts = _partition_private(data, train, seed)
+    needs_disjoint_parts = splits.local_test or data.client_shift.active
+    is_custom_scheme = bool(data.origin)  # Only a custom scheme can make parts overlap.
+    if needs_disjoint_parts and is_custom_scheme and np.bincount(parts.indices).max(initial=0) > 1:
+        raise ValueError(
+            f"{data.as_setting}: some samples belong to several clients, so they cannot be "
+            "held out or shifted per client; assign each sample to at most one client"
+        )
+    if splits.unseen_clients:
+        parts = _move_unseen_last(parts, data, seed)
+    if not splits.local_test:
+        # The held-out parts are empty. For example, the sizes [5, 3] become [5, 3, 0, 0].
+        return Partition.from_sizes(parts.indices, np.pad(parts.sizes, (0, len(parts))))
+    _check_sizes(data, parts.sizes)
+    rng = seeds.component_stream(seed, "<local test>")
+    parts, held_out = partitioning.hold_out_rows(parts, splits.local_test, rng)
+    if data.validation:
+        # The setting `data.validation` serves hyperparameter tuning, and not early stopping. Tuning
+        # must not see the local test sets. They are discarded, and a second set is held out of the
+        # remaining training samples to take their place.
+        parts, held_out = partitioning.hold_out_rows(parts, data.validation, rng)
+    return _joined(parts, held_out)
+
+
+def _partition_private(data: Data, train: Split, seed: int) -> Partition:
+    """Divide the samples that are not public among all M + N clients."""
+    everyone = data.with_unseen_clients()  # In these settings, `clients` is M + N.
+    if not data.client_splits.public_size:
+        return everyone.partition_of(train, seed)
+    private = np.delete(np.arange(len(train)), _draw_public(data, train, seed))
+    parts = everyone.partition_of(train.at(private), seed)
+    # The parts hold positions in `private`, which are converted back to indices into `train`.
+    return Partition(private[parts.indices], parts.offsets)
+
+
+def _draw_public(data: Data, train: Split, seed: int) -> np.ndarray:
+    """Return the sorted indices of the public samples, which depend only on the seed and sizes."""
+    size = data.client_splits.public_size
+    if size >= len(train):
+        raise ValueError(
+            f"data.public={size}: the training set has only {len(train):,} samples, so none would "
+            "remain for the clients; use a smaller number or the name of another dataset"
+        )
+    return np.sort(
+        seeds.component_stream(seed, "<public data>").choice(len(train), size, replace=False)
+    )
+
+
+def _move_unseen_last(parts: Partition, data: Data, seed: int) -> Partition:
+    """Choose the N unseen clients at random, and move their parts to the end."""
+    # The parts are ordered by domain (source dataset), so the last N would not be representative.
+    order = seeds.component_stream(seed, "<unseen clients>").permutation(len(parts))
+    seen, unseen = np.split(order, [data.clients])
+    return parts[np.concatenate([np.sort(seen), np.sort(unseen)])]
+
+
+def _check_sizes(data: Data, sizes: np.ndarray) -> None:
+    """Reject a client that is too small to split into a training and a test set."""
+    # With natural clients or `allow_empty`, such a client only trains and is not scored.
+    allows_small_clients = data.key == "natural" or getattr(data, "allow_empty", False)
+    if sizes.min() < 2 and not allows_small_clients:
+        remedy = "set data.min_size=2 or more" if hasattr(data, "min_size") else "use fewer clients"
+        raise ValueError(
+            f"data.local_test={data.local_test:g}: {np.count_nonzero(sizes < 2):,} of "
+            f"{len(sizes):,} clients have fewer than 2 samples, too few to split into a training "
+            f"and a test set; {remedy}"
+        )
+
+
+def _with_early_stopping_parts(
+    parts: Partition, data: Data, seed: int, fraction: float
+) -> Partition:
+    """Move a `fraction` of each of the first M parts to M new parts at the end, for early stopping.
+
+    `parts` has the training and the held-out parts, and is returned unchanged if the fraction is 0.
+    """
+    if not fraction:
+        return parts
+    rng = seeds.component_stream(seed, "<early stopping>")
+    training, validation = partitioning.hold_out_rows(parts[: data.clients], fraction, rng)
+    is_custom_scheme = bool(data.origin)  # Only a custom scheme can make parts overlap.
+    if is_custom_scheme and np.isin(validation.indices, training.indices).any():
+        raise ValueError(
+            f"{data.as_setting}: some samples belong to several clients, so early stopping cannot "
+            "hold them out; assign each sample to at most one client"
+        )
+    # The unseen clients' training parts and all held-out parts stay as they are.
+    unchanged = parts[data.clients :]
+    return _joined(training, unchanged, validation)
+
+
+def _joined(*partitions: Partition) -> Partition:
+    """Return one partition with the parts of all `partitions`, in order."""
+    indices = np.concatenate([parts.indices for parts in partitions])
+    return Partition.from_sizes(indices, np.concatenate([parts.sizes for parts in partitions]))
 
 
 def public_rows(data: Data, train: Split, seed: int) -> np.ndarray:
@@ -191,104 +291,4 @@ def check_validated(parts: Partition, evaluated: np.ndarray) -> None:
         raise ValueError(
             "early_stopping: no evaluated client has enough training samples to hold out some for "
             "validation; use fewer clients"
-        )
-
-
-def _with_early_stopping_parts(
-    parts: Partition, data: Data, seed: int, fraction: float
-) -> Partition:
-    """Move a `fraction` of each of the first M parts to M new parts at the end, for early stopping.
-
-    `parts` is the result of `_divide`, and is returned unchanged if the fraction is 0.
-    """
-    if not fraction:
-        return parts
-    rng = seeds.component_stream(seed, "<early stopping>")
-    training, validation = partitioning.hold_out_rows(parts[: data.clients], fraction, rng)
-    is_custom_scheme = bool(data.origin)  # Only a custom scheme can make parts overlap.
-    if is_custom_scheme and np.isin(validation.indices, training.indices).any():
-        raise ValueError(
-            f"{data.as_setting}: some samples belong to several clients, so early stopping cannot "
-            "hold them out; assign each sample to at most one client"
-        )
-    # The unseen clients' training parts and all held-out parts stay as they are.
-    unchanged = parts[data.clients :]
-    return _joined(training, unchanged, validation)
-
-
-def _joined(*partitions: Partition) -> Partition:
-    """Return one partition with the parts of all `partitions`, in order."""
-    indices = np.concatenate([parts.indices for parts in partitions])
-    return Partition.from_sizes(indices, np.concatenate([parts.sizes for parts in partitions]))
-
-
-def _draw_public(data: Data, train: Split, seed: int) -> np.ndarray:
-    """Return the sorted indices of the public samples, which depend only on the seed and sizes."""
-    size = data.client_splits.public_size
-    if size >= len(train):
-        raise ValueError(
-            f"data.public={size}: the training set has only {len(train):,} samples, so none would "
-            "remain for the clients; use a smaller number or the name of another dataset"
-        )
-    return np.sort(
-        seeds.component_stream(seed, "<public data>").choice(len(train), size, replace=False)
-    )
-
-
-def _divide(data: Data, train: Split, seed: int) -> Partition:
-    """Return the M + N training parts, followed by the M + N held-out parts."""
-    splits = data.client_splits
-    parts = _partition_private(data, train, seed)
-    needs_disjoint_parts = splits.local_test or data.client_shift.active
-    is_custom_scheme = bool(data.origin)  # Only a custom scheme can make parts overlap.
-    if needs_disjoint_parts and is_custom_scheme and np.bincount(parts.indices).max(initial=0) > 1:
-        raise ValueError(
-            f"{data.as_setting}: some samples belong to several clients, so they cannot be "
-            "held out or shifted per client; assign each sample to at most one client"
-        )
-    if splits.unseen_clients:
-        parts = _move_unseen_last(parts, data, seed)
-    if not splits.local_test:
-        # The held-out parts are empty. For example, the sizes [5, 3] become [5, 3, 0, 0].
-        return Partition.from_sizes(parts.indices, np.pad(parts.sizes, (0, len(parts))))
-    _check_sizes(data, parts.sizes)
-    rng = seeds.component_stream(seed, "<local test>")
-    parts, held_out = partitioning.hold_out_rows(parts, splits.local_test, rng)
-    if data.validation:
-        # The setting `data.validation` serves hyperparameter tuning, and not early stopping. Tuning
-        # must not see the local test sets. They are discarded, and a second set is held out of the
-        # remaining training samples to take their place.
-        parts, held_out = partitioning.hold_out_rows(parts, data.validation, rng)
-    return _joined(parts, held_out)
-
-
-def _partition_private(data: Data, train: Split, seed: int) -> Partition:
-    """Divide the samples that are not public among all M + N clients."""
-    everyone = data.with_unseen_clients()  # In these settings, `clients` is M + N.
-    if not data.client_splits.public_size:
-        return everyone.partition_of(train, seed)
-    private = np.delete(np.arange(len(train)), _draw_public(data, train, seed))
-    parts = everyone.partition_of(train.at(private), seed)
-    # The parts hold positions in `private`, which are converted back to indices into `train`.
-    return Partition(private[parts.indices], parts.offsets)
-
-
-def _move_unseen_last(parts: Partition, data: Data, seed: int) -> Partition:
-    """Choose the N unseen clients at random, and move their parts to the end."""
-    # The parts are ordered by domain (source dataset), so the last N would not be representative.
-    order = seeds.component_stream(seed, "<unseen clients>").permutation(len(parts))
-    seen, unseen = np.split(order, [data.clients])
-    return parts[np.concatenate([np.sort(seen), np.sort(unseen)])]
-
-
-def _check_sizes(data: Data, sizes: np.ndarray) -> None:
-    """Reject a client that is too small to split into a training and a test set."""
-    # With natural clients or `allow_empty`, such a client only trains and is not scored.
-    allows_small_clients = data.key == "natural" or getattr(data, "allow_empty", False)
-    if sizes.min() < 2 and not allows_small_clients:
-        remedy = "set data.min_size=2 or more" if hasattr(data, "min_size") else "use fewer clients"
-        raise ValueError(
-            f"data.local_test={data.local_test:g}: {np.count_nonzero(sizes < 2):,} of "
-            f"{len(sizes):,} clients have fewer than 2 samples, too few to split into a training "
-            f"and a test set; {remedy}"
         )

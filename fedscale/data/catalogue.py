@@ -33,8 +33,8 @@ log = logging.getLogger(__name__)
 
 _CHUNK_BYTES = 1 << 21
 """Approximate size of the images that are processed at a time."""
-_KEYS = {True: "train_size", False: "test_size"}
-_KINDS = {True: "training", False: "test"}
+_SIZE_SETTINGS = {True: "train_size", False: "test_size"}
+_SPLIT_NAMES = {True: "training", False: "test"}
 """A split's size setting and its name in messages, by whether it is the training set."""
 
 
@@ -62,7 +62,7 @@ class Domain:
         Raises:
             ValueError: the size would leave a class empty.
         """
-        size_setting = _KEYS[train]
+        size_setting = _SIZE_SETTINGS[train]
         default = self.train_size if train else self.test_size
         if asked < 0 or 0 < asked < self.classes:
             raise ValueError(
@@ -72,31 +72,6 @@ class Domain:
         size = min(asked or default, default)
         is_full_source = self.whole and size == default
         return size if is_full_source else size - size % self.classes
-
-
-def _has_equal_channels(images: NDArray[np.uint8]) -> bool:
-    """Return whether the channels of every pixel in `images` (N, H, W, C) are equal."""
-    # Comparing each value with the next is far faster than comparing strided channels.
-    rows = images.reshape(len(images), math.prod(images.shape[1:]))
-    differs = (rows[:, 1:] != rows[:, :-1]).any(axis=0)
-    channels = images.shape[-1]
-    differs[channels - 1 :: channels] = False  # These pairs belong to neighbouring pixels.
-    return not differs.any()
-
-
-def _in_chunks(images: NDArray[np.uint8]) -> list[NDArray[np.uint8]]:
-    count = max(1, _CHUNK_BYTES // max(1, images[:1].nbytes))
-    return np.split(images, range(count, len(images), count))
-
-
-def _take(samples: NDArray[Any], rows: NDArray[np.integer[Any]]) -> NDArray[Any]:
-    """Return a contiguous copy of some samples."""
-    # Memory-mapped grey images may store one channel that only appears as three. `stored_channels`
-    # returns that channel, or `samples` itself for all other data.
-    stored = stored_channels(samples)
-    if stored is samples:
-        return samples[rows]
-    return np.concatenate([stored[rows]] * 3, axis=-1)
 
 
 @dataclass(frozen=True, eq=False)
@@ -188,6 +163,31 @@ class Split:
             if len(positions):
                 yield positions, self.given(_take(images, indices[positions] - start))
             start += len(images)
+
+
+def _has_equal_channels(images: NDArray[np.uint8]) -> bool:
+    """Return whether the channels of every pixel in `images` (N, H, W, C) are equal."""
+    # Comparing each value with the next is far faster than comparing strided channels.
+    rows = images.reshape(len(images), math.prod(images.shape[1:]))
+    differs = (rows[:, 1:] != rows[:, :-1]).any(axis=0)
+    channels = images.shape[-1]
+    differs[channels - 1 :: channels] = False  # These pairs belong to neighbouring pixels.
+    return not differs.any()
+
+
+def _in_chunks(images: NDArray[np.uint8]) -> list[NDArray[np.uint8]]:
+    count = max(1, _CHUNK_BYTES // max(1, images[:1].nbytes))
+    return np.split(images, range(count, len(images), count))
+
+
+def _take(samples: NDArray[Any], rows: NDArray[np.integer[Any]]) -> NDArray[Any]:
+    """Return a contiguous copy of some samples."""
+    # Memory-mapped grey images may store one channel that only appears as three. `stored_channels`
+    # returns that channel, or `samples` itself for all other data.
+    stored = stored_channels(samples)
+    if stored is samples:
+        return samples[rows]
+    return np.concatenate([stored[rows]] * 3, axis=-1)
 
 
 @dataclass(frozen=True, eq=False)
@@ -343,7 +343,7 @@ CATALOGUE: dict[str, tuple[Domain, ...]] = {
 }
 """The domains of each built-in image dataset, with their default sizes."""
 
-_OFFLINE: dict[str, Callable[[bool], tuple[NDArray[np.uint8], NDArray[np.int64]]]] = {
+_BUNDLED_READERS: dict[str, Callable[[bool], tuple[NDArray[np.uint8], NDArray[np.int64]]]] = {
     "fashion": offline.fashion,
     "digits": offline.digits,
     "digits_m": offline.digits_m,
@@ -363,20 +363,88 @@ def load(name: str, train_size: int = 0, test_size: int = 0) -> Dataset:
         DataUnavailableError: the files cannot be found or downloaded.
     """
     domains = _domains(name)
-    splits = []
-    for train, size in ((True, train_size), (False, test_size)):
-        images = []
-        labels = []
-        offset = 0
-        for domain in domains:
-            domain_images, domain_labels = _load_domain(domain, train, size)
-            images.append(domain_images)
-            labels.append(domain_labels + offset)
-            offset += domain.classes
-        domain_ids = np.repeat(np.arange(len(domains)), [len(part) for part in images])
-        splits.append(Split(tuple(images), np.concatenate(labels), domain_ids))
+    train = _load_split(domains, train=True, asked=train_size)
+    test = _load_split(domains, train=False, asked=test_size)
     names = tuple(domain.name for domain in domains)
-    return Dataset(name, names, tuple(domain.classes for domain in domains), *splits)
+    return Dataset(name, names, tuple(domain.classes for domain in domains), train, test)
+
+
+def _load_split(domains: tuple[Domain, ...], train: bool, asked: int) -> Split:
+    """Load one split of every domain, and number their classes consecutively."""
+    images = []
+    labels = []
+    first_class = 0
+    for domain in domains:
+        domain_images, domain_labels = _load_domain(domain, train, asked)
+        images.append(domain_images)
+        labels.append(domain_labels + first_class)
+        first_class += domain.classes
+    domain_ids = np.repeat(np.arange(len(domains)), [len(part) for part in images])
+    return Split(tuple(images), np.concatenate(labels), domain_ids)
+
+
+def _load_domain(
+    domain: Domain, train: bool, asked: int
+) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
+    """Return the images and labels of one domain, or of a balanced subset of `asked` samples."""
+    size = domain.size(train, asked)
+    split = read(domain, train, size)
+    if shortage := describe_shortage(domain, train, size, split):
+        raise DataUnavailableError(
+            f"{domain.name}: the folder {sources.find(domain.name)} is incomplete (it {shortage}); "
+            f"lower data.{_SIZE_SETTINGS[train]}, or complete the files: "
+            f"{sources.how_to_get(domain.name)}"
+        )
+    if text := describe_imbalance(domain, train, size, split):
+        log.warning("%s: the balanced subset has %s", domain.name, text)
+    images, labels, _ = split
+    if domain.whole and len(labels) == size:
+        return images, labels
+    chosen = balanced_subset(labels, size)
+    if len(chosen) == len(labels):  # Indexing would only copy the images.
+        return images, labels
+    return images[chosen], labels[chosen]
+
+
+def read(domain: Domain, train: bool, size: int = 0) -> RawSplit:
+    """Read the training or test images and labels of one built-in source dataset.
+
+    `size` is the number of class-balanced images needed (0 = all); some readers return more.
+
+    Raises:
+        DataUnavailableError: the files cannot be found or downloaded.
+    """
+    if domain.name in _BUNDLED_READERS:
+        images, labels = _BUNDLED_READERS[domain.name](train)
+        return RawSplit(images, labels, len(labels))
+    return sources.read(domain.name, train, size)
+
+
+def describe_shortage(domain: Domain, train: bool, size: int, split: RawSplit) -> str:
+    """Return a message if a split has fewer than `size` images or an empty class, otherwise ""."""
+    counts = np.bincount(split.labels, minlength=domain.classes)
+    empty = np.flatnonzero(counts == 0)
+    on_disk = split.there  # This counts all images of the split, even if fewer were read.
+    if on_disk >= size and not len(empty):
+        return ""
+    without = f", with {len(empty)} of {domain.classes} classes empty" if len(empty) else ""
+    return f"holds {on_disk:,} {_SPLIT_NAMES[train]} images{without}; {size:,} are needed"
+
+
+def describe_imbalance(domain: Domain, train: bool, size: int, split: RawSplit) -> str:
+    """Return a warning if a class has too few images for a balanced subset of `size`, else ""."""
+    per_class = size // domain.classes
+    counts = np.bincount(split.labels, minlength=domain.classes)
+    short = [f"{counts[label]:,} of class {label}" for label in np.flatnonzero(counts < per_class)]
+    if not short:
+        return ""
+    if domain.whole and size == domain.size(train):  # The full source need not be balanced.
+        return ""
+    kept = int(np.minimum(counts, per_class).sum())
+    return (
+        f"{kept:,} of {size:,} {_SPLIT_NAMES[train]} images, because there are only "
+        f"{', '.join(short)} ({per_class:,} wanted)"
+    )
 
 
 def available(name: str) -> tuple[bool, str]:
@@ -387,7 +455,7 @@ def available(name: str) -> tuple[bool, str]:
     Raises:
         ValueError: unknown name.
     """
-    wanted = [domain.name for domain in _domains(name) if domain.name not in _OFFLINE]
+    wanted = [domain.name for domain in _domains(name) if domain.name not in _BUNDLED_READERS]
     if not wanted:
         return True, "ships with fedscale and the packages it depends on"
     missing = [source for source in wanted if sources.find(source) is None]
@@ -405,66 +473,3 @@ def _domains(name: str) -> tuple[Domain, ...]:
     if name not in CATALOGUE:
         raise ValueError(f"data.name={name!r} is unknown; choose from {', '.join(CATALOGUE)}")
     return CATALOGUE[name]
-
-
-def read(domain: Domain, train: bool, size: int = 0) -> RawSplit:
-    """Read the training or test images and labels of one built-in source dataset.
-
-    `size` is the number of class-balanced images needed (0 = all); some readers return more.
-
-    Raises:
-        DataUnavailableError: the files cannot be found or downloaded.
-    """
-    if domain.name in _OFFLINE:
-        images, labels = _OFFLINE[domain.name](train)
-        return RawSplit(images, labels, len(labels))
-    return sources.read(domain.name, train, size)
-
-
-def describe_shortage(domain: Domain, train: bool, size: int, split: RawSplit) -> str:
-    """Return a message if a split has fewer than `size` images or an empty class, otherwise ""."""
-    counts = np.bincount(split.labels, minlength=domain.classes)
-    empty = np.flatnonzero(counts == 0)
-    on_disk = split.there  # This counts all images of the split, even if fewer were read.
-    if on_disk >= size and not len(empty):
-        return ""
-    without = f", with {len(empty)} of {domain.classes} classes empty" if len(empty) else ""
-    return f"holds {on_disk:,} {_KINDS[train]} images{without}; {size:,} are needed"
-
-
-def describe_imbalance(domain: Domain, train: bool, size: int, split: RawSplit) -> str:
-    """Return a warning if a class has too few images for a balanced subset of `size`, else ""."""
-    per_class = size // domain.classes
-    counts = np.bincount(split.labels, minlength=domain.classes)
-    short = [f"{counts[label]:,} of class {label}" for label in np.flatnonzero(counts < per_class)]
-    if not short:
-        return ""
-    if domain.whole and size == domain.size(train):  # The full source need not be balanced.
-        return ""
-    kept = int(np.minimum(counts, per_class).sum())
-    return (
-        f"{kept:,} of {size:,} {_KINDS[train]} images, because there are only {', '.join(short)} "
-        f"({per_class:,} wanted)"
-    )
-
-
-def _load_domain(
-    domain: Domain, train: bool, asked: int
-) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
-    """Return the images and labels of one domain, or of a balanced subset of `asked` samples."""
-    size = domain.size(train, asked)
-    split = read(domain, train, size)
-    if shortage := describe_shortage(domain, train, size, split):
-        raise DataUnavailableError(
-            f"{domain.name}: the folder {sources.find(domain.name)} is incomplete (it {shortage}); "
-            f"lower data.{_KEYS[train]}, or complete the files: {sources.how_to_get(domain.name)}"
-        )
-    if text := describe_imbalance(domain, train, size, split):
-        log.warning("%s: the balanced subset has %s", domain.name, text)
-    images, labels, _ = split
-    if domain.whole and len(labels) == size:
-        return images, labels
-    chosen = balanced_subset(labels, size)
-    if len(chosen) == len(labels):  # Indexing would only copy the images.
-        return images, labels
-    return images[chosen], labels[chosen]

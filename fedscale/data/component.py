@@ -8,8 +8,8 @@ There are three kinds of data:
 - Custom data is read from files or from memory, and `sha256` is the hash of its content. The
   built-in tables and texts are read in the same way.
 
-`Data` has four parts, in this order: the settings, the validators that inspect the dataset, loading
-and partitioning, and the checks of a whole run.
+`Data` has six numbered sections: the settings, what they describe, their validation, overriding
+them, loading and partitioning, and the checks against the rest of a run.
 """
 
 from __future__ import annotations
@@ -21,16 +21,15 @@ import numpy as np
 from pydantic import BeforeValidator, Field, model_validator
 
 from fedscale import seeds
-from fedscale.data import catalogue, partitioning, synthetic
+from fedscale.data import _sample_checks, catalogue, partitioning, synthetic
 from fedscale.data._client_names import NameIndex
 from fedscale.data._shifts import Shift
+from fedscale.data._split_result import checked_partition
 from fedscale.data.custom import _named, loading
 from fedscale.data.custom._layout import CLIENT
 from fedscale.data.custom._mask_encoding import as_setting
-from fedscale.data.custom._packing import InputLayout
 from fedscale.data.custom._per_client import lacks_dataset
 from fedscale.data.custom.table import NO_CLIENTS, NOT_A_FOLDER
-from fedscale.data.custom.values import FLAT_IMAGE_SHAPES
 from fedscale.data.partitioning import Partition
 from fedscale.part import Part, RunSettings, get_hook
 
@@ -60,27 +59,6 @@ def _column_name(value: Any) -> Any:
 def _public_data(value: Any) -> Any:
     """Convert the setting `public` to a string, in which "" stands for no public data."""
     return "" if value in (0, "0") else _column_name(value)
-
-
-def _without(settings: Mapping[str, Any], *keys: str) -> dict[str, Any]:
-    return {key: value for key, value in settings.items() if key not in keys}
-
-
-def _is_index_array(array: np.ndarray) -> bool:
-    """Return whether an array is one-dimensional, and is either empty or holds integers."""
-    return array.ndim == 1 and (len(array) == 0 or array.dtype.kind in "iu")
-
-
-def _defines_clients(name: str) -> bool:
-    """Return whether the dataset that `data.name` selects is known to have clients of its own."""
-    # `_named.find` returns the description of a built-in dataset that is read like custom data,
-    # such as `femnist`, and None for any other name.
-    if named_dataset := _named.find(name):
-        is_built_in_with_clients = named_dataset.reading.natural
-    else:
-        is_built_in_with_clients = name == synthetic.NAME and not loading.exists(name)
-    # `loading.divided` has the names of the in-memory datasets that were passed client by client.
-    return is_built_in_with_clients or name in loading.divided
 
 
 class ClientSplits(NamedTuple):
@@ -135,6 +113,8 @@ class Data(Part):
     # Dirichlet partitions take this value from their setting `min_size`.
     least: ClassVar[int] = 1
     """Minimum number of training samples per client."""
+
+    # 1. The settings
 
     # Below, a domain is one of the source datasets that a dataset such as `five` combines.
     name: str = "five"
@@ -221,7 +201,7 @@ class Data(Part):
     """Content hash of a custom dataset, computed automatically. It identifies the data in the run
     ID, and data with a different hash is rejected."""
 
-    # The next properties collect related settings in small objects, for the methods below.
+    # 2. What the settings describe. The first properties collect related settings in small objects.
 
     @property
     def read_options(self) -> loading.ReadOptions:
@@ -256,6 +236,62 @@ class Data(Part):
         """
         return {name: getattr(self, name) for name in set(names) - self._subclass_fields}
 
+    @property
+    def dataset_metadata(self) -> loading.DatasetMetadata | None:
+        """The metadata (classes, split sizes, sample shape) of a custom or synthetic dataset.
+
+        It is None for built-in image datasets and for data that is unavailable on this machine.
+        """
+        if not self.sha256:
+            return None
+        if spec := self._synthetic:
+            return synthetic.describe(spec)
+        return loading.cached_metadata(self.sha256, self.read_options)
+
+    @property
+    def labels_are(self) -> str | None:
+        """The label type: "classes", "numbers" (regression), "several" (multi-label) or "masks".
+
+        It is None if the dataset is unavailable on this machine.
+        """
+        if self.name in catalogue.CATALOGUE:
+            return "classes"
+        return self.dataset_metadata.labels_are if self.dataset_metadata else None
+
+    def _is_on_another_machine(self, metadata: loading.DatasetMetadata | None) -> bool:
+        """Return whether this is custom data that only the machine which planned the run has.
+
+        `metadata`, the value of `dataset_metadata`, is None in two cases. The hash tells them
+        apart, because built-in images have no hash, whereas data on another machine has one.
+        """
+        return bool(self.sha256) and not metadata
+
+    @property
+    def _synthetic(self) -> synthetic.Synthetic | None:
+        """The parameters of FedProx's synthetic dataset, or None if another dataset is selected.
+
+        A local folder named `synthetic` takes precedence over the generated dataset.
+        """
+        if self.name != synthetic.NAME:
+            return None
+        parameters = self._synthetic_parameters()
+        # The generated dataset has the hash of its parameters, or none yet before validation. Any
+        # other hash is that of a folder's content.
+        is_generated = self.sha256 in ("", parameters.sha256)
+        return parameters if is_generated else None
+
+    def _synthetic_parameters(self) -> synthetic.Synthetic:
+        values = (getattr(self, key) for key in _SYNTHETIC_SETTINGS)
+        return synthetic.Synthetic(self.clients + self.client_splits.unseen_clients, *values)
+
+    @property
+    def _global_validation(self) -> float:
+        """The fraction of the training set that replaces the test set, before partitioning."""
+        # With `local_test`, validation samples are instead held out per client, after partitioning.
+        return 0 if self.client_splits.local_test else self.validation
+
+    # 3. Validation
+    #
     # Pydantic runs the validators below when an object is created. The object is frozen, so they
     # store computed settings through `self.__dict__`, which does not mark them as set by the user.
 
@@ -337,6 +373,23 @@ class Data(Part):
         self.__dict__["sha256"] = metadata.sha256
         return metadata
 
+    def _resolve_scale(self, metadata: loading.DatasetMetadata | None) -> Data:
+        """Replace `scale="auto"` by "standard" if the features need standardizing, else "none".
+
+        `metadata` is None for built-in images and for data that is not on this machine. The chosen
+        value is not recorded as set by the user.
+        """
+        if self.scale != "auto":
+            return self
+        # `in_scale` says that the features can be used without standardization.
+        if metadata and not metadata.in_scale:
+            self.__dict__["scale"] = "standard"
+            loading.report_once(self.name, metadata, STANDARDIZATION_NOTE)
+        else:
+            self.__dict__["scale"] = "none"
+        self.model_fields_set.discard("scale")
+        return self
+
     @model_validator(mode="after")
     def _inspect_public_dataset(self) -> Data:
         """Record the content hash of a custom public dataset, so that it is part of the run ID."""
@@ -394,40 +447,7 @@ class Data(Part):
             return []
         return loading._client_names(self.sha256, self.read_options)
 
-    def _resolve_scale(self, metadata: loading.DatasetMetadata | None) -> Data:
-        """Replace `scale="auto"` by "standard" if the features need standardizing, else "none".
-
-        `metadata` is None for built-in images and for data that is not on this machine. The chosen
-        value is not recorded as set by the user.
-        """
-        if self.scale != "auto":
-            return self
-        # `in_scale` says that the features can be used without standardization.
-        if metadata and not metadata.in_scale:
-            self.__dict__["scale"] = "standard"
-            loading.report_once(self.name, metadata, STANDARDIZATION_NOTE)
-        else:
-            self.__dict__["scale"] = "none"
-        self.model_fields_set.discard("scale")
-        return self
-
-    def _synthetic_parameters(self) -> synthetic.Synthetic:
-        values = (getattr(self, key) for key in _SYNTHETIC_SETTINGS)
-        return synthetic.Synthetic(self.clients + self.client_splits.unseen_clients, *values)
-
-    @property
-    def _synthetic(self) -> synthetic.Synthetic | None:
-        """The parameters of FedProx's synthetic dataset, or None if another dataset is selected.
-
-        A local folder named `synthetic` takes precedence over the generated dataset.
-        """
-        if self.name != synthetic.NAME:
-            return None
-        parameters = self._synthetic_parameters()
-        # The generated dataset has the hash of its parameters, or none yet before validation. Any
-        # other hash is that of a folder's content.
-        is_generated = self.sha256 in ("", parameters.sha256)
-        return parameters if is_generated else None
+    # 4. Overriding settings, and deriving other settings from these
 
     def implied_settings(self, new: Mapping[str, Any]) -> dict[str, Any]:
         """Return the extra settings that follow from the user's overrides, `new`.
@@ -504,12 +524,6 @@ class Data(Part):
             return False
         return bool(old.dataset_metadata and old.dataset_metadata.two_readings)
 
-    @property
-    def _global_validation(self) -> float:
-        """The fraction of the training set that replaces the test set, before partitioning."""
-        # With `local_test`, validation samples are instead held out per client, after partitioning.
-        return 0 if self.client_splits.local_test else self.validation
-
     def with_unseen_clients(self) -> Self:
         """Return these settings with the unseen clients counted among `clients`."""
         if not (unseen := self.client_splits.unseen_clients):
@@ -530,35 +544,7 @@ class Data(Part):
         # With an empty hash, the next validation reads the data again.
         return self.model_copy(update={**changed, "sha256": ""})
 
-    @property
-    def labels_are(self) -> str | None:
-        """The label type: "classes", "numbers" (regression), "several" (multi-label) or "masks".
-
-        It is None if the dataset is unavailable on this machine.
-        """
-        if self.name in catalogue.CATALOGUE:
-            return "classes"
-        return self.dataset_metadata.labels_are if self.dataset_metadata else None
-
-    @property
-    def dataset_metadata(self) -> loading.DatasetMetadata | None:
-        """The metadata (classes, split sizes, sample shape) of a custom or synthetic dataset.
-
-        It is None for built-in image datasets and for data that is unavailable on this machine.
-        """
-        if not self.sha256:
-            return None
-        if spec := self._synthetic:
-            return synthetic.describe(spec)
-        return loading.cached_metadata(self.sha256, self.read_options)
-
-    def _is_on_another_machine(self, metadata: loading.DatasetMetadata | None) -> bool:
-        """Return whether this is custom data that only the machine which planned the run has.
-
-        `metadata`, the value of `dataset_metadata`, is None in two cases. The hash tells them
-        apart, because built-in images have no hash, whereas data on another machine has one.
-        """
-        return bool(self.sha256) and not metadata
+    # 5. Loading and partitioning
 
     def load(self) -> catalogue.Dataset:
         """Load the dataset.
@@ -622,10 +608,10 @@ class Data(Part):
             ValueError: the settings cannot be satisfied with these samples.
         """
         is_overridden = type(self).of is not Data.of
-        run_level_1 = self.of if is_overridden else self._partition_split
+        partition_split = self.of if is_overridden else self._partition_split
 
         def divide(samples: catalogue.Split) -> Partition:
-            return Partition.of(run_level_1(samples, seed))
+            return Partition.of(partition_split(samples, seed))
 
         # For most data, this is simply `divide(split)`. A split of tokenized texts calls `divide`
         # with its original texts instead, so that all sequences of a text stay on one client.
@@ -639,8 +625,8 @@ class Data(Part):
 
     def _partition_split(self, train: catalogue.Split, seed: int) -> Partition:
         is_overridden = type(self).rows is not Data.rows
-        run_level_2 = self.rows if is_overridden else self._partition_samples
-        return Partition.of(run_level_2(train.labels, train.domains, seed))
+        partition_samples = self.rows if is_overridden else self._partition_samples
+        return Partition.of(partition_samples(train.labels, train.domains, seed))
 
     # Level 2 takes the labels of all domains.
 
@@ -658,10 +644,10 @@ class Data(Part):
     def _partition_samples(self, labels: np.ndarray, domains: np.ndarray, seed: int) -> Partition:
         """Give each domain an equal share of the clients, and partition it among them."""
         is_overridden = type(self).deal is not Data.deal
-        run_level_3 = self.deal if is_overridden else self._partition_domain
+        partition_domain = self.deal if is_overridden else self._partition_domain
         if domains.min() == domains.max():  # There is only one domain.
             labels = labels.copy() if self.origin else labels  # Custom code may modify its input.
-            return Partition.of(run_level_3(labels, self.clients, seed, int(domains[0])))
+            return Partition.of(partition_domain(labels, self.clients, seed, int(domains[0])))
         by_domain = partitioning.group_rows(domains)  # the sample indices of each domain
         if self.clients < len(by_domain):
             raise ValueError(
@@ -674,7 +660,7 @@ class Data(Part):
         sizes = []
         for samples, clients in zip(by_domain, clients_by_domain, strict=True):
             domain = int(domains[samples[0]])
-            parts = Partition.of(run_level_3(labels[samples], len(clients), seed, domain))
+            parts = Partition.of(partition_domain(labels[samples], len(clients), seed, domain))
             # `parts.indices` are positions within the domain, which `samples` maps to the split.
             indices.append(samples[parts.indices])
             sizes.append(parts.sizes)
@@ -696,28 +682,10 @@ class Data(Part):
         rng = seeds.component_stream(seed, type(self).__name__, 0, domain)
         # `get_hook(self, "split")` returns the subclass's `split` method.
         arrays = [np.asarray(rows) for rows in get_hook(self, "split")(labels, clients, rng)]
-        if len(arrays) != clients:
-            raise ValueError(
-                f"{self.display_name}: split() returned {len(arrays)} index arrays for {clients} "
-                "clients; return exactly one array of sample indices per client"
-            )
-        if not all(map(_is_index_array, arrays)):
-            raise ValueError(
-                f"{self.display_name}: split() returned an array with the wrong shape or dtype; "
-                "return one 1-D array of integer sample indices per client"
-            )
-        parts = Partition.of(arrays)
-        if len(parts.indices) and not 0 <= parts.indices.min() <= parts.indices.max() < len(labels):
-            raise ValueError(
-                f"{self.display_name}: split() returned sample indices outside 0 … "
-                f"{len(labels) - 1}; return valid indices into its labels argument"
-            )
-        if np.bincount(parts.indices).max(initial=0) > 1:
-            raise ValueError(
-                f"{self.display_name}: split() returned overlapping partitions; assign each sample "
-                "to at most one client"
-            )
+        parts = checked_partition(arrays, self.display_name, clients, samples=len(labels))
         return partitioning.sort_rows(parts)
+
+    # 6. Checks against the rest of a run
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
         """Return the settings that have no effect in this run, each with the reason."""
@@ -736,18 +704,15 @@ class Data(Part):
 
     def check(self, run: RunSettings) -> None:
         """Raise a ValueError if the dataset does not suit the run's model or other settings."""
-        # There is no metadata for built-in images, nor for data that is not on this machine.
         metadata = self.dataset_metadata
-        if metadata:
-            self._check_number_of_inputs(run, metadata)
-        self._check_text_input(run, metadata)
-        if metadata:
-            self._check_image_input(run, metadata)
-        if self.scale == "standard":
-            self._check_standardization(metadata)
+        is_available = not self._is_on_another_machine(metadata)
+        if is_available:
+            _sample_checks.check_model_input(run, self.name, metadata)
+        if is_available and self.scale == "standard":
+            _sample_checks.check_standardization(self.name, metadata)
         if self.scale == "center":
-            self._check_centering(run)
-        self._check_augmentation(run, metadata)
+            _sample_checks.check_centering(run, self.name, metadata)
+        _sample_checks.check_augmentation(run, self.name, metadata)
         if self.eval_size == 1:
             raise ValueError(
                 "data.eval_size=1: evaluating on one sample gives no confidence interval; use 0 "
@@ -771,124 +736,6 @@ class Data(Part):
         predicts_tokens = getattr(run.backbone, "predicts_tokens", False)
         if predicts_tokens or run.task._target_type != "multiclass":
             self._check_client_settings(classifies=False)
-
-    def _check_number_of_inputs(self, run: RunSettings, metadata: loading.DatasetMetadata) -> None:
-        """Raise a ValueError if the samples have several inputs, but the model takes only one."""
-        # Only a custom model that is not declared to be for images or text may take several inputs.
-        backbone = run.backbone
-        may_take_several = backbone.origin and not backbone.images_only and not backbone.texts
-        layout = InputLayout.read(metadata.preprocessing)  # None for a single input
-        if layout and not may_take_several:
-            raise ValueError(
-                f"{run.backbone.as_setting}: this model takes one input, but the samples have "
-                f"several ({layout}); use a custom model whose forward() takes them"
-            )
-
-    def _check_text_input(self, run: RunSettings, metadata: loading.DatasetMetadata | None) -> None:
-        """Raise a ValueError if only one of the data and the model is for text."""
-        if self._is_on_another_machine(metadata):
-            return
-        has_texts = metadata is not None and metadata.texts
-        if has_texts == run.backbone.texts:
-            return
-        if has_texts:
-            raise ValueError(
-                f"{run.backbone.as_setting}: this model cannot process the text in "
-                f"data.name={self.name}; use a language model (backbone.name=hf:OWNER/NAME or "
-                "lstm)"
-            )
-        raise ValueError(
-            f"{run.backbone.as_setting}: this model needs text, but data.name={self.name} has "
-            "none that is used as input; choose a text dataset, or select a table's text "
-            "columns with data.text=NAME or data.text=PROMPT+RESPONSE"
-        )
-
-    def _check_image_input(self, run: RunSettings, metadata: loading.DatasetMetadata) -> None:
-        """Raise a ValueError if the model needs images, but the samples have another shape."""
-        if not run.backbone.images_only or metadata._image_shaped:
-            return
-        reshape_hint = ""
-        if len(metadata.shape) == 1 and (image_shape := FLAT_IMAGE_SHAPES.get(metadata.shape[0])):
-            # The length is that of a flattened image, such as 784 for the shape (1, 28, 28).
-            reshape_hint = f", or data.image_size={image_shape[1]} if these are pixels"
-        elif len(metadata.shape) == 2:
-            reshape_hint = ", or shape (N, 1, H, W) for grayscale images"
-        raise ValueError(
-            f"{run.backbone.as_setting}: this model needs images, but data.name={self.name} "
-            f"has {metadata.dtype} samples of shape {metadata.shape}; use backbone.name=mlp "
-            f"or a custom model{reshape_hint}"
-        )
-
-    def _check_standardization(self, metadata: loading.DatasetMetadata | None) -> None:
-        """Raise a ValueError unless the samples are numeric features."""
-        if self._is_on_another_machine(metadata):
-            return
-        if metadata and metadata.dtype == "float32":
-            return
-        has_images = not metadata or metadata.has_images  # Built-in images have no metadata.
-        sample_type = "images" if has_images else "tokens or several inputs"
-        raise ValueError(
-            f"data.scale=standard: {self.name} has {sample_type}, not numeric features that "
-            "could be standardized; use data.scale=none or auto"
-        )
-
-    def _check_centering(self, run: RunSettings) -> None:
-        """Raise a ValueError unless the run's model subtracts a mean image from this data."""
-        if self.dataset_metadata and not self.dataset_metadata.has_images:
-            raise ValueError(
-                f"data.scale=center: {self.name} has no images with 8-bit pixels; use "
-                "data.scale=standard for numeric features"
-            )
-        if not getattr(run.backbone, "_centers_images", False):
-            raise ValueError(
-                f"data.scale=center: {run.backbone.as_setting} has its own normalization; remove "
-                "the setting, or use a model such as mlp, lenet or your own module"
-            )
-
-    def _check_augmentation(
-        self, run: RunSettings, metadata: loading.DatasetMetadata | None
-    ) -> None:
-        """Raise a ValueError if local training crops or flips samples that are not images."""
-        if not metadata or metadata._image_shaped:
-            return
-        for name in ("random_crop", "random_flip"):
-            if value := getattr(run.local, name, 0):
-                raise ValueError(
-                    f"local.{name}={value}: this augmentation applies only to images, but "
-                    f"data.name={self.name} has none; remove the setting"
-                )
-
-    def _check_client_settings(self, classifies: bool = True) -> None:
-        """Raise a ValueError if the client splits or shifts do not suit each other or the data.
-
-        `classifies` is False if the run does not predict a class per sample, whatever its labels.
-        """
-        splits = self.client_splits
-        metadata = self.dataset_metadata
-        if splits.unseen_clients and not splits.local_test:
-            raise ValueError(
-                f"data.unseen_clients={splits.unseen_clients}: unseen clients are scored on their "
-                "held-out samples; set data.local_test=0.25, for example"
-            )
-        has_same_hash = bool(self.sha256) and self.public_sha256 == self.sha256
-        if splits.public_dataset == self.name or has_same_hash:
-            raise ValueError(
-                f"data.public={splits.public}: these are the clients' own samples; give a number "
-                "of samples to hold out, such as data.public=1000, or another dataset"
-            )
-        if self._is_on_another_machine(metadata):
-            return
-        label_type = self.labels_are
-        classes = 0  # For `Shift.check`, 0 means that the run predicts no classes.
-        if classifies and label_type == "classes":
-            classes = sum(domain.classes for domain in source_domains(self))
-        if metadata:
-            # Images can be rotated unless their labels are masks, which would have to rotate too.
-            has_label_per_image = label_type in ("classes", "numbers", "several")
-            can_rotate = metadata.has_images and has_label_per_image
-        else:  # built-in images
-            can_rotate = True
-        self.client_shift.check(self.clients, classes, can_rotate, splits.local_test)
 
     def check_images(self) -> None:
         """Raise a ValueError if a requested split size is invalid or too small for the clients."""
@@ -926,6 +773,38 @@ class Data(Part):
                     "the setting"
                 )
 
+    def _check_client_settings(self, classifies: bool = True) -> None:
+        """Raise a ValueError if the client splits or shifts do not suit each other or the data.
+
+        `classifies` is False if the run does not predict a class per sample, whatever its labels.
+        """
+        splits = self.client_splits
+        metadata = self.dataset_metadata
+        if splits.unseen_clients and not splits.local_test:
+            raise ValueError(
+                f"data.unseen_clients={splits.unseen_clients}: unseen clients are scored on their "
+                "held-out samples; set data.local_test=0.25, for example"
+            )
+        has_same_hash = bool(self.sha256) and self.public_sha256 == self.sha256
+        if splits.public_dataset == self.name or has_same_hash:
+            raise ValueError(
+                f"data.public={splits.public}: these are the clients' own samples; give a number "
+                "of samples to hold out, such as data.public=1000, or another dataset"
+            )
+        if self._is_on_another_machine(metadata):
+            return
+        label_type = self.labels_are
+        classes = 0  # For `Shift.check`, 0 means that the run predicts no classes.
+        if classifies and label_type == "classes":
+            classes = sum(domain.classes for domain in source_domains(self))
+        if metadata:
+            # Images can be rotated unless their labels are masks, which would have to rotate too.
+            has_label_per_image = label_type in ("classes", "numbers", "several")
+            can_rotate = metadata.has_images and has_label_per_image
+        else:  # built-in images
+            can_rotate = True
+        self.client_shift.check(self.clients, classes, can_rotate, splits.local_test)
+
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
         """Raise a ValueError if there are too many or too few clients for the dataset.
 
@@ -962,3 +841,19 @@ def source_domains(data: Data) -> tuple[catalogue.Domain, ...]:
     if metadata := data.dataset_metadata:  # Custom and synthetic data form a single domain.
         return (metadata.domain(data.name),)
     return catalogue.CATALOGUE[data.name]
+
+
+def _defines_clients(name: str) -> bool:
+    """Return whether the dataset that `data.name` selects is known to have clients of its own."""
+    # `_named.find` returns the description of a built-in dataset that is read like custom data,
+    # such as `femnist`, and None for any other name.
+    if named_dataset := _named.find(name):
+        is_built_in_with_clients = named_dataset.reading.natural
+    else:
+        is_built_in_with_clients = name == synthetic.NAME and not loading.exists(name)
+    # `loading.divided` has the names of the in-memory datasets that were passed client by client.
+    return is_built_in_with_clients or name in loading.divided
+
+
+def _without(settings: Mapping[str, Any], *keys: str) -> dict[str, Any]:
+    return {key: value for key, value in settings.items() if key not in keys}

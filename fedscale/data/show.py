@@ -20,12 +20,12 @@ from fedscale.data._client_splits import (
     partition_clients,
     shift_training_set,
 )
-from fedscale.data._sizes import size_warnings
+from fedscale.data._partition_plots import draw_bubbles, draw_heat_map, label_clients, label_groups
+from fedscale.data._partition_warnings import sample_warnings
 from fedscale.data.base import Data, Natural
 from fedscale.data.catalogue import Dataset
-from fedscale.data.custom import _named, loading
+from fedscale.data.custom import loading
 from fedscale.data.custom.conversations import example_columns
-from fedscale.data.custom.table import join_first
 from fedscale.data.custom.texts import Texts
 
 if TYPE_CHECKING:
@@ -107,33 +107,6 @@ class PartitionSummary:
         names = client_names(self.data, self.dataset, self.parts)
         return names if any(name != str(number) for number, name in enumerate(names)) else []
 
-    def _split_lines(self) -> list[str]:
-        """Describe the samples that are kept out of training, and each group's shift."""
-        parts = self.parts
-        if not isinstance(parts, ClientPartition):
-            return []
-        # `parts.training` and `parts.held_out` have an entry for every client: first for those that
-        # train, and then for the unseen ones.
-        training_clients = len(parts)
-        all_clients = len(parts.training)
-        unused_counts = {
-            "held-out samples of these clients": parts.held_out.sizes[:training_clients].sum(),
-            "unseen clients": all_clients - training_clients,
-            "public samples": self.data.client_splits.public_size,
-        }
-        text = ", ".join(f"{count:,} {name}" for name, count in unused_counts.items() if count)
-        lines = [f"not used for training: {text}"] if text else []
-        groups = self._groups
-        if groups is None:
-            return lines
-        for group in np.unique(groups).tolist():
-            ids = np.flatnonzero(groups == group)
-            listed = ", ".join(map(str, ids[:10])) + (", …" if len(ids) > 10 else "")
-            lines.append(
-                f"group {group} ({self.data.client_shift.describe(group)}): clients {listed}"
-            )
-        return lines
-
     @property
     def how(self) -> str:
         """The name of the partitioning scheme, followed by its settings."""
@@ -151,7 +124,7 @@ class PartitionSummary:
             self._class_line(),
             *self._client_lines(sizes),
             *self._split_lines(),
-            *_size_warnings(self.data, self.dataset, sizes),
+            *sample_warnings(self.data, self.dataset, sizes),
         ]
 
     def _dataset_lines(self) -> list[str]:
@@ -205,6 +178,33 @@ class PartitionSummary:
             lines.append(f"names of the clients: {', '.join(numbered)}")
         return lines
 
+    def _split_lines(self) -> list[str]:
+        """Describe the samples that are kept out of training, and each group's shift."""
+        parts = self.parts
+        if not isinstance(parts, ClientPartition):
+            return []
+        # `parts.training` and `parts.held_out` have an entry for every client: first for those that
+        # train, and then for the unseen ones.
+        training_clients = len(parts)
+        all_clients = len(parts.training)
+        unused_counts = {
+            "held-out samples of these clients": parts.held_out.sizes[:training_clients].sum(),
+            "unseen clients": all_clients - training_clients,
+            "public samples": self.data.client_splits.public_size,
+        }
+        text = ", ".join(f"{count:,} {name}" for name, count in unused_counts.items() if count)
+        lines = [f"not used for training: {text}"] if text else []
+        groups = self._groups
+        if groups is None:
+            return lines
+        for group in np.unique(groups).tolist():
+            ids = np.flatnonzero(groups == group)
+            listed = ", ".join(map(str, ids[:10])) + (", …" if len(ids) > 10 else "")
+            lines.append(
+                f"group {group} ({self.data.client_shift.describe(group)}): clients {listed}"
+            )
+        return lines
+
     def example(self, backbone: Any = None) -> list[str]:
         """Return printable lines that preview the dataset's first chat or sentence pair, if any.
 
@@ -241,9 +241,9 @@ class PartitionSummary:
         # The clients of a group are drawn next to each other.
         counts = self.counts if groups is None else self.counts[np.argsort(groups, kind="stable")]
         if clients <= MAX_BUBBLE_CLIENTS:
-            _draw_bubbles(figure, axes, counts)
+            draw_bubbles(figure, axes, counts, MAX_BUBBLE_INCHES)
         else:
-            _draw_heat_map(figure, axes, counts)
+            draw_heat_map(figure, axes, counts, MAX_COLUMNS)
         step = math.ceil(classes / 40)  # At most 40 classes are labelled.
         longest = max(len(name) for name in self.classes)
         names = [name[:18] for name in self.classes[::step]]
@@ -251,9 +251,9 @@ class PartitionSummary:
         axes.set_ylabel("class" if longest <= 3 else "")  # Longer names explain themselves.
         axes.set_xlabel("client" if clients <= MAX_COLUMNS else f"client ({MAX_COLUMNS:,} shown)")
         if groups is not None:
-            _label_groups(axes, groups)
+            label_groups(axes, groups)
         elif self._names:
-            _label_clients(figure, axes, clients, self._names)
+            label_clients(figure, axes, clients, self._names)
         axes.set_title(f"{self.dataset.name}: {self.how}", fontsize="medium", parse_math=False)
         return figure
 
@@ -271,148 +271,5 @@ def partition_warnings(data: Data, dataset: Dataset, samples: np.ndarray) -> lis
     return [
         *_shadowing.warnings(data.name),  # It warns if a local path hides a built-in dataset.
         *(f"{prefix}: {text}" for text in warnings),
-        *_size_warnings(data, dataset, samples),
+        *sample_warnings(data, dataset, samples),
     ]
-
-
-def _size_warnings(data: Data, dataset: Dataset, samples: np.ndarray) -> list[str]:
-    """Return warnings about adjusted split sizes, ignored client IDs and empty clients."""
-    warnings = size_warnings(data, dataset)  # These report splits of other sizes than requested.
-    metadata = data.dataset_metadata
-    if metadata and metadata.clients and not isinstance(data, Natural):
-        warnings.append(
-            f"{data.as_setting}: the {metadata.clients:,} clients of the data are not used; "
-            "set data.partition=natural to keep them"
-        )
-    # Unless `local_test` holds out a fraction of each client's samples, a natural client is scored
-    # on the samples of the test set that have its ID.
-    if isinstance(data, Natural) and not data.client_splits.local_test:
-        warnings += _unscored_clients(dataset)
-    # `test_client` names clients whose samples replace the test set.
-    if data.client_splits.test_client:
-        warnings += _test_client_warnings(data, dataset)
-    if (samples == 0).any() and not getattr(data, "allow_empty", False):
-        warnings.append(f"{(samples == 0).sum()} of {len(samples)} clients have no samples")
-    return warnings
-
-
-def _test_client_warnings(data: Data, dataset: Dataset) -> list[str]:
-    """Return warnings if the held-out clients' samples are not comparable with the training set."""
-    problems = []
-    missing = np.setdiff1d(dataset.test.labels, dataset.train.labels)
-    if len(missing) and data.labels_are == "classes":
-        classes = join_first([dataset.class_names[label] for label in missing])
-        problems.append(f"no training client has these classes of the test set: {classes}")
-    if data.name == "heart" and _named.find(data.name):  # the built-in dataset, not a local path
-        problems.append(
-            "heart standardizes a hospital's training and test rows differently, and both are "
-            "now tested on; use data.name=heart_pooled"
-        )
-    return [f"data.test_client={data.test_client}: {problem}" for problem in problems]
-
-
-def _unscored_clients(dataset: Dataset) -> list[str]:
-    """Return a warning if some natural clients have test samples of their own, but not all."""
-    # These arrays have the client index of each sample, or −1 if it is unknown.
-    train_owners = dataset.train.clients
-    test_owners = dataset.test.clients
-    if train_owners is None or test_owners is None or not (test_owners >= 0).any():
-        return []
-    # Both masks have one element per client, up to the last client with training samples.
-    has_training = np.bincount(train_owners) > 0
-    num_clients = len(has_training)
-    test_counts = np.bincount(test_owners[test_owners >= 0], minlength=num_clients)
-    has_test = test_counts[:num_clients] > 0
-    unscored = np.flatnonzero(has_training & ~has_test)
-    if not len(unscored):
-        return []
-    names = np.asarray(dataset.client_names)[unscored] if len(dataset.client_names) else unscored
-    return [
-        f"{len(unscored):,} of {has_training.sum():,} clients have no test samples, and so no "
-        f"local score ({join_first([*map(str, names)])}); set data.local_test=0.25 to hold out "
-        "samples of every client"
-    ]
-
-
-def _label_groups(axes: Any, groups: np.ndarray) -> None:
-    """Put a tick at the centre of each group of clients, and a line between adjacent groups."""
-    present, sizes = np.unique(groups, return_counts=True)
-    # Column i spans i − 0.5 to i + 0.5. A first group of 4 clients thus ends at 3.5, and its centre
-    # is at 1.5.
-    right_edges = sizes.cumsum() - 0.5
-    axes.set_xticks(right_edges - sizes / 2, present.astype(str))
-    axes.set_xlabel("clients, by group")
-    for edge in right_edges[:-1]:
-        axes.axvline(edge, color="#555555", linewidth=0.8)
-
-
-def _label_clients(figure: Any, axes: Any, clients: int, names: list[str]) -> None:
-    """Write the clients' names below the x axis, and make the figure taller to fit them."""
-    # Long names are shortened in the middle, because names often differ only at their ends.
-    ticks = [name if len(name) <= 20 else f"{name[:9]}…{name[-10:]}" for name in names]
-    axes.set_xticks(
-        range(clients), ticks, rotation=45, ha="right", rotation_mode="anchor", parse_math=False
-    )
-    figure.set_figheight(figure.get_figheight() + 0.06 * max(map(len, ticks)))
-
-
-def _draw_bubbles(figure: Any, axes: Any, counts: np.ndarray) -> None:
-    """Draw a bubble for each client and class, with an area proportional to its sample count."""
-    from matplotlib.ticker import MaxNLocator
-
-    clients, classes = counts.shape
-    client, label = np.nonzero(counts)
-    largest = int(counts.max())
-    # The labels and the legend take about 1.8 inches of the width and 1 inch of the height.
-    column_inches = (figure.get_figwidth() - 1.8) / clients
-    row_inches = (figure.get_figheight() - 1) / classes
-    largest_diameter = min(column_inches, row_inches, MAX_BUBBLE_INCHES)
-    # Matplotlib takes a marker's size as its squared diameter in points, with 72 points per inch.
-    largest_area = (72 * largest_diameter) ** 2
-    drawn = axes.scatter(
-        client,
-        label,
-        s=largest_area * counts[client, label] / largest,
-        color="#0072b2",
-        linewidths=0,
-    )
-    axes.set_xlim(-0.7, clients - 0.3)
-    axes.set_ylim(-0.7, classes - 0.3)
-    axes.xaxis.set_major_locator(MaxNLocator(integer=True))
-    axes.grid(linewidth=0.3, color="#dddddd")
-    axes.set_axisbelow(True)
-    # The legend shows two reference bubbles, which come from scatter plots without any points.
-    sizes = sorted({largest, max(1, largest // 4)}, reverse=True)
-    handles = [
-        axes.scatter(
-            [], [], s=largest_area * size / largest, color=drawn.get_facecolor()[0], linewidths=0
-        )
-        for size in sizes
-    ]
-    axes.legend(
-        handles, [f"{size:,}" for size in sizes], title="samples", loc="upper left",
-        bbox_to_anchor=(1, 1), frameon=False, fontsize="small", title_fontsize="small",
-        labelspacing=0.8,
-    )  # fmt: skip
-
-
-def _draw_heat_map(figure: Any, axes: Any, counts: np.ndarray) -> None:
-    """Draw the sample counts on a logarithmic colour scale, leaving zero counts blank."""
-    from matplotlib.colors import LogNorm
-
-    clients, classes = counts.shape
-    evenly_spaced = np.linspace(0, clients - 1, min(clients, MAX_COLUMNS)).round().astype(int)
-    counts = counts[evenly_spaced]
-    shown = np.ma.masked_equal(counts.T, 0)
-    scale = LogNorm(1, max(2, int(counts.max())))
-    image = axes.imshow(
-        shown,
-        aspect="auto",
-        origin="lower",
-        interpolation="nearest",
-        cmap="Blues",
-        norm=scale,
-        extent=(-0.5, clients - 0.5, -0.5, classes - 0.5),
-    )
-    axes.xaxis.set_major_formatter("{x:,.0f}")
-    figure.colorbar(image, ax=axes, label="samples")

@@ -3,9 +3,9 @@
 Clients are given by number, from 0, or by their names in the dataset. A file may have a header, an
 index column as pandas and R write it, and columns of remarks.
 
-`read_edges`, at the end of this module, tries `_by_number` and then `_by_name`. Each of them turns
-the input into a table and passes it to `_parse`, which finds the columns of the edges' two ends,
-sender and receiver, and reads them.
+`read_edges` tries `_by_number` and then `_by_name`. Each of them turns the input into a table and
+passes it to `_parse`, which finds the columns of the edges' two ends, sender and receiver, and
+reads them.
 """
 
 from __future__ import annotations
@@ -45,128 +45,37 @@ _Edges = tuple[np.ndarray, list[str]]
 """The (sender, receiver) rows of an edge list, and warnings."""
 
 
-def _split_camel_case(title: str) -> str:
-    """Return a title in lower case, with its words separated: "fromNode" becomes "from node"."""
-    return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", title).lower()
+@lru_cache(maxsize=4)
+def read_edges(path: str, digest: str, text: str, clients: int, names: NodeNames) -> _Edges:
+    """Return the (sender, receiver) rows of the file `path`, or else of `text`, and warnings.
 
-
-def _end_columns(header: list[str]) -> list[int]:
-    """Return the positions of the sender's and the receiver's column; [] if they are not named."""
-    title_words = [set(re.findall(r"[a-z]+|\d+", _split_camel_case(title))) for title in header]
-
-    def columns_with(end_words: set[str]) -> list[int]:
-        # The title "node 1" names an end, but a bare "1" is a client.
-        return [
-            position
-            for position, words in enumerate(title_words)
-            if words & end_words and not header[position].isdecimal()
-        ]
-
-    senders = columns_with(_SENDER_WORDS)
-    receivers = columns_with(_RECEIVER_WORDS)
-    is_unambiguous = len(senders) == len(receivers) == 1 and senders != receivers
-    return [*senders, *receivers] if is_unambiguous else []
-
-
-def _complete_header(header: list[str], rows: list[Line]) -> tuple[list[str], list[Line]]:
-    """Return the header and the rows of a table, with the titles that pandas and R leave out.
-
-    Each row is a pair of its line number and its cells.
+    `digest` is the SHA-256 that the file must have, and `clients` is the number of clients.
     """
-    # pandas writes the header ",0,1" for unnamed columns. That line has two numbers, so it has been
-    # taken for the first row of data.
-    first_cells = rows[0][1] if rows else []
-    if first_cells == ["", "0", "1"]:
-        header = ["", "sender", "receiver"]
-        rows = rows[1:]
-    # R starts each row with its number, from 1, and writes no title for that column.
-    if header and rows and all(len(cells) == len(header) + 1 for _, cells in rows):
-        row_numbers = [str(index + 1) for index in range(len(rows))]
-        if [cells[0] for _, cells in rows] == row_numbers:
-            header = ["", *header]
-    return header, rows
+    source = f"graph.file={path}" if path else f"graph.edges={text:.40}"
+    try:
+        content = read_unchanged(path, digest, comments=True) if path else text
+        pairs, notes = _by_number_or_name(content, clients, names)
+    except ValueError as error:
+        raise ValueError(f"{source}: {error}") from None
+    return pairs, [f"{source}: {note}" for note in notes]
 
 
-def _choose_columns(
-    header: list[str], rows: list[Line], notes: list[str]
-) -> tuple[list[int], list[int]]:
-    """Return the positions of the two ends' columns, and of the index and remarks to ignore.
-
-    Warnings are appended to `notes`.
-    """
-    has_index = len(header) > 2 and header[0].lower() in ("", "id", "index", "unnamed: 0")
-    index_columns = [0] if has_index else []
-    ends = _end_columns(header)
-    if not ends:
-        ends = [1, 2] if has_index else [0, 1]
-        if header:
+def _by_number_or_name(content: list[Line] | str, clients: int, names: NodeNames) -> _Edges:
+    """Read the clients as numbers if that is possible, and otherwise as names."""
+    try:
+        pairs, notes = _by_number(content, clients)
+    except ValueError:
+        if not names.training:  # The dataset's clients have no names.
+            raise
+        return _by_name(content, clients, names)
+    # Warn if the IDs can also be read as names, and that reading gives other edges.
+    with suppress(ValueError):
+        if names.training and not np.array_equal(pairs, _by_name(content, clients, names)[0]):
             notes.append(
-                f"the header {', '.join(header)[:60]!r} is not understood, so column {ends[0] + 1} "
-                f"is read as the sender and column {ends[1] + 1} as the receiver; name them so"
+                "the IDs are read as client numbers from 0, although they are also the names of "
+                "other clients; `fedscale data show` lists both"
             )
-
-    def has_digits(position: int) -> bool:
-        return any(re.search(r"\d", cells[position]) for _, cells in rows if position < len(cells))
-
-    # A column without digits cannot hold weights, so it is safe to ignore.
-    others = [position for position in range(len(header)) if position not in ends + index_columns]
-    remark_columns = [position for position in others if not has_digits(position)]
-    if titles := [repr(header[position]) for position in remark_columns if header[position]]:
-        notes.append(f"these columns are ignored: {', '.join(titles):.200}")
-    return ends, index_columns + remark_columns
-
-
-def _parse(table: TextTable, to_clients: Callable[[list[str]], list[int]], row_noun: str) -> _Edges:
-    """Return the edges of a table, and the table's notes as warnings.
-
-    `to_clients` converts the sender's and the receiver's cell of one row to client numbers. Error
-    messages call a row `row_noun`: "line" in a file, and "edge" in a text.
-    """
-    header, rows, notes = table
-    header, rows = _complete_header(header, rows)
-    end_columns, ignored_columns = _choose_columns(header, rows, notes)
-    pairs = []
-    understood = {*end_columns, *ignored_columns}
-    for line_number, cells in rows:
-        end_cells = [cells[index] if index < len(cells) else "" for index in end_columns]
-        try:
-            pairs.append(to_clients(end_cells))
-        except ValueError as error:
-            raise ValueError(f"in the edge list, {row_noun} {line_number} {error}") from None
-        # Any other cell must be empty, NetworkX's empty attributes "{}", or a weight of 1.
-        for index, cell in enumerate(cells):
-            if index not in understood and cell not in ("", "{}") and to_number(cell) != 1:
-                column = f" in the column {header[index]!r}" if index < len(header) else ""
-                raise ValueError(
-                    f"in the edge list, {row_noun} {line_number} has more than two values "
-                    f"({cell[:40]!r}{column}); remove weights and attributes, and keep only the "
-                    "two client IDs"
-                )
-    return np.array(pairs, np.int64).reshape(-1, 2), notes  # Without edges, the shape is (0, 2).
-
-
-def _may_be_thousands(cell: str, end_cells: list[str]) -> bool:
-    """Return whether `cell`, one of an edge's two `end_cells`, may have a thousands separator.
-
-    In the edge ("1.000", "2.000"), both clients are written as floats, so they are 1 and 2. In the
-    edge ("1.000", "999"), the other client is a plain integer, so "1.000" may also mean 1000.
-    """
-    ends_in_three_zeros = bool(re.fullmatch(r"[1-9]\d{0,2}[.,]000", cell))
-    return ends_in_three_zeros and any(map(str.isdecimal, end_cells))
-
-
-def _is_header_alone(table: TextTable) -> bool:
-    """Return whether a table without rows comes from a file with only a line like "source,target".
-
-    Such a file is a valid list of no edges. A file of clients' names also gives a table without
-    rows, because no line has two numbers, and `split_header` then takes a line of names for the
-    header. This function tells the two apart.
-    """
-    if table.notes:  # The notes report skipped lines, so the file has more than a header.
-        return False
-    if re.search(r"\d", "".join(table.header)):  # A line like "client_1,client_2" may be an edge.
-        return False
-    return bool(_end_columns(table.header))
+    return pairs, notes
 
 
 def _by_number(content: list[Line] | str, clients: int) -> _Edges:
@@ -200,11 +109,28 @@ def _by_number(content: list[Line] | str, clients: int) -> _Edges:
     )
 
 
-def _split_names(edge: str, index: NameIndex) -> list[str]:
-    """Split an edge such as new-york-oslo at the one hyphen that separates two names."""
-    halves = ([edge[: at.start()], edge[at.end() :]] for at in re.finditer("-", edge))
-    valid = [ends for ends in halves if None not in map(index.find, ends)]
-    return valid[0] if len(valid) == 1 else edge.split("-")
+def _may_be_thousands(cell: str, end_cells: list[str]) -> bool:
+    """Return whether `cell`, one of an edge's two `end_cells`, may have a thousands separator.
+
+    In the edge ("1.000", "2.000"), both clients are written as floats, so they are 1 and 2. In the
+    edge ("1.000", "999"), the other client is a plain integer, so "1.000" may also mean 1000.
+    """
+    ends_in_three_zeros = bool(re.fullmatch(r"[1-9]\d{0,2}[.,]000", cell))
+    return ends_in_three_zeros and any(map(str.isdecimal, end_cells))
+
+
+def _is_header_alone(table: TextTable) -> bool:
+    """Return whether a table without rows comes from a file with only a line like "source,target".
+
+    Such a file is a valid list of no edges. A file of clients' names also gives a table without
+    rows, because no line has two numbers, and `split_header` then takes a line of names for the
+    header. This function tells the two apart.
+    """
+    if table.notes:  # The notes report skipped lines, so the file has more than a header.
+        return False
+    if re.search(r"\d", "".join(table.header)):  # A line like "client_1,client_2" may be an edge.
+        return False
+    return bool(_end_columns(table.header))
 
 
 def _by_name(content: list[Line] | str, clients: int, names: NodeNames) -> _Edges:
@@ -244,6 +170,13 @@ def _by_name(content: list[Line] | str, clients: int, names: NodeNames) -> _Edge
     return _among_training_clients(pairs, clients, names), notes
 
 
+def _split_names(edge: str, index: NameIndex) -> list[str]:
+    """Split an edge such as new-york-oslo at the one hyphen that separates two names."""
+    halves = ([edge[: at.start()], edge[at.end() :]] for at in re.finditer("-", edge))
+    valid = [ends for ends in halves if None not in map(index.find, ends)]
+    return valid[0] if len(valid) == 1 else edge.split("-")
+
+
 def _among_training_clients(pairs: np.ndarray, clients: int, names: NodeNames) -> np.ndarray:
     """Return the edges whose two ends are both among the run's `clients` training clients.
 
@@ -260,34 +193,108 @@ def _among_training_clients(pairs: np.ndarray, clients: int, names: NodeNames) -
     return pairs[both_ends_train]
 
 
-def _by_number_or_name(content: list[Line] | str, clients: int, names: NodeNames) -> _Edges:
-    """Read the clients as numbers if that is possible, and otherwise as names."""
-    try:
-        pairs, notes = _by_number(content, clients)
-    except ValueError:
-        if not names.training:  # The dataset's clients have no names.
-            raise
-        return _by_name(content, clients, names)
-    # Warn if the IDs can also be read as names, and that reading gives other edges.
-    with suppress(ValueError):
-        if names.training and not np.array_equal(pairs, _by_name(content, clients, names)[0]):
-            notes.append(
-                "the IDs are read as client numbers from 0, although they are also the names of "
-                "other clients; `fedscale data show` lists both"
-            )
-    return pairs, notes
+def _parse(table: TextTable, to_clients: Callable[[list[str]], list[int]], row_noun: str) -> _Edges:
+    """Return the edges of a table, and the table's notes as warnings.
 
-
-@lru_cache(maxsize=4)
-def read_edges(path: str, digest: str, text: str, clients: int, names: NodeNames) -> _Edges:
-    """Return the (sender, receiver) rows of the file `path`, or else of `text`, and warnings.
-
-    `digest` is the SHA-256 that the file must have, and `clients` is the number of clients.
+    `to_clients` converts the sender's and the receiver's cell of one row to client numbers. Error
+    messages call a row `row_noun`: "line" in a file, and "edge" in a text.
     """
-    source = f"graph.file={path}" if path else f"graph.edges={text:.40}"
-    try:
-        content = read_unchanged(path, digest, comments=True) if path else text
-        pairs, notes = _by_number_or_name(content, clients, names)
-    except ValueError as error:
-        raise ValueError(f"{source}: {error}") from None
-    return pairs, [f"{source}: {note}" for note in notes]
+    header, rows, notes = table
+    header, rows = _complete_header(header, rows)
+    columns = _choose_columns(header, rows)
+    pairs = []
+    understood = {*columns.ends, *columns.ignored}
+    for line_number, cells in rows:
+        end_cells = [cells[index] if index < len(cells) else "" for index in columns.ends]
+        try:
+            pairs.append(to_clients(end_cells))
+        except ValueError as error:
+            raise ValueError(f"in the edge list, {row_noun} {line_number} {error}") from None
+        # Any other cell must be empty, NetworkX's empty attributes "{}", or a weight of 1.
+        for index, cell in enumerate(cells):
+            if index not in understood and cell not in ("", "{}") and to_number(cell) != 1:
+                column = f" in the column {header[index]!r}" if index < len(header) else ""
+                raise ValueError(
+                    f"in the edge list, {row_noun} {line_number} has more than two values "
+                    f"({cell[:40]!r}{column}); remove weights and attributes, and keep only the "
+                    "two client IDs"
+                )
+    edges = np.array(pairs, np.int64).reshape(-1, 2)  # Without edges, the shape is (0, 2).
+    return edges, [*notes, *columns.warnings]
+
+
+def _complete_header(header: list[str], rows: list[Line]) -> tuple[list[str], list[Line]]:
+    """Return the header and the rows of a table, with the titles that pandas and R leave out.
+
+    Each row is a pair of its line number and its cells.
+    """
+    # pandas writes the header ",0,1" for unnamed columns. That line has two numbers, so it has been
+    # taken for the first row of data.
+    first_cells = rows[0][1] if rows else []
+    if first_cells == ["", "0", "1"]:
+        header = ["", "sender", "receiver"]
+        rows = rows[1:]
+    # R starts each row with its number, from 1, and writes no title for that column.
+    if header and rows and all(len(cells) == len(header) + 1 for _, cells in rows):
+        row_numbers = [str(index + 1) for index in range(len(rows))]
+        if [cells[0] for _, cells in rows] == row_numbers:
+            header = ["", *header]
+    return header, rows
+
+
+class _Columns(NamedTuple):
+    """The roles of an edge list's columns, which are given by position."""
+
+    ends: list[int]
+    """The sender's and the receiver's column."""
+    ignored: list[int]
+    """The index column and the columns of remarks."""
+    warnings: list[str]
+
+
+def _choose_columns(header: list[str], rows: list[Line]) -> _Columns:
+    """Decide from the titles and the cells which columns hold the edges, and which are ignored."""
+    warnings = []
+    has_index = len(header) > 2 and header[0].lower() in ("", "id", "index", "unnamed: 0")
+    index_columns = [0] if has_index else []
+    ends = _end_columns(header)
+    if not ends:
+        ends = [1, 2] if has_index else [0, 1]
+        if header:
+            warnings.append(
+                f"the header {', '.join(header)[:60]!r} is not understood, so column {ends[0] + 1} "
+                f"is read as the sender and column {ends[1] + 1} as the receiver; name them so"
+            )
+
+    def has_digits(position: int) -> bool:
+        return any(re.search(r"\d", cells[position]) for _, cells in rows if position < len(cells))
+
+    # A column without digits cannot hold weights, so it is safe to ignore.
+    others = [position for position in range(len(header)) if position not in ends + index_columns]
+    remark_columns = [position for position in others if not has_digits(position)]
+    if titles := [repr(header[position]) for position in remark_columns if header[position]]:
+        warnings.append(f"these columns are ignored: {', '.join(titles):.200}")
+    return _Columns(ends, index_columns + remark_columns, warnings)
+
+
+def _end_columns(header: list[str]) -> list[int]:
+    """Return the positions of the sender's and the receiver's column; [] if they are not named."""
+    title_words = [set(re.findall(r"[a-z]+|\d+", _split_camel_case(title))) for title in header]
+
+    def columns_with(end_words: set[str]) -> list[int]:
+        # The title "node 1" names an end, but a bare "1" is a client.
+        return [
+            position
+            for position, words in enumerate(title_words)
+            if words & end_words and not header[position].isdecimal()
+        ]
+
+    senders = columns_with(_SENDER_WORDS)
+    receivers = columns_with(_RECEIVER_WORDS)
+    is_unambiguous = len(senders) == len(receivers) == 1 and senders != receivers
+    return [*senders, *receivers] if is_unambiguous else []
+
+
+def _split_camel_case(title: str) -> str:
+    """Return a title in lower case, with its words separated: "fromNode" becomes "from node"."""
+    return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", title).lower()

@@ -143,31 +143,6 @@ class Graph(Part):
             self.network(run, 1)  # It raises NotConnectedError if no draw is connected.
 
 
-def draw_graph(graph: Graph, clients: int, rng: np.random.Generator) -> Any:
-    """Sample a communication graph and check that it has one node per client.
-
-    Built-in topologies give an `EdgeList`; custom ones give a NetworkX graph or a CSR matrix.
-    """
-    from scipy import sparse
-
-    if type(graph).draw is Graph.draw:  # No subclass overrides `draw`.
-        return graph._draw_edges(clients, rng)
-    drawn: Any = graph.draw(clients, rng)
-    is_matrix = isinstance(drawn, np.ndarray) or sparse.issparse(drawn)
-    if is_matrix and drawn.shape == (clients, clients):
-        matrix = sparse.csr_array(drawn.astype(np.float64))
-        matrix.sum_duplicates()
-        matrix.eliminate_zeros()
-        return matrix
-    if isinstance(drawn, nx.Graph) and set(drawn) == set(range(clients)):
-        return drawn
-    raise ValueError(
-        f"{type(graph).__name__}.draw: returned {type(drawn).__name__}, but must return a graph on "
-        f"the nodes 0 to {clients - 1} or a {clients} × {clients} matrix, with one node or row per "
-        "client"
-    )
-
-
 def sample_graph(graph: Graph, run: RunSettings, round: int) -> Any:
     """Sample a round's communication graph, handle disconnection, and drop failed links.
 
@@ -218,6 +193,31 @@ def _draw_acceptable(graph: Graph, clients: int, rng: np.random.Generator) -> tu
     raise NotConnectedError(
         f"graph.connect=resample: none of {CONNECT_DRAWS} draws of {graph.display_name} on "
         f"{clients} clients was connected; use a denser graph or graph.connect=bridge"
+    )
+
+
+def draw_graph(graph: Graph, clients: int, rng: np.random.Generator) -> Any:
+    """Sample a communication graph and check that it has one node per client.
+
+    Built-in topologies give an `EdgeList`; custom ones give a NetworkX graph or a CSR matrix.
+    """
+    from scipy import sparse
+
+    if type(graph).draw is Graph.draw:  # No subclass overrides `draw`.
+        return graph._draw_edges(clients, rng)
+    drawn: Any = graph.draw(clients, rng)
+    is_matrix = isinstance(drawn, np.ndarray) or sparse.issparse(drawn)
+    if is_matrix and drawn.shape == (clients, clients):
+        matrix = sparse.csr_array(drawn.astype(np.float64))
+        matrix.sum_duplicates()
+        matrix.eliminate_zeros()
+        return matrix
+    if isinstance(drawn, nx.Graph) and set(drawn) == set(range(clients)):
+        return drawn
+    raise ValueError(
+        f"{type(graph).__name__}.draw: returned {type(drawn).__name__}, but must return a graph on "
+        f"the nodes 0 to {clients - 1} or a {clients} × {clients} matrix, with one node or row per "
+        "client"
     )
 
 

@@ -186,18 +186,25 @@ class GivenEdges(Directed):
         return warnings
 
 
-def _adjacency(clients: int, arcs: np.ndarray) -> csr_array:
-    """Return the sparse adjacency matrix of directed edges, with self-loops added.
+def push_matrix(run: RunSettings, round: int) -> csr_array:
+    """Return a round's column-stochastic push-sum matrix.
 
-    Rows are receivers and columns are senders.
+    Each client splits its weight equally between itself and its links that have not failed.
     """
-    from scipy.sparse import csr_array
-
-    self_loops = _hops(clients, [0])
-    senders, receivers = np.concatenate([arcs, self_loops]).T
-    links = csr_array((np.ones(len(senders)), (receivers, senders)), shape=(clients, clients))
-    links.sum_duplicates()
-    links.data[:] = 1  # An arc that is listed several times counts once.
+    arcs = _directed_arcs(run, round)
+    if arcs is None:
+        # The graph is undirected. `round_edges` omits its failed links, and each of the others
+        # becomes two arcs.
+        pairs = round_edges(run, round).pairs
+        arcs = np.concatenate([pairs, pairs[:, ::-1]])
+    elif run.graph.link_drop:  # Each distinct arc fails with this probability.
+        arcs = np.unique(arcs, axis=0)
+        survives = run.stream("link_drop", round).random(len(arcs)) >= run.graph.link_drop
+        arcs = arcs[survives]
+    links = _adjacency(run.data.clients, arcs)
+    senders = links.indices  # In a CSR matrix, this is the column of each stored entry.
+    out_degrees = np.bincount(senders)  # These include the self-loops.
+    links.data /= out_degrees[senders]
     return links
 
 
@@ -223,25 +230,18 @@ def _directed_arcs(run: RunSettings, round: int) -> np.ndarray | None:
     return np.array(list(drawn.edges()), np.int64).reshape(-1, 2)
 
 
-def push_matrix(run: RunSettings, round: int) -> csr_array:
-    """Return a round's column-stochastic push-sum matrix.
+def _adjacency(clients: int, arcs: np.ndarray) -> csr_array:
+    """Return the sparse adjacency matrix of directed edges, with self-loops added.
 
-    Each client splits its weight equally between itself and its links that have not failed.
+    Rows are receivers and columns are senders.
     """
-    arcs = _directed_arcs(run, round)
-    if arcs is None:
-        # The graph is undirected. `round_edges` omits its failed links, and each of the others
-        # becomes two arcs.
-        pairs = round_edges(run, round).pairs
-        arcs = np.concatenate([pairs, pairs[:, ::-1]])
-    elif run.graph.link_drop:  # Each distinct arc fails with this probability.
-        arcs = np.unique(arcs, axis=0)
-        survives = run.stream("link_drop", round).random(len(arcs)) >= run.graph.link_drop
-        arcs = arcs[survives]
-    links = _adjacency(run.data.clients, arcs)
-    senders = links.indices  # In a CSR matrix, this is the column of each stored entry.
-    out_degrees = np.bincount(senders)  # These include the self-loops.
-    links.data /= out_degrees[senders]
+    from scipy.sparse import csr_array
+
+    self_loops = _hops(clients, [0])
+    senders, receivers = np.concatenate([arcs, self_loops]).T
+    links = csr_array((np.ones(len(senders)), (receivers, senders)), shape=(clients, clients))
+    links.sum_duplicates()
+    links.data[:] = 1  # An arc that is listed several times counts once.
     return links
 
 

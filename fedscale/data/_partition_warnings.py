@@ -1,0 +1,70 @@
+"""Warn about a partition that may not be what the user intended, such as one with empty clients."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from fedscale.data._sizes import size_warnings
+from fedscale.data.base import Data, Natural
+from fedscale.data.catalogue import Dataset
+from fedscale.data.custom import _named
+from fedscale.data.custom.table import join_first
+
+
+def sample_warnings(data: Data, dataset: Dataset, samples: np.ndarray) -> list[str]:
+    """Return warnings about adjusted split sizes, ignored client IDs and empty clients."""
+    warnings = size_warnings(data, dataset)  # These report splits of other sizes than requested.
+    metadata = data.dataset_metadata
+    if metadata and metadata.clients and not isinstance(data, Natural):
+        warnings.append(
+            f"{data.as_setting}: the {metadata.clients:,} clients of the data are not used; "
+            "set data.partition=natural to keep them"
+        )
+    # Unless `local_test` holds out a fraction of each client's samples, a natural client is scored
+    # on the samples of the test set that have its ID.
+    if isinstance(data, Natural) and not data.client_splits.local_test:
+        warnings += _unscored_clients(dataset)
+    # `test_client` names clients whose samples replace the test set.
+    if data.client_splits.test_client:
+        warnings += _test_client_warnings(data, dataset)
+    if (samples == 0).any() and not getattr(data, "allow_empty", False):
+        warnings.append(f"{(samples == 0).sum()} of {len(samples)} clients have no samples")
+    return warnings
+
+
+def _unscored_clients(dataset: Dataset) -> list[str]:
+    """Return a warning if some natural clients have test samples of their own, but not all."""
+    # These arrays have the client index of each sample, or −1 if it is unknown.
+    train_owners = dataset.train.clients
+    test_owners = dataset.test.clients
+    if train_owners is None or test_owners is None or not (test_owners >= 0).any():
+        return []
+    # Both masks have one element per client, up to the last client with training samples.
+    has_training = np.bincount(train_owners) > 0
+    num_clients = len(has_training)
+    test_counts = np.bincount(test_owners[test_owners >= 0], minlength=num_clients)
+    has_test = test_counts[:num_clients] > 0
+    unscored = np.flatnonzero(has_training & ~has_test)
+    if not len(unscored):
+        return []
+    names = np.asarray(dataset.client_names)[unscored] if len(dataset.client_names) else unscored
+    return [
+        f"{len(unscored):,} of {has_training.sum():,} clients have no test samples, and so no "
+        f"local score ({join_first([*map(str, names)])}); set data.local_test=0.25 to hold out "
+        "samples of every client"
+    ]
+
+
+def _test_client_warnings(data: Data, dataset: Dataset) -> list[str]:
+    """Return warnings if the held-out clients' samples are not comparable with the training set."""
+    problems = []
+    missing = np.setdiff1d(dataset.test.labels, dataset.train.labels)
+    if len(missing) and data.labels_are == "classes":
+        classes = join_first([dataset.class_names[label] for label in missing])
+        problems.append(f"no training client has these classes of the test set: {classes}")
+    if data.name == "heart" and _named.find(data.name):  # the built-in dataset, not a local path
+        problems.append(
+            "heart standardizes a hospital's training and test rows differently, and both are "
+            "now tested on; use data.name=heart_pooled"
+        )
+    return [f"data.test_client={data.test_client}: {problem}" for problem in problems]

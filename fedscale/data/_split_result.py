@@ -1,0 +1,44 @@
+"""Validate the sample indices that a user's `Data.split` method returns."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from fedscale.data.partitioning import Partition
+
+
+def checked_partition(
+    arrays: list[np.ndarray], scheme: str, clients: int, samples: int
+) -> Partition:
+    """Return `arrays` as a `Partition`, if they divide some of the `samples` among the `clients`.
+
+    Raises:
+        ValueError: they do not. The message starts with `scheme`, the name of the user's class.
+    """
+    if len(arrays) != clients:
+        raise ValueError(
+            f"{scheme}: split() returned {len(arrays)} index arrays for {clients} "
+            "clients; return exactly one array of sample indices per client"
+        )
+    if not all(map(_is_index_array, arrays)):
+        raise ValueError(
+            f"{scheme}: split() returned an array with the wrong shape or dtype; "
+            "return one 1-D array of integer sample indices per client"
+        )
+    parts = Partition.of(arrays)
+    if len(parts.indices) and not 0 <= parts.indices.min() <= parts.indices.max() < samples:
+        raise ValueError(
+            f"{scheme}: split() returned sample indices outside 0 … "
+            f"{samples - 1}; return valid indices into its labels argument"
+        )
+    if np.bincount(parts.indices).max(initial=0) > 1:
+        raise ValueError(
+            f"{scheme}: split() returned overlapping partitions; assign each sample "
+            "to at most one client"
+        )
+    return parts
+
+
+def _is_index_array(array: np.ndarray) -> bool:
+    """Return whether an array is one-dimensional, and is either empty or holds integers."""
+    return array.ndim == 1 and (len(array) == 0 or array.dtype.kind in "iu")
