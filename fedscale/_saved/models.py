@@ -18,59 +18,273 @@ from __future__ import annotations
 import json
 import tempfile
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save
 from torch import Tensor, nn
 
-from fedscale.algorithms._runtime.values import UnsupportedValueError
-from fedscale.config import ConfigError, RunConfig, build, recorded
+from fedscale._saved._final_models import can_read_alone, model_reader
+from fedscale._saved._model_file import inference_config, read_model_file
+from fedscale._saved._stand_in import worker_without_data
+from fedscale.config import ConfigError, RunConfig
 from fedscale.data._client_names import MAX_SAVED_NAMES, NameIndex
-from fedscale.data.base import Dirichlet
-from fedscale.data.catalogue import Dataset, Split
-from fedscale.data.custom._packing import InputLayout
 from fedscale.data.custom.preprocessing import Preprocessor
-from fedscale.data.partitioning import Partition
 from fedscale.data.scaling import Scale
 from fedscale.engine.api import Run
-from fedscale.engine.deployment import ModelReader
-from fedscale.engine.problems import Problem, load_problem, partition_data
-from fedscale.engine.worker import ClientWorker
-from fedscale.heads.base import Trained
 from fedscale.lazy import with_float32_default
-from fedscale.merge.mean import Mean
-from fedscale.models.base import Weights
 from fedscale.models.full.custom import ModuleBackbone
 from fedscale.models.language.component import Language
 from fedscale.models.language.export import adapter_files
-from fedscale.models.weights import WeightsUnavailableError
-from fedscale.payload import ClientStats, Payload
+from fedscale.payload import Payload
 from fedscale.records import files
-from fedscale.records.state import ClientStore, PopulationPayload
-from fedscale.regimes.server import Server
 
 BATCH = 256
 """Batch size for inference."""
 
 
-def _image_format(learner: Any) -> dict[str, Any]:
-    """Return the image size and normalization of prompt tuning's frozen vision transformer.
+def save_model(run: Run, path: str | Path) -> None:
+    """Save all clients' final models to the safetensors file `path`; equal ones are stored once.
 
-    The result is empty for any other model.
+    Raises:
+        ConfigError: the file cannot be written.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> import numpy as np
+        >>> x = np.random.default_rng(0).normal(size=(200, 4))
+        >>> keys = {"backbone.name": "linear", "data.clients": 2, "rounds": 1}
+        >>> run = fs.run(fs.preset("fedavg", data=(x, x.argmax(1)), **keys))
+        >>> fs.save_model(run, "model.safetensors")
+        >>> fs.load_model("model.safetensors").backbone
+        'linear'
     """
-    # Only such a transformer has a `spec`, which describes its inputs. The transformer is either
-    # the learner's attribute `model` or the learner itself.
-    model = getattr(learner, "model", learner)
-    spec = getattr(model, "spec", None)
-    if spec is None:
-        return {}
-    return {"image_size": spec.image_size, "mean": spec.mean, "std": spec.std}
+    tensors, metadata = pack_models(run)
+    file = Path(path).expanduser().absolute()
+    try:
+        files.write_bytes(file.parent, file.name, save(tensors, metadata))
+    except files.StoreError as error:
+        raise ConfigError(f"save-model={path}: {error}") from None
+
+
+def check_path(path: str) -> None:
+    """Check before training that the model file can be written.
+
+    Raises:
+        ConfigError: the path has the wrong suffix or is not writable.
+    """
+    file = Path(path).expanduser()
+    if file.suffix != ".safetensors":
+        raise ConfigError(
+            f"save-model={path}: models are saved in safetensors format; use a file name that ends "
+            "in .safetensors"
+        )
+    if not file.absolute().parent.is_dir() or file.is_dir():
+        raise ConfigError(
+            f"save-model={path}: the path is a folder or its parent does not exist; choose a file "
+            "in an existing folder"
+        )
+    try:
+        files.check_writable(file.absolute().parent)
+    except files.StoreError as error:
+        raise ConfigError(f"save-model={path}: {error}") from None
+
+
+def pack_models(
+    run: Run, client: int | None = None
+) -> tuple[dict[str, np.ndarray], dict[str, str]]:
+    """Return the tensors and metadata with which a run's final models are saved as safetensors.
+
+    If `client` is given, the other clients' models may be left out.
+    """
+    worker, reader = model_reader(run)
+    if client is not None and can_read_alone(reader, client):
+        models = reader.models(np.array([client]))
+        # The only model is in row 0. The array is just long enough to be indexed by `client`.
+        row_of_client = np.zeros(client + 1, np.int64)
+    else:
+        # For three clients with the models A, B and A, the results are [A, B] and [0, 1, 0].
+        models, row_of_client = reader.distinct_models()
+    tensors = {name: np.ascontiguousarray(value) for name, value in models.items()}
+    for name, value in worker.learner.fixed().items():  # the frozen parameters
+        tensors[f"fixed.{name}"] = value.cpu().contiguous().numpy()
+    metadata = {"config": run.config.json_text(), "samples": json.dumps(run.samples)}
+    return {**tensors, "clients": row_of_client}, metadata
+
+
+@with_float32_default
+def load_model(
+    source: Run | str | Path, client: int | str = 0, backbone: Any = None, device: str = "cpu"
+) -> Model:
+    """Load a client's model as it was evaluated after the final round, or early stopping's best.
+
+    Args:
+        source: the result of `fedscale.run`, or a file written by `save_model` or `--save-model`.
+        client: the client's ID or name; it matters for decentralized and personalized methods.
+        backbone: the model definition, needed if the file was saved from a custom model:
+            "FILE.py:function", a function, a class or a module.
+        device: the device to load the model on.
+
+    Raises:
+        ConfigError: the file or client does not exist, or the custom model is missing or differs.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> import numpy as np
+        >>> x = np.random.default_rng(0).normal(size=(200, 4))
+        >>> keys = {"backbone.name": "linear", "data.clients": 2, "rounds": 1}
+        >>> run = fs.run(fs.preset("fedavg", data=(x, x.argmax(1)), **keys))
+        >>> fs.load_model(run)(x[:5]).shape
+        torch.Size([5, 4])
+    """
+    loaded = _load_client(source, client, backbone, device)
+    return Model(loaded.learner, loaded.payload, loaded.input_format, loaded.config).eval()
+
+
+@with_float32_default
+def export_adapter(source: Run | str | Path, folder: str | Path, client: int | str = 0) -> None:
+    """Write a language model's LoRA adapters or soft prompts as a PEFT adapter folder.
+
+    Args:
+        source: the result of `fedscale.run` or `load_run`, or a file written by `save_model`.
+        folder: a new or empty folder, for `peft.PeftModel.from_pretrained`.
+        client: the client's ID or name; it matters for decentralized and personalized methods.
+
+    Raises:
+        ConfigError: the run trained no such adapter, or the folder cannot be written.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> fs.export_adapter("model.safetensors", "adapter")  # doctest: +SKIP
+
+        Other models have no PEFT adapter:
+
+        >>> run = fs.run(fs.preset("fedavg", rounds=1, **{"backbone.name": "linear"}))
+        >>> fs.export_adapter(run, "adapter")
+        Traceback (most recent call last):
+        fedscale.part.ConfigError: backbone.name=linear: only the LoRA adapters and prompts ...
+    """
+    loaded = _load_client(source, client, backbone=None, device="cpu")
+    run = loaded.config
+    # A backbone that trains LoRA adapters lists "lora" among its capabilities, `offers`.
+    # `run.prompts.held` is the number of soft prompts per client.
+    has_adapter = "lora" in run.backbone.offers or (run.prompts and run.prompts.held)
+    if not (isinstance(run.backbone, Language) and has_adapter):
+        raise ConfigError(
+            f"{run.backbone.as_setting}: only the LoRA adapters and prompts of language models can "
+            "be exported; use fedscale.load_model for other models"
+        )
+    _write_adapter(adapter_files(run, loaded.learner, loaded.payload), folder)
+
+
+def _write_adapter(contents: Mapping[str, bytes], folder: str | Path) -> None:
+    """Write the files `contents`, by name, into a new or empty folder."""
+    target = Path(folder).expanduser().absolute()
+    try:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        # Renaming a complete folder ensures that a failure leaves no partial adapter.
+        with tempfile.TemporaryDirectory(dir=target.parent) as scratch:
+            complete = Path(scratch, "adapter")
+            complete.mkdir()
+            for name, content in contents.items():
+                (complete / name).write_bytes(content)
+            complete.rename(target)
+    except OSError as error:
+        raise ConfigError(
+            f"{folder}: the adapter cannot be written ({error.strerror}); choose a new or empty "
+            "folder"
+        ) from None
+
+
+class _LoadedClient(NamedTuple):
+    """One client's final model."""
+
+    learner: Any
+    """The object that computes the forward pass, with the frozen weights loaded."""
+    payload: Payload
+    """The client's trained tensors, with a leading client axis of length 1."""
+    input_format: dict[str, Any]
+    config: RunConfig
+
+
+def _load_client(
+    source: Run | str | Path, client: int | str, backbone: Any, device: str
+) -> _LoadedClient:
+    """Load one client's final model from a finished run or from a model file."""
+    if isinstance(source, Run):
+        client_id = _client_number(client, input_format=source.samples)
+        config = source.config
+        tensors, metadata = pack_models(source, client_id)
+    else:
+        tensors, metadata = read_model_file(Path(source).expanduser())
+        saved_format = json.loads(metadata["samples"])
+        client_id = _client_number(client, saved_format)
+        config = inference_config(json.loads(metadata["config"]), backbone, saved_format)
+    row_of_client = tensors.pop("clients")
+    input_format = json.loads(metadata["samples"])
+    if not 0 <= client_id < len(row_of_client):
+        raise ConfigError(
+            f"client={client_id}: no such client; use an ID from 0 to {len(row_of_client) - 1}"
+        )
+
+    needs_pretrained = not _has_all_weights(config, tensors)
+    worker = worker_without_data(
+        config, input_format, device, client_stats={}, loads_pretrained=needs_pretrained
+    )
+    frozen, payload = _frozen_and_trained(tensors, row_of_client[client_id], device)
+    try:
+        # `fix` loads the frozen weights into the learner, and checks the shapes in `payload`.
+        worker.learner.fix(frozen, payload)
+    except (RuntimeError, LookupError, ValueError) as error:
+        mismatch = str(error).partition("\n")[0]
+        raise ConfigError(
+            f"backbone={config.backbone.display_name}: this architecture differs from the saved "
+            f"model: {mismatch}; set the backbone argument to the model definition that was used "
+            "for training"
+        ) from None
+    return _LoadedClient(worker.learner, payload, input_format, config)
+
+
+def _client_number(client: int | str, input_format: Mapping[str, Any]) -> int:
+    """Return the ID of a client that is given by its ID or, as a string, by its name."""
+    if not isinstance(client, str):
+        return client
+    if "client_names" not in input_format:
+        raise ConfigError(
+            f"client={client!r}: this run saved no names, which needs a natural partition of at "
+            f"most {MAX_SAVED_NAMES:,} clients; pass the client's ID as an integer"
+        )
+    try:
+        return NameIndex(input_format["client_names"]).number(client)
+    except ValueError as error:
+        raise ConfigError(f"client={client!r}: {error}") from None
+
+
+def _has_all_weights(config: RunConfig, tensors: Mapping[str, np.ndarray]) -> bool:
+    """Return whether the saved `tensors` make up the whole model, without pretrained weights."""
+    backbone = config.backbone
+    if isinstance(backbone, Language) and backbone.train == "lora":
+        # The language model below the adapters is frozen, and the file may leave it out.
+        return any(name.startswith("fixed.") for name in tensors)
+    # A model that is an ordinary PyTorch module is saved whole, unless only prompts were trained.
+    return isinstance(backbone, ModuleBackbone) and backbone.train != "prompts"
+
+
+def _frozen_and_trained(
+    tensors: Mapping[str, np.ndarray], row: int, device: str
+) -> tuple[dict[str, Tensor], Payload]:
+    """Divide saved tensors into the frozen weights and the trained ones of the model in `row`."""
+    payload = Payload()
+    frozen = {}
+    for name, value in tensors.items():
+        if name.startswith("fixed."):
+            frozen[name.removeprefix("fixed.")] = torch.tensor(value)
+        else:  # The slice keeps the leading client axis, with the length 1.
+            payload[name] = torch.tensor(value[row : row + 1], device=device)
+    return frozen, payload
 
 
 class Model(nn.Module):
@@ -181,7 +395,9 @@ class Model(nn.Module):
         learner_device = torch.empty(0, device=self.learner.device).device
         if learner_device != self._device:
             config, input_format = self._source
-            self.learner = _worker(config, input_format, str(self._device), client_stats={}).learner
+            self.learner = worker_without_data(
+                config, input_format, str(self._device), client_stats={}
+            ).learner
             self.trained = {name: value.to(self._device) for name, value in self.trained.items()}
         return self.learner
 
@@ -242,429 +458,15 @@ class Model(nn.Module):
             return module_caller.predict(client_module, x)
 
 
-@with_float32_default
-def load_model(
-    source: Run | str | Path, client: int | str = 0, backbone: Any = None, device: str = "cpu"
-) -> Model:
-    """Load a client's model as it was evaluated after the final round, or early stopping's best.
+def _image_format(learner: Any) -> dict[str, Any]:
+    """Return the image size and normalization of prompt tuning's frozen vision transformer.
 
-    Args:
-        source: the result of `fedscale.run`, or a file written by `save_model` or `--save-model`.
-        client: the client's ID or name; it matters for decentralized and personalized methods.
-        backbone: the model definition, needed if the file was saved from a custom model:
-            "FILE.py:function", a function, a class or a module.
-        device: the device to load the model on.
-
-    Raises:
-        ConfigError: the file or client does not exist, or the custom model is missing or differs.
-
-    Examples:
-        >>> import fedscale as fs
-        >>> import numpy as np
-        >>> x = np.random.default_rng(0).normal(size=(200, 4))
-        >>> keys = {"backbone.name": "linear", "data.clients": 2, "rounds": 1}
-        >>> run = fs.run(fs.preset("fedavg", data=(x, x.argmax(1)), **keys))
-        >>> fs.load_model(run)(x[:5]).shape
-        torch.Size([5, 4])
+    The result is empty for any other model.
     """
-    learner, payload, input_format, config = _load_client(source, client, backbone, device)
-    return Model(learner, payload, input_format, config).eval()
-
-
-def _client_number(client: int | str, input_format: Mapping[str, Any]) -> int:
-    """Return the ID of a client that is given by its ID or, as a string, by its name."""
-    if not isinstance(client, str):
-        return client
-    if "client_names" not in input_format:
-        raise ConfigError(
-            f"client={client!r}: this run saved no names, which needs a natural partition of at "
-            f"most {MAX_SAVED_NAMES:,} clients; pass the client's ID as an integer"
-        )
-    try:
-        return NameIndex(input_format["client_names"]).number(client)
-    except ValueError as error:
-        raise ConfigError(f"client={client!r}: {error}") from None
-
-
-def _load_client(
-    source: Run | str | Path, client: int | str, backbone: Any, device: str
-) -> tuple[Any, Payload, dict[str, Any], RunConfig]:
-    """Load one client's final model from a finished run or from a model file.
-
-    Return the learner, the client's trained tensors, the input format and the run configuration.
-    """
-    if isinstance(source, Run):
-        client_id = _client_number(client, input_format=source.samples)
-        config = source.config
-        tensors, metadata = pack_models(source, client_id)
-    else:
-        tensors, metadata = _read_model_file(Path(source).expanduser())
-        saved_format = json.loads(metadata["samples"])
-        client_id = _client_number(client, saved_format)
-        config = _inference_config(json.loads(metadata["config"]), backbone, saved_format)
-    row_of_client = tensors.pop("clients")
-    input_format = json.loads(metadata["samples"])
-    if not 0 <= client_id < len(row_of_client):
-        raise ConfigError(
-            f"client={client_id}: no such client; use an ID from 0 to {len(row_of_client) - 1}"
-        )
-
-    needs_pretrained = not _has_all_weights(config, tensors)
-    worker = _worker(
-        config, input_format, device, client_stats={}, loads_pretrained=needs_pretrained
-    )
-    frozen, payload = _frozen_and_trained(tensors, row_of_client[client_id], device)
-    try:
-        # `fix` loads the frozen weights into the learner, and checks the shapes in `payload`.
-        worker.learner.fix(frozen, payload)
-    except (RuntimeError, LookupError, ValueError) as error:
-        mismatch = str(error).partition("\n")[0]
-        raise ConfigError(
-            f"backbone={config.backbone.display_name}: this architecture differs from the saved "
-            f"model: {mismatch}; set the backbone argument to the model definition that was used "
-            "for training"
-        ) from None
-    return worker.learner, payload, input_format, config
-
-
-def _frozen_and_trained(
-    tensors: Mapping[str, np.ndarray], row: int, device: str
-) -> tuple[dict[str, Tensor], Payload]:
-    """Divide saved tensors into the frozen weights and the trained ones of the model in `row`."""
-    payload = Payload()
-    frozen = {}
-    for name, value in tensors.items():
-        if name.startswith("fixed."):
-            frozen[name.removeprefix("fixed.")] = torch.tensor(value)
-        else:  # The slice keeps the leading client axis, with the length 1.
-            payload[name] = torch.tensor(value[row : row + 1], device=device)
-    return frozen, payload
-
-
-def _has_all_weights(config: RunConfig, tensors: Mapping[str, np.ndarray]) -> bool:
-    """Return whether the saved `tensors` make up the whole model, without pretrained weights."""
-    backbone = config.backbone
-    if isinstance(backbone, Language) and backbone.train == "lora":
-        # The language model below the adapters is frozen, and the file may leave it out.
-        return any(name.startswith("fixed.") for name in tensors)
-    # A model that is an ordinary PyTorch module is saved whole, unless only prompts were trained.
-    return isinstance(backbone, ModuleBackbone) and backbone.train != "prompts"
-
-
-@with_float32_default
-def export_adapter(source: Run | str | Path, folder: str | Path, client: int | str = 0) -> None:
-    """Write a language model's LoRA adapters or soft prompts as a PEFT adapter folder.
-
-    Args:
-        source: the result of `fedscale.run` or `load_run`, or a file written by `save_model`.
-        folder: a new or empty folder, for `peft.PeftModel.from_pretrained`.
-        client: the client's ID or name; it matters for decentralized and personalized methods.
-
-    Raises:
-        ConfigError: the run trained no such adapter, or the folder cannot be written.
-
-    Examples:
-        >>> import fedscale as fs
-        >>> fs.export_adapter("model.safetensors", "adapter")  # doctest: +SKIP
-
-        Other models have no PEFT adapter:
-
-        >>> run = fs.run(fs.preset("fedavg", rounds=1, **{"backbone.name": "linear"}))
-        >>> fs.export_adapter(run, "adapter")
-        Traceback (most recent call last):
-        fedscale.part.ConfigError: backbone.name=linear: only the LoRA adapters and prompts ...
-    """
-    learner, payload, _, run = _load_client(source, client, None, "cpu")
-    # A backbone that trains LoRA adapters lists "lora" among its capabilities, `offers`.
-    # `run.prompts.held` is the number of soft prompts per client.
-    has_adapter = "lora" in run.backbone.offers or (run.prompts and run.prompts.held)
-    if not (isinstance(run.backbone, Language) and has_adapter):
-        raise ConfigError(
-            f"{run.backbone.as_setting}: only the LoRA adapters and prompts of language models can "
-            "be exported; use fedscale.load_model for other models"
-        )
-    contents = adapter_files(run, learner, payload)
-    target = Path(folder).expanduser().absolute()
-    try:
-        target.parent.mkdir(parents=True, exist_ok=True)
-        # Renaming a complete folder ensures that a failure leaves no partial adapter.
-        with tempfile.TemporaryDirectory(dir=target.parent) as scratch:
-            complete = Path(scratch, "adapter")
-            complete.mkdir()
-            for name, content in contents.items():
-                (complete / name).write_bytes(content)
-            complete.rename(target)
-    except OSError as error:
-        raise ConfigError(
-            f"{folder}: the adapter cannot be written ({error.strerror}); choose a new or empty "
-            "folder"
-        ) from None
-
-
-def save_model(run: Run, path: str | Path) -> None:
-    """Save all clients' final models to the safetensors file `path`; equal ones are stored once.
-
-    Raises:
-        ConfigError: the file cannot be written.
-
-    Examples:
-        >>> import fedscale as fs
-        >>> import numpy as np
-        >>> x = np.random.default_rng(0).normal(size=(200, 4))
-        >>> keys = {"backbone.name": "linear", "data.clients": 2, "rounds": 1}
-        >>> run = fs.run(fs.preset("fedavg", data=(x, x.argmax(1)), **keys))
-        >>> fs.save_model(run, "model.safetensors")
-        >>> fs.load_model("model.safetensors").backbone
-        'linear'
-    """
-    tensors, metadata = pack_models(run)
-    file = Path(path).expanduser().absolute()
-    try:
-        files.write_bytes(file.parent, file.name, save(tensors, metadata))
-    except files.StoreError as error:
-        raise ConfigError(f"save-model={path}: {error}") from None
-
-
-def check_path(path: str) -> None:
-    """Check before training that the model file can be written.
-
-    Raises:
-        ConfigError: the path has the wrong suffix or is not writable.
-    """
-    file = Path(path).expanduser()
-    if file.suffix != ".safetensors":
-        raise ConfigError(
-            f"save-model={path}: models are saved in safetensors format; use a file name that ends "
-            "in .safetensors"
-        )
-    if not file.absolute().parent.is_dir() or file.is_dir():
-        raise ConfigError(
-            f"save-model={path}: the path is a folder or its parent does not exist; choose a file "
-            "in an existing folder"
-        )
-    try:
-        files.check_writable(file.absolute().parent)
-    except files.StoreError as error:
-        raise ConfigError(f"save-model={path}: {error}") from None
-
-
-def pack_models(
-    run: Run, client: int | None = None
-) -> tuple[dict[str, np.ndarray], dict[str, str]]:
-    """Return the tensors and metadata with which a run's final models are saved as safetensors.
-
-    If `client` is given, the other clients' models may be left out.
-    """
-    worker, reader = _model_reader(run)
-    if client is not None and _can_read_alone(reader, client):
-        models = reader.models(np.array([client]))
-        # The only model is in row 0. The array is just long enough to be indexed by `client`.
-        row_of_client = np.zeros(client + 1, np.int64)
-    else:
-        # For three clients with the models A, B and A, the results are [A, B] and [0, 1, 0].
-        models, row_of_client = reader.distinct_models()
-    tensors = {name: np.ascontiguousarray(value) for name, value in models.items()}
-    for name, value in worker.learner.fixed().items():  # the frozen parameters
-        tensors[f"fixed.{name}"] = value.cpu().contiguous().numpy()
-    metadata = {"config": run.config.json_text(), "samples": json.dumps(run.samples)}
-    return {**tensors, "clients": row_of_client}, metadata
-
-
-def _model_reader(run: Run) -> tuple[ClientWorker, ModelReader]:
-    """Return a worker that has rebuilt the run's learner, and a reader of the clients' models.
-
-    The reader turns the clients' final state into the models with which they were evaluated.
-    """
-    algorithm = run.config.algorithm
-    # `run.payload` has the final state of all clients, and `store` reads it by client ID.
-    store = PopulationPayload.of(run.payload).store
-    # Some algorithms build a separate model for each client, such as a personalized one.
-    if algorithm is not None and algorithm._evaluates_separately:
-        return _reader_from_eval_model(run, store)
-    worker = _worker(run.config, run.samples, "cpu", run.client_stats)
-    return worker, ModelReader(worker.context, store)
-
-
-def _can_read_alone(reader: ModelReader, client: int) -> bool:
-    """Return whether `reader` can build this client's model without those of the other clients."""
-    if client not in reader.store.clients:
-        return False
-    # Only a reader from `_reader_from_eval_model` has `model_of`, which builds one model at a time.
-    if reader.model_of:
-        return True
-    # Any other reader sets `individual` if the user's own `eval_parameters` hook computes the
-    # models. That hook receives groups of clients, so its result may depend on the other clients.
-    has_custom_group_hook = reader.individual
-    return not has_custom_group_hook
-
-
-def _reader_from_eval_model(run: Run, store: ClientStore) -> tuple[ClientWorker, ModelReader]:
-    """Return a worker, and a reader that gets each client's model from the `eval_model` hook.
-
-    The hook may use the client's samples, so the worker loads the run's real data.
-    """
-    config = run.config
-    # The worker goes through the same two steps as before training, `setup` and `probe`.
-    worker = ClientWorker(0, "cpu")
-    problem = load_problem(config)  # the dataset and the pretrained weights
-    partition, client_stats = partition_data(config, problem.dataset)
-    worker.setup(config, problem, store.clients, partition, client_stats)  # It builds the learner.
-    worker.probe(dense=False)  # It creates the initial weights and the runner.
-    # The runner is the object that calls the hooks of the run's algorithm.
-    runner = worker.algorithm
-    assert runner is not None
-    last_round = int(run.summary["round"])
-    # `evaluate(client)` reads the client's state from `store` and calls `eval_model` for it. It
-    # returns the module, together with a record of what else the hook did.
-    evaluate = runner.evaluation(last_round, read=lambda client: store.read(np.array([client])))
-
-    def model_of(client: int) -> dict[str, np.ndarray]:
-        try:
-            module = evaluate(client)[0]
-            # `complete` copies the module's state to arrays; `name` is for its error messages.
-            return runner.models.complete(module, name="its module")
-        except UnsupportedValueError:
-            raise ConfigError(
-                f"client={client}: the module from eval_model has another architecture than the "
-                "run's model, so it cannot be saved or loaded; rebuild it from "
-                "Run.client_state() and Run.server_state()"
-            ) from None
-
-    return worker, ModelReader(worker.context, store, model_of)
-
-
-def _worker(
-    config: RunConfig,
-    input_format: Any,
-    device: str,
-    client_stats: ClientStats,
-    loads_pretrained: bool = True,
-) -> ClientWorker:
-    """Create a worker that rebuilds a run's model without loading the training data.
-
-    The worker builds its `learner` as it does in training, but from a made-up dataset. A caller
-    that is about to replace all weights can skip the pretrained ones with `loads_pretrained=False`.
-    """
-    dataset = _stand_in_dataset(config, input_format)
-    model_files = None
-    weights: Weights = {}
-    try:
-        if loads_pretrained:
-            model_files = config.backbone.fetch_model_files(config)
-            weights = config.backbone.arrays()
-    except WeightsUnavailableError as error:
-        raise ConfigError(str(error)) from None
-    worker = ClientWorker(0, device)
-    # A problem is a dataset with pretrained weights. `grey` says that its images are grayscale.
-    problem = Problem(dataset, weights, grey=input_format["grey"], model_files=model_files)
-    # `setup` builds `worker.learner`. It needs each client's sample indices, which are all empty.
-    no_samples = Partition(indices=[], offsets=np.zeros(config.data.clients + 1))
-    worker.setup(config, problem, range(config.data.clients), no_samples, client_stats)
-    return worker
-
-
-def _stand_in_dataset(config: RunConfig, input_format: Any) -> Dataset:
-    """Return a dataset in the run's input format, with two made-up samples per domain.
-
-    A domain is one of the source datasets from which a run's data may be combined.
-    """
-    inputs = [_stand_ins(dtype, shape, input_format) for dtype, shape in input_format["kinds"]]
-    count = 2 * len(inputs)
-    # If the task's targets are not class labels, "targets" is the shape of one of them.
-    targets = None
-    if "targets" in input_format and config.task._target_type != "multiclass":
-        targets = np.resize([0.0, 1.0], (count, *input_format["targets"])).astype(np.float32)
-    domain_of_sample = np.repeat(np.arange(len(inputs)), 2)
-    split = Split(
-        tuple(inputs), labels=np.zeros(count, np.int64), domains=domain_of_sample, targets=targets
-    )
-    class_counts = tuple(input_format["classes"])  # the number of classes in each domain
-    dataset = Dataset(
-        name="samples",
-        domains=("",) * len(class_counts),  # The domains need no names.
-        classes=class_counts,
-        train=split,
-        test=split,
-        vocabulary=input_format.get("vocabulary", 0),
-        preprocessing=input_format.get("preprocessing", ""),
-    )
-    if "mean_image" in input_format:
-        dataset = replace(dataset, _mean_image=np.array(input_format["mean_image"], np.float32))
-    return dataset
-
-
-def _stand_ins(dtype: str, shape: Sequence[int], input_format: Any) -> np.ndarray:
-    """Return two samples of a dataset's format that are valid for most models."""
-    # If the model has several inputs, a layout lists them and packs them into one array.
-    if layout := InputLayout.read(input_format.get("preprocessing", "")):
-        inputs = {
-            name: _made_up_pair(input_dtype, input_shape)
-            for name, input_dtype, input_shape in layout.entries
-        }
-        return layout.pack(inputs)
-    return _made_up_pair(dtype, shape)
-
-
-def _made_up_pair(dtype: str, shape: Sequence[int]) -> np.ndarray:
-    """Return an array of shape (2, *shape) with values that most models accept."""
-    if dtype.startswith("f"):  # floating point
-        return np.random.default_rng(0).normal(size=(2, *shape)).astype(dtype)
-    # Integers are 1, 0, 1, 0, … An input that is a length is thus positive, and a sequence of
-    # tokens is never all padding.
-    return np.stack([np.resize([1, 0], shape)] * 2).astype(dtype)
-
-
-def _read_model_file(path: Path) -> tuple[dict[str, np.ndarray], dict[str, str]]:
-    try:
-        with safe_open(path, framework="np") as file:
-            metadata = file.metadata() or {}
-            tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
-    except (OSError, SafetensorError) as error:
-        reason = str(error).partition("\n")[0]
-        raise ConfigError(
-            f"{path}: the model file cannot be read ({reason}); pass a file written by "
-            "--save-model or fedscale.save_model"
-        ) from None
-    if "clients" not in tensors or not {"config", "samples"} <= metadata.keys():
-        raise ConfigError(
-            f"{path}: this is not a fedscale model file; create one with --save-model"
-        )
-    return tensors, metadata
-
-
-def _inference_config(settings: dict[str, Any], backbone: Any, input_format: Any) -> RunConfig:
-    """Build a minimal run configuration from the model and task settings of a saved file."""
-    # `restore_component` rebuilds a component from its saved settings. `backbone` is the user's
-    # definition of a custom model, or None.
-    values = {"backbone": recorded.restore_component("backbone", settings["backbone"], backbone)}
-    for slot in settings.keys() & {"prompts", "lora"}:
-        values[slot] = recorded.restore_component(slot, settings[slot])
-    # The head's weights come from the file, so it does not matter how the run computed them.
-    values["head"] = Trained(normalise=settings["head"]["normalise"])
-    task = _built_in_task(settings.get("task", {"name": "classes"}), input_format)
-    # A configuration must have data, an aggregation rule and a protocol. Inference uses none of
-    # them, so `Dirichlet`, `Mean` and `Server` are placeholders, and so is the data's hash.
-    base = {
-        "merge": Mean(),
-        "regime": Server(),
-        "seed": settings["seed"],
-        "data": Dirichlet(name="samples", sha256="0" * 64, masks=task["name"] == "segmentation"),
-        "task": recorded.restore_component("task", task),
-        "precision": settings["precision"],
-    }
-    return build(base, values)
-
-
-def _built_in_task(task: dict[str, Any], input_format: Any) -> dict[str, Any]:
-    """Return a saved task's settings or, for a custom task, those of a matching built-in one.
-
-    Inference does not need a custom task's loss, so its code does not have to be available.
-    """
-    is_custom = bool(task.get("code"))  # the hash of a custom task's code
-    if not is_custom:
-        return task
-    if len(input_format.get("targets", ())) == 2:  # Each target is a mask (height, width).
-        return {"name": "segmentation", "ignore_index": task.get("ignore_index", 255)}
-    if input_format.get("unit") is not None:  # Only regression standardizes its targets.
-        return {"name": "numbers"}  # the stored name of regression
-    return {"name": "classes"}  # the stored name of classification
+    # Only such a transformer has a `spec`, which describes its inputs. The transformer is either
+    # the learner's attribute `model` or the learner itself.
+    model = getattr(learner, "model", learner)
+    spec = getattr(model, "spec", None)
+    if spec is None:
+        return {}
+    return {"image_size": spec.image_size, "mean": spec.mean, "std": spec.std}
