@@ -2,39 +2,28 @@
 
 Each command parses its arguments, calls the package and prints the result. A command's return value
 is the exit status, and a `ConfigError` is printed as a message without a traceback. `sweep`,
-`benchmarks` and `reproduce` are defined in `fedscale.sweep`. The help texts are in the decorators.
+`benchmarks` and `reproduce` are defined in `fedscale.sweep`. The help texts are in the decorators,
+and the code for the longer outputs is in `fedscale._cli`.
 """
 
 from __future__ import annotations
 
 import contextlib
-import math
 import shlex
 import sys
 from collections.abc import Sequence
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import click
 from rich.console import Console
-from rich.table import Table
 
 import fedscale
-from fedscale.config import (
-    ConfigError,
-    RunConfig,
-    _method_list,
-    help_texts,
-    parse_overrides,
-    preset,
-    scales,
-)
-from fedscale.config._subsets import log_subset, printed_by
+from fedscale._cli import listings, run_output
+from fedscale.config import ConfigError, RunConfig, _method_list, parse_overrides, preset, scales
+from fedscale.config._subsets import printed_by
 from fedscale.data import catalogue, check, layouts, sources
-from fedscale.data.base import Data, Dirichlet
-from fedscale.data.custom._named import NAMED
-from fedscale.data.custom.loading import omit_reported
 from fedscale.install import install_command
 from fedscale.methods import METHODS
 from fedscale.placement import sessions
@@ -47,10 +36,6 @@ from fedscale.sweep._reproduce.command import reproduce_
 from fedscale.sweep.command import sweep_
 from fedscale.sweep.options import FAILED, benchmark_option, legend_options, run_command
 from fedscale.sweep.parse import suggest_sweep_command
-from fedscale.tasks import measures
-
-if TYPE_CHECKING:
-    from fedscale.engine.api import Run
 
 # Commands import PyTorch, Ray and the plotting libraries only when they run, so `--help` is fast.
 
@@ -98,17 +83,13 @@ def run_(  # noqa: PLR0917 (a released signature)
     """Implement `fedscale run`: train one method once and print a line per evaluation."""
     config = _parse_config(method, scale, overrides, benchmark)
     if results is not None:
-        try:
-            results = absolute_path(results)
-            check_writable(join(results, RUNS))  # Single runs are saved in the subfolder `RUNS`.
-        except StoreError as error:
-            raise ConfigError(f"results={display_path(results)}: {error}") from None
+        results = _writable_results_folder(results)
     # Choose the Ray cluster, if any, and check that this machine has enough CPUs and GPUs.
     resolved_address = sessions.resolve_for_run(config, address)
     sessions.preflight(config, resolved_address)
     console = Console(soft_wrap=True, highlight=False, markup=False, emoji=False)
     if dry_run:
-        _describe_run(config, resolved_address, console)
+        run_output.describe_run(config, resolved_address, console)
         return 0
 
     from fedscale.engine.api import run
@@ -120,13 +101,8 @@ def run_(  # noqa: PLR0917 (a released signature)
 
         saved_models.check_path(save_model)  # A bad path should fail before training.
 
-    def print_evaluation(record: dict[str, Any]) -> None:
-        console.print(
-            f"round {record['round']:>4}/{config.total_steps}  {_format_evaluation(record, config)}"
-        )
-
-    _print_benchmark(config, console)
-    _print_evaluation_interval(config, console)
+    run_output.print_heading(config, console)
+    print_evaluation = partial(run_output.print_evaluation, config, console)
     try:
         # If the run uses only a subset of the data, `printed_by` prints the note that says so.
         with printed_by(console.print):
@@ -136,48 +112,13 @@ def run_(  # noqa: PLR0917 (a released signature)
     except RUN_ERRORS as error:
         print(f"{config.run_id}: {error}", file=sys.stderr)
         return FAILED
-    _print_outcome(result, console)
+    run_output.print_outcome(result, console)
     if results:
         console.print(f"results: {display_path(join(results, RUNS))}")
     if save_model is not None:
         saved_models.save_model(result, save_model)
         console.print(f"models:  {save_model}")
     return 0
-
-
-def _print_outcome(result: Run, console: Console) -> None:
-    """Print a finished run's warnings, clusters, best round and status."""
-    summary = result.summary
-    # `omit_reported` drops the warnings about the dataset, which were printed before training.
-    if warnings := omit_reported(summary["warnings"]):
-        console.print(f"warning: {warnings}")
-    if len(result.clusters):
-        # The table has one row per candidate clustering, of which the run has chosen one. Its
-        # column "clusters" holds the members of each cluster.
-        chosen = result.clusters.loc[result.clusters["chosen"], "clusters"].iloc[0]
-        sizes = ", ".join(str(len(members)) for members in chosen)
-        console.print(f"clusters: {len(chosen)}, with {sizes} clients")
-    if result.config.early_stopping:
-        console.print(
-            f"best round on validation data: {summary['round']} of {summary['steps']}  "
-            f"{_format_evaluation(summary, result.config)}"
-        )
-    console.print(f"run_id {summary['run_id']}: {summary['status']}")
-
-
-def _describe_run(config: RunConfig, address: str, console: Console) -> None:
-    """Print the output of `fedscale run --dry-run`: the settings, run ID and estimated memory."""
-    descriptions = help_texts.settings_help(config)
-    for key, value in config.flat().items():
-        setting = f"{key} = {value}"
-        console.print(f"{setting:<36} # {descriptions[key]}" if key in descriptions else setting)
-    console.print(f"run_id = {config.run_id}")
-    with printed_by(console.print):
-        log_subset(config.data)
-
-    from fedscale.sweep.dry_run import describe_memory
-
-    describe_memory([config], address, console)
 
 
 def _parse_config(
@@ -200,61 +141,14 @@ def _parse_config(
         raise
 
 
-def _print_benchmark(config: RunConfig, console: Console) -> None:
-    """Print the name of the run's benchmark, if it has one, and the settings that were changed."""
-    if config.overridden is None:  # The run does not use a benchmark.
-        return
-    # On a benchmark, `scale` holds its name, and `overridden` the keys that the user changed.
-    settings = config.flat()
-    changes = [f"{key}={settings.get(key, 'none')}" for key in config.overridden.split()]
-    heading = f"benchmark {config.scale}"
-    if changes:
-        heading += f" changed by {', '.join(changes)}"
-    console.print(heading)
-
-
-def _print_evaluation_interval(config: RunConfig, console: Console) -> None:
-    """Print how often the run is evaluated, because nothing is printed between evaluations."""
-    # `total_steps` counts communication rounds, and normally equals `rounds`. In protocols such as
-    # SSD-FL, however, `rounds` and `eval_every` count cycles of several communication rounds.
-    rounds_per_cycle = config.total_steps // max(config.rounds, 1)
-    interval = config.eval_every * rounds_per_cycle
-    if console.is_terminal and 1 < interval < config.total_steps:
-        console.print(f"{config.total_steps} rounds, evaluated every {interval} ...")
-
-
-def _format_evaluation(record: dict[str, Any], config: RunConfig) -> str:
-    """Format the metrics of one evaluation as a progress line.
-
-    The line shows the clients' mean score with its confidence interval, the lowest and highest
-    client scores, and further metrics such as the loss.
-    """
-    # `score` describes the task's primary metric. `record` has its statistics over the clients in
-    # columns such as "accuracy_mean" and "accuracy_ci".
-    score, *other_metrics = measures.task_metrics(config.flat())
-
-    def statistic(kind: str) -> float:
-        value = record[f"{score.name}_{kind}"]
-        return math.nan if value is None else score.factor * value  # 100 for a percentage, else 1
-
-    digits = 1 if score.percent else 3
-    line = f"{score.title} {statistic('mean'):5.{digits}f}"
-    if statistic("ci") > 0:
-        line += f" ± {statistic('ci'):.{digits}f}"
-    if score.percent:
-        line += " %"
-    line += f" (clients {statistic('min'):.{digits}f} to {statistic('max'):.{digits}f})"
-
-    extras = [(metric.title, record[metric.name]) for metric in other_metrics]
-    extras += [("consensus error", record["consensus_error"]), ("loss", record["loss"])]
-    if config.metric:  # The user has added a custom metric.
-        extras += [(name, record[name]) for name in config.metric.columns]
-    extras.append(("attack success rate", record.get(measures.ATTACK_SUCCESS_RATE)))
-    if config.devices:  # The run simulates the speed of the clients' devices.
-        extras.append(("simulated seconds", record["sim_seconds"]))
-    if stopping := config.early_stopping:
-        extras.append((f"validation {stopping.monitor}", record[measures.VALIDATION_VALUE]))
-    return line + "".join(f"  {title} {value:.4g}" for title, value in extras if value is not None)
+def _writable_results_folder(results: str) -> str:
+    """Return the absolute path of `--results`, after checking that a run can be saved there."""
+    try:
+        results = absolute_path(results)
+        check_writable(join(results, RUNS))  # Single runs are saved in the subfolder `RUNS`.
+    except StoreError as error:
+        raise ConfigError(f"results={display_path(results)}: {error}") from None
+    return results
 
 
 cli.add_command(sweep_)
@@ -275,23 +169,29 @@ def export(source: str, folder: str, run_id: str | None, client: int) -> None:
     """Implement `fedscale export`: save a client's LoRA adapter or soft prompts for PEFT."""
     from fedscale._saved.models import export_adapter
     from fedscale._saved.runs import load_run
-    from fedscale.records.reading import load
 
     if run_id is None and not source.endswith(".safetensors"):
-        run_ids = load(source, "runs", {"status": "completed"})["run_id"].tolist()
-        if not run_ids:
-            raise ConfigError(
-                f"{source}: found 0 completed runs to export; finish the sweep first, or give a "
-                "file written by --save-model"
-            )
-        if len(run_ids) > 1:
-            raise ConfigError(
-                f"{source}: found {len(run_ids)} completed runs, but only one can be exported; "
-                f"choose one with --run {' or '.join(run_ids[:4])}"
-            )
-        run_id = run_ids[0]
+        run_id = _only_completed_run(source)
     export_adapter(source if run_id is None else load_run(source, run_id), folder, client)
     print(f"wrote {folder}")
+
+
+def _only_completed_run(source: str) -> str:
+    """Return the ID of the completed run in a results folder, which must have exactly one."""
+    from fedscale.records.reading import load
+
+    run_ids = load(source, "runs", {"status": "completed"})["run_id"].tolist()
+    if not run_ids:
+        raise ConfigError(
+            f"{source}: found 0 completed runs to export; finish the sweep first, or give a "
+            "file written by --save-model"
+        )
+    if len(run_ids) > 1:
+        raise ConfigError(
+            f"{source}: found {len(run_ids)} completed runs, but only one can be exported; "
+            f"choose one with --run {' or '.join(run_ids[:4])}"
+        )
+    return str(run_ids[0])
 
 
 @cli.command(
@@ -305,32 +205,7 @@ def methods(name: str | None = None) -> None:
     if name:
         print(_method_list.describe(name))
     else:
-        _print_method_tables()
-
-
-def _print_method_tables() -> None:
-    """Print one table of methods per mechanism, such as averaging, under a single header row."""
-    # Piped output is not wrapped, so that grep returns whole rows.
-    console = Console(width=None if sys.stdout.isatty() else 1000, markup=False, highlight=False)
-    # These widths align the columns of the separate tables.
-    widths = {"method": max(map(len, METHODS)), "server": 8, "sends": min(28, console.width // 5)}
-    titles = ["method", "server", "sends", "summary"]
-    if console.width >= 140:  # in a narrower terminal, the summaries need the space
-        titles.append("paper")
-    entries = _method_list.indexed()  # The description of each method, by name
-    for index, (mechanism, names) in enumerate(_method_list.by_mechanism(entries).items()):
-        table = Table(box=None, pad_edge=False, show_header=index == 0)
-        for title in titles:
-            table.add_column(title, overflow="fold", min_width=widths.get(title))
-        sends_column = table.columns[titles.index("sends")]
-        sends_column.max_width = widths["sends"] if sys.stdout.isatty() else None
-        for method in names:
-            entry = entries[method]
-            cells = method, entry.server, entry.sends, entry.summary, entry.paper
-            table.add_row(*cells[: len(titles)])  # The paper is left out if it has no column.
-        separator = "\n" if index > 0 else ""
-        console.print(f"{separator}{mechanism}:", style="bold")
-        console.print(table)
+        listings.print_method_tables()
 
 
 @cli.command("models", help="List the cached Hugging Face models with their sizes and folders.")
@@ -353,42 +228,7 @@ def data() -> None:
 @data.command("list", help="List the built-in datasets, their sizes and their availability.")
 def data_list() -> None:
     """Print a table of the built-in datasets, with their sizes and whether they are downloaded."""
-    table = Table(box=None, pad_edge=False)
-    for title in ("name", "domains", "classes", "train", "test", "available", "location"):
-        table.add_column(title, overflow="fold")
-    # The catalogue has the image datasets. Each consists of one or more source datasets, which are
-    # called its domains.
-    for name, domains in catalogue.CATALOGUE.items():
-        # If the dataset is missing, `location` says how to get it.
-        is_available, location = catalogue.available(name)
-        table.add_row(
-            name,
-            ", ".join(domain.name for domain in domains),
-            str(sum(domain.classes for domain in domains)),
-            str(sum(domain.train_size for domain in domains)),
-            str(sum(domain.test_size for domain in domains)),
-            "yes" if is_available else "no",
-            location,
-        )
-    # `NAMED` has the datasets of tables and texts. Their rows show a description under "domains".
-    for name, dataset in NAMED.items():
-        folder = sources.find(dataset.source)
-        source = layouts.SOURCES[dataset.source]
-        location = str(folder) if folder else sources.how_to_get(dataset.source)
-        about = f"{source.about} (licence: {source.licence})"
-        classes = source.classes or "texts"
-        table.add_row(name, about, str(classes), "", "", "yes" if folder else "no", location)
-    about = "Synthetic(α, β) of FedProx"
-    table.add_row("synthetic", about, "10", "any", "any", "yes", "generated for any data.clients")
-    _console().print(table)
-
-
-def _data_domains(names: Sequence[str]) -> list[tuple[str, catalogue.Domain]]:
-    """Return a (display name, domain) pair for each source dataset of the named datasets."""
-    try:
-        return check.domains(names)
-    except ValueError as error:
-        raise ConfigError(str(error)) from None
+    _console().print(listings.dataset_table())
 
 
 @data.command("fetch", help="Download the named datasets unless they are already cached.")
@@ -423,6 +263,14 @@ def data_check(names: Sequence[str]) -> int:
     return FAILED if failed else 0
 
 
+def _data_domains(names: Sequence[str]) -> list[tuple[str, catalogue.Domain]]:
+    """Return a (display name, domain) pair for each source dataset of the named datasets."""
+    try:
+        return check.domains(names)
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+
+
 @data.command(
     "show",
     help="Plot each client's label distribution and print the client sizes, without training. "
@@ -435,63 +283,10 @@ def data_check(names: Sequence[str]) -> int:
 @click.option("--out", help="Output file: .png, .pdf or .svg.  [default: NAME-PARTITION.png]")
 def data_show(name: str, words: Sequence[str], seed: int, out: str | None) -> int:
     """Partition a dataset, print the clients' sample counts and plot their label distributions."""
-    from fedscale.config.settings import apply_overrides
-    from fedscale.config.user_errors import wrap_component_error
-    from fedscale.data.show import PartitionSummary
-    from fedscale.models.base import CNN, Backbone
-    from fedscale.models.errors import WeightsUnavailableError
+    from fedscale._cli.data_show import show_partition
 
-    overrides = {"data.name": name, **parse_overrides(words)}
-    for key, value in overrides.items():
-        is_other_setting = not key.startswith(("data.", "backbone."))
-        is_second_dataset = key == "data.name" and value != name
-        if is_other_setting or is_second_dataset:
-            raise ConfigError(
-                f"{key}={value}: `fedscale data show` takes one dataset name, followed only by "
-                "data.* settings and a language model's backbone.* settings; remove this argument"
-            )
-    backbone_settings = _settings_with_prefix(overrides, "backbone.")
-    # `apply_overrides(default, base class, settings)` applies the settings to a default component.
-    # They may also select another subclass of the base class, as `data.partition=iid` does.
-    backbone = apply_overrides(CNN(), Backbone, backbone_settings) if backbone_settings else None
-    data_config = apply_overrides(
-        Dirichlet(clients=20), Data, _settings_with_prefix(overrides, "data.")
-    )
-    assert isinstance(data_config, Data)
-    try:
-        summary = PartitionSummary.of(data_config, seed)
-        example = summary.example(backbone)  # These lines preview a text sample, if there is one.
-    except (ValueError, WeightsUnavailableError, sources.DataUnavailableError) as error:
-        raise ConfigError(str(error)) from None
-    except Exception as error:
-        is_built_in = data_config.origin is None
-        if is_built_in:
-            raise
-        # The partition is the user's own class, so the error is reported as a mistake in it.
-        raise wrap_component_error(data_config, error) from None
-    partition_name = summary.data.display_name.partition(":")[0]
-    path = Path(out or f"{summary.dataset.name}-{partition_name}.png")
-    if path.suffix not in (".png", ".pdf", ".svg"):
-        raise ConfigError(
-            f"--out {out}: the plot cannot be saved in this format; the file name must end in "
-            ".png, .pdf or .svg"
-        )
-    try:
-        summary.figure().savefig(path, dpi=200)
-    except OSError as error:
-        raise ConfigError(
-            f"--out {path}: the plot could not be saved ({error.strerror or error}); choose a "
-            "writable path"
-        ) from None
-    print(*summary.lines(), *example, f"wrote {path}", sep="\n")
+    show_partition(name, words, seed, out)
     return 0
-
-
-def _settings_with_prefix(settings: dict[str, Any], prefix: str) -> dict[str, Any]:
-    """Return the settings whose keys start with `prefix`, without that prefix."""
-    return {
-        key.removeprefix(prefix): value for key, value in settings.items() if key.startswith(prefix)
-    }
 
 
 @cli.command("doctor", help="Check this machine's hardware, packages, datasets and model weights.")

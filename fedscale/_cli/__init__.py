@@ -1,0 +1,1 @@
+"""The longer outputs of the commands that `fedscale.cli` defines."""
