@@ -10,17 +10,10 @@ from typing import Any
 
 from pydantic.fields import FieldInfo
 
-from fedscale.config.settings import (
-    iter_settings,
-)
-from fedscale.config.slots import (
-    BASES,
-    with_defaults,
-)
+from fedscale.config.settings import iter_settings
+from fedscale.config.slots import BASES, with_defaults
 from fedscale.part import Part
-from fedscale.records.keys import (
-    LAYOUT_KEYS,
-)
+from fedscale.records.keys import LAYOUT_KEYS
 
 
 def overridden_keys(

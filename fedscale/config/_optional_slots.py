@@ -12,18 +12,10 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from fedscale.config.settings import (
-    ConfigError,
-)
-from fedscale.config.slots import (
-    BASES,
-    DEFAULTS,
-    is_switched_off,
-)
+from fedscale.config.settings import ConfigError
+from fedscale.config.slots import BASES, DEFAULTS, is_switched_off
 from fedscale.part import Part
-from fedscale.records.keys import (
-    OPTIONAL_SLOTS,
-)
+from fedscale.records.keys import OPTIONAL_SLOTS
 
 
 def switch_optional_slots(
