@@ -90,6 +90,8 @@ def _are_scalars(values: list[Any]) -> bool:
     if not values:
         return True
     first = values[0]
+    if isinstance(first, tuple) and first and _num_rows(first[0]):  # This is a sample (x, y).
+        return False
     return isinstance(first, int | float | str) or not _num_rows(first)
 
 

@@ -87,6 +87,12 @@ def test_each_client_keeps_its_training_and_test_samples(kind, form, clients):
 
 
 @pytest.mark.parametrize("kind", KINDS)
+def test_equally_large_splits_are_not_samples_and_labels(kind):
+    data = convert({n: (KINDS[kind](n, 20), KINDS[kind](n, 20)) for n in range(2)})
+    assert sizes(data) == {0: (20, 20), 1: (20, 20)}
+
+
+@pytest.mark.parametrize("kind", KINDS)
 def test_a_list_or_dictionary_selects_natural_clients(kind):
     parts = [KINDS[kind](n, 20 + n) for n in range(11)]
     for value in (parts, dict(zip("abcdefghijk", parts, strict=True))):

@@ -131,7 +131,7 @@ def test_a_large_folder_that_changes_right_after_its_listing_is_read_again(monke
         Image.new("L", (8, 8), number).save(path)
     first = loading.inspect_dataset("photos")
     with monkeypatch.context() as patched:
-        patched.setattr(_opening, "list_files", lambda _: pytest.fail("listed twice"))
+        patched.setattr(_opening.hashing, "hash_files", lambda *_: pytest.fail("listed twice"))
         assert loading.inspect_dataset("photos") == first
     if change == "remove":
         files[2].unlink()
