@@ -145,7 +145,7 @@ def sweep_table(
         # These methods share no seed with the baseline.
         "unpaired": unpaired(by_run, keys_without_method),
     }
-    table.attrs |= _describe_evaluation(rounds, all_runs)
+    table.attrs.update(_describe_evaluation(rounds, all_runs).items())
     return table
 
 
