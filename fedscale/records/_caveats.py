@@ -13,6 +13,8 @@ _EXTRA_TRIALS = (
     "On the three fmnist leaderboards, DecentLaM, FedAvg-FT and FedBABU had extra tuning trials "
     "after test scores were seen."
 )
+COLUMN = "stored.note"
+"""The column in which a CSV file repeats the remarks on its stored baselines."""
 EXPLODED_LOSS = "the training loss rose above"
 """The start of the warning that marks a run as unstable, even if it has completed."""
 UNSTORED_RUNS = {"heart": "FedAvg scored 76.9 ± 1.4 and FedAdam 77.6 ± 1.7"}

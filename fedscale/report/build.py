@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from fedscale.records import files
+from fedscale.records import _caveats, files
 from fedscale.report import (
     _latex,
     _objective,
@@ -203,6 +203,8 @@ def save_table(results: files.Place, name: str, table: pd.DataFrame, shown: Tabl
 
     `table` holds the raw values for the CSV file, and `shown` is the formatted table for LaTeX.
     """
+    if caveats := table.attrs.get("caveats"):  # A CSV file has no caption that could hold them.
+        table = table.assign(**{_caveats.COLUMN: " ".join(caveats)})
     texts = {"csv": csv_text(table), "tex": latex(shown)}
     _latex.warn_of_problems(f"figures/{name}.tex", [texts["tex"]])
     return [

@@ -16,7 +16,7 @@ import fedscale as fs
 from analysis import leaderboards
 from fedscale.cli import cli
 from fedscale.config import _benchmarks
-from fedscale.records import _baselines
+from fedscale.records import _baselines, _caveats
 from fedscale.records.store import write_rows, write_run
 from fedscale.report import build, dispatch, html_report, legends, tuning
 from fedscale.sweep import _kept_baselines, _leaderboard, _stored
@@ -215,6 +215,7 @@ def test_baselines_that_the_full_command_would_not_give_are_not_kept(lab, argume
 def test_only_the_own_method_is_trained_and_paired_with_the_stored_ones(lab, monkeypatch):
     for module in (build, tuning):  # The figures are drawn, but rendering them takes seconds.
         monkeypatch.setattr(module, "save", lambda *_: [])
+    monkeypatch.setattr(_caveats, "_FIRST_LEADERBOARDS", {"ours"})
     status, output = command(f"sweep lab.py:Mine {OURS} --tune 3 --baselines stored")
     assert status == 0, output
     assert "benchmark ours ·" in output and "FedAvg (stored)" in output and "favours" in output
@@ -227,6 +228,8 @@ def test_only_the_own_method_is_trained_and_paired_with_the_stored_ones(lab, mon
     np.testing.assert_allclose(table["accuracy"], means, atol=1e-6)
     np.testing.assert_allclose(table["difference"].fillna(0), means - means.max(), atol=1e-6)
     assert table["tuned.trials"].tolist() == [2, 2, 3]
+    for csv_table in table, fs.compare("results", "Mine-ours-tuned")._summary.flat_frame():
+        assert csv_table["stored.note"].str.contains("had extra tuning trials").all()
     assert table["clients.beat_local_only"].notna().tolist() == [False, True, True]
     Path("lab.py").unlink()  # A report needs only the results.
     Path("ours.baselines.jsonl").unlink()

@@ -134,10 +134,14 @@ def _overridden_keys(runs: Sequence[Run], shown: Sequence[str]) -> list[str]:
 
 def about_stored_results(grid: Arrangement) -> Iterator[str]:
     """Yield the sentences on results that came with a benchmark, if the table has any."""
-    runs = grid.runs
-    if not any(run.is_stored for run in runs):
-        return
-    yield STORED_NOTE  # This explains the mark after the names of those methods.
-    yield from grid.sweeps.stored_notes()  # These remarks were saved with the results.
-    # Some benchmarks also need a caveat on how their stored results were tuned.
-    yield from _caveats.sentences(run.settings["benchmark"] for run in runs)
+    if any(run.is_stored for run in grid.runs):
+        yield STORED_NOTE  # This explains the mark after the names of those methods.
+    yield from remarks_on_stored_results(grid)
+
+
+def remarks_on_stored_results(grid: Arrangement) -> list[str]:
+    """Return the remarks that were saved with stored results, and the benchmarks' caveats."""
+    if not any(run.is_stored for run in grid.runs):
+        return []
+    benchmarks = [run.settings["benchmark"] for run in grid.runs]
+    return [*grid.sweeps.stored_notes(), *_caveats.sentences(benchmarks)]

@@ -24,6 +24,7 @@ import pandas as pd
 
 from fedscale.config import ConfigError
 from fedscale.config._matching import matches
+from fedscale.records import _caveats
 from fedscale.report import _footnotes
 from fedscale.report._export import _caption, markup
 from fedscale.report._export._effort_notes import effort_notes
@@ -295,7 +296,10 @@ class Summary:
             note._replace(text=markup.to_text(note.text), baseline=markup.to_text(note.baseline))
             for note in self._notes
         ]
-        return pd.DataFrame(columns).reset_index().assign(**_footnotes.as_columns(notes))
+        table = pd.DataFrame(columns).reset_index().assign(**_footnotes.as_columns(notes))
+        if remarks := _caption.remarks_on_stored_results(self.grid):
+            table[_caveats.COLUMN] = " ".join(remarks)
+        return table
 
 
 def _style(quantity: Value, unit: float) -> Style:
