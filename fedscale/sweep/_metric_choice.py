@@ -10,7 +10,7 @@ maximize it. There are three exceptions, of which the first that applies is used
 3. If a method is personalized, tables, tuning and searches all use the local score, such as
    "accuracy_own_mean", which is measured on each client's own test data.
 
-`MetricChoice.objective` is the column for tables, and `metric` the column for tuning and searches.
+The plan's `objective` is the column for tables, and `metric` the column for tuning and searches.
 """
 
 from __future__ import annotations
@@ -43,6 +43,14 @@ class _Plan(Protocol):
     def every(self) -> list[RunConfig]:
         """The runs that are still to be trained, with examples in place of a search's trials."""
 
+    @property
+    def objective(self) -> str:
+        """The result of `choose_objective`."""
+
+    @property
+    def metric(self) -> str:
+        """The result of `choose_metric`."""
+
 
 class _Objective(NamedTuple):
     """The two parts of `--objective COLUMN:MODE`, as in "loss:min"."""
@@ -54,7 +62,7 @@ class _Objective(NamedTuple):
 class MetricChoice:
     """The columns by which a plan's runs are ranked, and whether higher or lower is better.
 
-    The choices are cached, so that they stay the same when completed runs leave the plan.
+    The plan caches both columns, so that they stay the same when completed runs leave the plan.
     """
 
     def __init__(self, plan: _Plan) -> None:
@@ -62,9 +70,8 @@ class MetricChoice:
         self._sweep = plan.sweep
         self._request = plan.request
 
-    @cached_property
-    def objective(self) -> str:
-        """The result column by which tables rank the runs, or "" for the task's score."""
+    def choose_objective(self) -> str:
+        """Return the result column by which tables rank the runs, or "" for the task's score."""
         if self._request.objective:  # The user has given `--objective`.
             return self._requested_objective.column
         if self._sweep.metric:  # The metric in the sweep's definition does not apply to tables.
@@ -84,14 +91,13 @@ class MetricChoice:
             return False  # With `data.local_test`, the task's score is already local.
         return any(run.personalized for run in runs)
 
-    @cached_property
-    def metric(self) -> str:
-        """The result column that tuning and searches optimize.
+    def choose_metric(self) -> str:
+        """Return the result column that tuning and searches optimize.
 
         It is "" if the user chose none and the runs' tasks have different primary metrics.
         """
-        if self.objective:  # The user has given `--objective`, or a method is personalized.
-            return self.objective
+        if self._plan.objective:  # The user has given `--objective`, or a method is personalized.
+            return self._plan.objective
         if self._sweep.metric:
             return self._sweep.metric
         # `mean` names the column of the score's mean over clients, such as "accuracy_mean".
@@ -106,7 +112,7 @@ class MetricChoice:
             return self._requested_objective.mode
         # The mode in the sweep's definition belongs to the metric in that definition, so it is
         # ignored if `--objective` has replaced that metric.
-        is_sweep_metric_replaced = self._sweep.metric and self.objective
+        is_sweep_metric_replaced = self._sweep.metric and self._plan.objective
         if self._sweep.mode and not is_sweep_metric_replaced:
             return self._sweep.mode
         return self._implied_mode or "max"
@@ -126,22 +132,22 @@ class MetricChoice:
 
         The value is None if that mode is unknown or differs between runs.
         """
-        uses_task_score = not (self.objective or self._sweep.metric)
+        uses_task_score = not (self._plan.objective or self._sweep.metric)
         if uses_task_score:
             return "max"  # Every task's score is higher for better models.
         # The method SSD-FL can run without training rounds (`total_steps` is 0), in order to only
         # cluster its clients. Its column "score" then holds a convergence bound, to be minimized.
-        if self.metric == "score" and not any(run.total_steps for run in self._plan.every):
+        if self._plan.metric == "score" and not any(run.total_steps for run in self._plan.every):
             return "min"
         # `measures.direction` returns a column's mode, or None if it is unknown. It needs a run's
         # components, because a custom metric declares its own mode.
         components = dict.fromkeys(run.parts for run in self._plan.every)
-        modes = {measures.direction(self.metric, parts) for parts in components}
+        modes = {measures.direction(self._plan.metric, parts) for parts in components}
         return modes.pop() if len(modes) == 1 else None
 
     def check(self) -> None:
         """Raise ConfigError unless every run records the metric by which the sweep ranks runs."""
-        have_different_scores = not self.metric  # `metric` is empty only if the tasks differ.
+        have_different_scores = not self._plan.metric  # `metric` is empty only if the tasks differ.
         if have_different_scores and (self._plan.space or self._request.tune):
             tasks = dict.fromkeys(run.task.as_setting for run in self._plan.every)
             task_settings = " and ".join(tasks)
@@ -154,7 +160,7 @@ class MetricChoice:
         # Most runs record the same columns, so each distinct kind of run is checked only once.
         for sources in dict.fromkeys(map(_column_sources, runs)):
             allowed = _recorded_columns(sources, optional_columns)
-            if self.metric and self.metric not in allowed:
+            if self._plan.metric and self._plan.metric not in allowed:
                 raise ConfigError(
                     f"{self._metric_setting}: the runs do not record this metric; choose from "
                     f"{', '.join(allowed)}, or list a value that you log in your class's `columns`"
@@ -166,28 +172,31 @@ class MetricChoice:
         if not is_mode_known:
             yield (
                 f"{self._metric_setting}: its direction is unknown, so it is maximized; use the "
-                f"objective {self.metric}:min or :max, or set greater_is_better on the metric"
+                f"objective {self._plan.metric}:min or :max, or set greater_is_better on the metric"
             )
         score = self._plan.base.task.main_measure.mean
         # Without `--objective`, only a personalized method gives the plan an objective.
-        uses_local_score = self.objective and not self._request.objective
+        uses_local_score = self._plan.objective and not self._request.objective
         if uses_local_score:
             yield (
                 f"a method is personalized, so runs are tuned and ranked by their local score, "
-                f"{self.objective}; for the global one, add --objective {score} (in Python: "
+                f"{self._plan.objective}; for the global one, add --objective {score} (in Python: "
                 f"objective={score!r})"
             )
         # `--until` adds seeds until the table's results are conclusive. The table ranks by the
         # objective or the task's score, even if the sweep defines another metric.
-        differs_from_table = self.metric not in ("", self.objective, score)
+        differs_from_table = self._plan.metric not in ("", self._plan.objective, score)
         if self._request.until is not None and differs_from_table:
-            yield f"--until adds seeds according to the table's score, {score}, not {self.metric}"
+            yield (
+                f"--until adds seeds according to the table's score, {score}, "
+                f"not {self._plan.metric}"
+            )
 
     @property
     def _metric_setting(self) -> str:
         """The metric with the argument that chose it, for messages, as in `objective='loss'`."""
         argument = "objective" if self._request.objective else "metric"
-        return f"{argument}={self.metric!r}"
+        return f"{argument}={self._plan.metric!r}"
 
 
 def _optional_columns(runs: list[RunConfig]) -> list[str]:

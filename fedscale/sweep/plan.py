@@ -195,18 +195,18 @@ class Plan:
     def _metric_choice(self) -> MetricChoice:
         return MetricChoice(self)
 
-    @property
+    @cached_property
     def objective(self) -> str:
         """The result column by which tables rank the runs, or "" for the task's score."""
-        return self._metric_choice.objective
+        return self._metric_choice.choose_objective()
 
-    @property
+    @cached_property
     def metric(self) -> str:
         """The result column that tuning and searches optimize, such as "accuracy_mean".
 
         It is "" if the user chose none and the runs' tasks have different primary metrics.
         """
-        return self._metric_choice.metric
+        return self._metric_choice.choose_metric()
 
     @property
     def mode(self) -> str:

@@ -84,7 +84,12 @@ def verdict_on(paper, name, claim, value_at):
 
 
 @pytest.mark.parametrize(
-    ("rivals", "verdict"), [(math.inf, "holds"), (16, "direction holds, size does not")]
+    ("rivals", "verdict"),
+    [
+        (math.inf, "holds"),
+        (20.2, "direction holds, size undecided"),
+        (16, "direction holds, size does not"),
+    ],
 )
 def test_rivals_that_never_reach_a_threshold_in_the_paper_must_not_reach_it(rivals, verdict):
     def cycles(method, *column):

@@ -136,10 +136,16 @@ def about_stored_results(grid: Arrangement) -> Iterator[str]:
     """Yield the sentences on results that came with a benchmark, if the table has any."""
     if any(run.is_stored for run in grid.runs):
         yield STORED_NOTE  # This explains the mark after the names of those methods.
-    yield from remarks_on_stored_results(grid)
+    yield from _stored_remarks(grid)
 
 
-def remarks_on_stored_results(grid: Arrangement) -> list[str]:
+def with_stored_remarks(table: pd.DataFrame, grid: Arrangement) -> pd.DataFrame:
+    """Return a table for a CSV file, with a column for the caption's remarks on stored results."""
+    remarks = _stored_remarks(grid)
+    return table.assign(**{_caveats.COLUMN: " ".join(remarks)}) if remarks else table
+
+
+def _stored_remarks(grid: Arrangement) -> list[str]:
     """Return the remarks that were saved with stored results, and the benchmarks' caveats."""
     if not any(run.is_stored for run in grid.runs):
         return []

@@ -23,6 +23,7 @@ from fedscale.records import files
 from fedscale.report import _latex, canvas, scores, tables
 from fedscale.report._export import _clients, appendix, citations, markup, sweeps, typesetting
 from fedscale.report._export import values as quantities
+from fedscale.report._export._caption import with_stored_remarks
 from fedscale.report._export.arrangement import Arrangement
 from fedscale.report._export.figure import Plot
 from fedscale.report._export.summary import Summary
@@ -311,8 +312,9 @@ def _appendix_files(grid: Arrangement, name: str) -> dict[str, str]:
     repeated = appendix.table(grid, repeat=True)  # In CSV, every row names its configuration.
     texts = [[markup.to_text(cell.text) for cell in row] for row in repeated.rows]
     headings = [markup.to_text(heading) for heading in repeated.flat_headings]
+    flat_table = pd.DataFrame(texts, columns=headings)
     return {
         f"{name}_appendix.tex": typesetting.latex(table, f"{name}_appendix"),
         f"{name}_appendix.md": typesetting.markdown(table),
-        f"{name}_appendix.csv": csv_text(pd.DataFrame(texts, columns=headings)),
+        f"{name}_appendix.csv": csv_text(with_stored_remarks(flat_table, grid)),
     }

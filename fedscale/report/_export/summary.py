@@ -24,7 +24,6 @@ import pandas as pd
 
 from fedscale.config import ConfigError
 from fedscale.config._matching import matches
-from fedscale.records import _caveats
 from fedscale.report import _footnotes
 from fedscale.report._export import _caption, markup
 from fedscale.report._export._effort_notes import effort_notes
@@ -297,9 +296,7 @@ class Summary:
             for note in self._notes
         ]
         table = pd.DataFrame(columns).reset_index().assign(**_footnotes.as_columns(notes))
-        if remarks := _caption.remarks_on_stored_results(self.grid):
-            table[_caveats.COLUMN] = " ".join(remarks)
-        return table
+        return _caption.with_stored_remarks(table, self.grid)
 
 
 def _style(quantity: Value, unit: float) -> Style:

@@ -64,7 +64,8 @@ def _note_if_empty(axes: Axes, results: Results, item: Item, headings: Sequence[
     cells = [results.experiments.cell(item, position) for position in positions]
     run_ids = [run_id for cell in cells for run_id in cell.run_ids.values()]
     has_run = any(run_id in results.histories for run_id in run_ids)
-    if has_run and axes.has_data():
+    has_values = bool(axes.patches) or any(line.get_marker() != "*" for line in axes.lines)
+    if has_run and has_values:
         return
     text = "no finite value" if has_run else "not run"
     axes.text(0.5, 0.6, text, ha="center", color="grey", transform=axes.transAxes)

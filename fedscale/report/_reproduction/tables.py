@@ -135,4 +135,6 @@ def verdict_table(results: Results, items: Iterable[Item]) -> TextTable:
 
 
 def _signed(value: float, digits: int = 3) -> str:
+    # Rounding first keeps a tie from being printed as a tiny floating-point error.
+    value = round(value, 10) or 0.0
     return f"{value:+.{digits}g}".replace("-", "−")

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 import pandas as pd
 
-from fedscale._papers.declaration import Claim, Item
+from fedscale._papers.declaration import NEVER, Claim, Item
 from fedscale.report import differences
 from fedscale.report._reproduction.results import MEASURES, Measure, Results
 
@@ -37,6 +37,7 @@ FAILS = "does not hold"
 UNDECIDED = "the seeds do not decide"
 NOT_RUN = "not run"
 NEEDS_SCALE = "none: needs the paper's scale"
+_SIZE_UNDECIDED = f"{DIRECTION_HOLDS}, size undecided"
 _POSITIVE = (0.0, math.inf)
 
 
@@ -77,6 +78,9 @@ def judge(results: Results, item: Item, claim: Claim) -> Verdict:
         return Verdict(NOT_RUN, published_lead=published)
     # `item.published` has the paper's values of some cells.
     published_values = {at: item.published[at] for at in cells if at in item.published}
+    reaches_unlike_paper = any(
+        value == NEVER and values[at].notna().any() for at, value in published_values.items()
+    )
     # If the cells have a threshold, a value is the number of cycles (rounds) that a run needed to
     # reach that accuracy, or NaN if it never did.
     if first_cell.threshold:
@@ -101,6 +105,8 @@ def judge(results: Results, item: Item, claim: Claim) -> Verdict:
             compared_leads = leads if claim.lead_applies_to_all else [weakest]
             errors += [lead - published for lead in compared_leads]
         text = _judge_size(errors, measure.tolerance)
+        if text == HOLDS and reaches_unlike_paper:  # The tolerance does not extend to "never".
+            text = _SIZE_UNDECIDED
     return Verdict(text, lead=weakest.mean(), margin=_margin(weakest), published_lead=published)
 
 
@@ -156,7 +162,7 @@ def _judge_size(errors: Sequence[pd.Series], tolerance: float | None) -> str:
         return HOLDS
     if _any_outside(errors, -tolerance, tolerance):
         return f"{DIRECTION_HOLDS}, size does not"
-    return f"{DIRECTION_HOLDS}, size undecided"
+    return _SIZE_UNDECIDED
 
 
 def _any_outside(samples: Sequence[pd.Series], low: float, high: float) -> bool:
