@@ -152,6 +152,8 @@ RENAMED_MODULES = {
 # module is merged into another one, list its names here, not the module above.
 RENAMED_NAMES: dict[str, str] = {
     "algorithms._checks:AttributeWatcher": "algorithms._runtime.attribute_watcher:AttributeWatcher",
+    "algorithms._checks:INTERNAL": "algorithms._runtime.attribute_watcher:INTERNAL",
+    "algorithms._checks:STATE_ADVICE": "algorithms._runtime.attribute_watcher:STATE_ADVICE",
     "algorithms._checks:check_run": "algorithms._runtime.conflicts:check_run",
     "algorithms._checks:check_upload": "algorithms._runtime.conflicts:check_upload",
     "algorithms._checks:default_aggregation": "algorithms._runtime.conflicts:default_aggregation",
@@ -479,6 +481,7 @@ RENAMED_NAMES: dict[str, str] = {
     "identity.walk:left": "identity.walk:hashes_before_runs",
     "lazy:plain_floats": "lazy:with_float32_default",
     "local.cohort:Ask": "local.cohort:GradientFunction",
+    "local.cohort:BatchLoader": "local._batch_loading:BatchLoader",
     "local.cohort:CohortData": "local._batch_loading:CohortData",
     "local.cohort:Correct": "local.cohort:GradientCorrection",
     "local.ondemand:KEPT_BYTES": "local.ondemand:MAX_CACHE_BYTES",

@@ -20,7 +20,6 @@ import numpy as np
 
 from fedscale.config import RunConfig
 from fedscale.engine import blocks, scheduling
-from fedscale.engine._algorithms.broadcast import create_inboxes
 from fedscale.engine._algorithms.selection import selected_step
 from fedscale.engine._exchange import Exchange, needs_all_messages
 from fedscale.engine._stages import Future, Stages, Workers
@@ -191,6 +190,8 @@ def create_messages(worker: ClientWorker, step: Step, cohort: list[np.ndarray]) 
 
     `cohort` has one array for each worker, with the IDs of the clients that it trains.
     """
+    from fedscale.engine._algorithms.broadcast import create_inboxes  # This imports torch.
+
     assert worker.algorithm is not None
     report = StageReport()
     # `state.shared` has the values that all clients share: the global model and the server's state.

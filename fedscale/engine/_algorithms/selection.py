@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedscale.engine._algorithms.server_hooks import finish_server_hook
 from fedscale.engine.errors import error_context
 from fedscale.engine.rows import StageReport
 from fedscale.records.state import Block, as_rows
@@ -107,6 +106,10 @@ def _call_select(
     In gossip, every node acts as the server of its neighbours, and `id` is the node that chooses.
     For a central server, `id` is 0. The changed state is a `Block`, a dict of arrays by name.
     """
+    # These modules import torch, which only the workers need.
+    from fedscale.algorithms._runtime import advice
+    from fedscale.engine._algorithms.server_hooks import finish_server_hook
+
     runner = worker.algorithm  # The runner calls the algorithm's hooks on this worker.
     assert runner is not None
     has_samples = worker.context.client_stats["samples"][candidates] > 0
@@ -126,8 +129,6 @@ def _call_select(
         chosen = runner.hooks.choice(server, id, candidates.tolist())
     # `select` may read the model, but must not change it.
     if runner.hooks.changed_model("select", server, before=stored_state):
-        from fedscale.algorithms._runtime import advice  # This imports torch.
-
         raise runner.hooks.error("select", advice.CHANGED_IN_SELECT)
     # This adds the hook's logs to `report`, and returns the state that the hook has changed.
     changed_state = finish_server_hook(runner, "select", server, id, report)
