@@ -153,6 +153,11 @@ class RunContext:
         return self.device_for(transforms(self.run), size)
 
     @cached_property
+    def _num_weights(self) -> int:
+        """The number of trainable weights in the run's model."""
+        return sum(rows[0].size for rows in blocks.trained(self.initial_model).values())
+
+    @cached_property
     def _has_custom_hooks(self) -> bool:
         """Whether a custom component receives `Clients` during a round."""
         # `own_parts` are the run's custom components, and `slot` is a component's kind. A custom

@@ -285,7 +285,7 @@ class Evaluator:
         report["effort"] = activity.effort
         # An ensemble is a larger model, even if no backward pass trains all its members together.
         num_weights = sum(tensor.numel() for tensor in trainable_parameters(model.module).values())
-        if num_weights > self._num_model_weights:
+        if num_weights > self.context._num_weights:
             activity.meter.count_weights(num_weights)
         # The hook may have logged several values under one name. Their mean joins the other metrics
         # in "notes", for the table of rounds. The last goes to "latest", for the table of clients.
@@ -323,11 +323,6 @@ class Evaluator:
 
     def _state_of(self, client: int) -> Block:
         return self.reader.store.read(np.array([client]))
-
-    @cached_property
-    def _num_model_weights(self) -> int:
-        """The number of trainable weights in the run's model."""
-        return sum(rows[0].size for rows in blocks.trained(self.context.initial_model).values())
 
     @cached_property
     def _batch_size(self) -> int:

@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from fedscale.algorithms._runtime.effort import SCHEDULE, condition_warnings, ignored_conditions
+from fedscale.algorithms._runtime.effort import Effort, condition_warnings, ignored_conditions
 from fedscale.config import RunConfig
 from fedscale.config._early_stopping import Best
 from fedscale.data import partitioning, show
@@ -577,27 +577,33 @@ class RoundOrchestrator:
         # This column is None in rounds whose local training is absent or was not observed.
         if all(row["gradient_samples"] is None for row in round_rows):
             return
-        # `effort` sums up what the workers have observed of local training. It has the number of
-        # `samples` trained on, the names of the conditions that were `applied`, and those that the
-        # algorithm's code has undone (`violated`). `self.past` accumulates these across resumes.
-        effort = self.executor.effort
-        effort.add_rates(self.past.get("used_rates", ()), self.past.get("scheduled_rates", ()))
-        applied = sorted({*self.past.get("applied", ()), *effort.applied})
-        if effort.has_constant_rate:  # The algorithm may have read the schedule, but not used it.
-            applied = [key for key in applied if key != SCHEDULE]
-        violated = sorted({*self.past.get("violated", ()), *effort.violated})
+        # The executor has what the workers have observed since the run was started or resumed.
+        effort = Effort.total([self._recorded_effort(), self.executor.effort])
         has_trained = self.past.get("has_trained", False) or effort.samples > 0
-        self.past |= {"applied": applied, "violated": violated, "has_trained": has_trained}
-        self.past |= {"used_rates": effort.used_rates, "scheduled_rates": effort.scheduled_rates}
+        self.past |= {
+            "applied": sorted(effort.applied),
+            "violated": sorted(effort.violated),
+            "used_rates": effort.used_rates,
+            "scheduled_rates": effort.scheduled_rates,
+            "has_trained": has_trained,
+        }
         if is_last and has_trained and self.config.algorithm is not None:
-            self._warn(*condition_warnings(self.config, applied, violated))
+            self._warn(*condition_warnings(self.config, effort))
+
+    def _recorded_effort(self) -> Effort:
+        """Return what `_note_conditions` has recorded, also before the run was resumed."""
+        return Effort(
+            applied=set(self.past.get("applied", ())),
+            violated=set(self.past.get("violated", ())),
+            used_rates=tuple(self.past.get("used_rates", ())),
+            scheduled_rates=tuple(self.past.get("scheduled_rates", ())),
+        )
 
     def _ignored_conditions(self) -> str | None:
         """Return the conditions that training has not applied so far, or None if unknown."""
         if "applied" not in self.past:
             return None
-        ignored = ignored_conditions(self.config, self.past["applied"], self.past["violated"])
-        return ",".join(ignored)
+        return ",".join(ignored_conditions(self.config, self._recorded_effort()))
 
     def _count_seconds(self) -> None:
         """Add the time since the last call to the run's total duration."""

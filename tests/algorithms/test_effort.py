@@ -280,10 +280,11 @@ class Overriding(fs.Algorithm):
         scale = torch.ones(1, requires_grad=True)
         auxiliary = torch.optim.AdamW([scale], lr=0.001)
         for x, y in client.loader():
-            optimizer.zero_grad()
-            client.loss(scale * client.model(x), y).backward()
             if self.change == "auxiliary optimizer":
+                scale.square().sum().backward()
                 auxiliary.step()
+            optimizer.zero_grad()
+            client.loss(client.model(x), y).backward()
             optimizer.step()
         return {"model": client.model.state_dict()}
 
@@ -306,6 +307,16 @@ def test_overriding_the_given_optimizer_is_recorded_across_a_resume(
     session = finish(tabular.start(config, tmp_path, resume=True))
     assert session.run_record["ignored_conditions"] == ignored
     assert bool(session.warnings) == warns
+
+
+def test_one_parameter_group_with_a_constant_rate_does_not_hide_the_schedule():
+    class OwnHeadRate(fs.Algorithm):
+        def client_update(self, client, message):
+            head, body = (client.model[i].parameters() for i in (3, 0))
+            client.train(client.model, parameters=[{"params": head, "lr": 0.01}, {"params": body}])
+            return {"model": client.model.state_dict()}
+
+    assert effort(run(OwnHeadRate, **KEYS, **CONDITIONS))[3] == ""
 
 
 def test_training_in_initialize_counts_once():

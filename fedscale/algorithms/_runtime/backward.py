@@ -41,13 +41,13 @@ class _Forward:
     """An outermost module call, such as `model(x)`, as opposed to the calls of its layers.
 
     Attributes:
-        samples: the size of its batch, or 0 if its input is not data.
-        first_input: the first tensor that it received, if any.
+        batch_size: the number of samples in its input.
+        has_data: whether that input is data, and not the result of other trainable layers.
         parameters: its trainable parameters, by `id`.
     """
 
-    samples: int
-    first_input: Tensor | None
+    batch_size: int
+    has_data: bool
     parameters: dict[int, Tensor]
 
 
@@ -104,11 +104,11 @@ class BackwardMeter:
             return
         input_tensors = [inputs] if isinstance(inputs, Tensor) else _tensors_in(inputs)
         forward = _Forward(
-            samples=_batch_size(input_tensors[0]) if _is_data(module, input_tensors) else 0,
-            first_input=input_tensors[0] if input_tensors else None,
+            batch_size=_batch_size(input_tensors[0]) if input_tensors else 0,
+            has_data=_is_data(module, input_tensors),
             parameters=trainable_parameters(module),
         )
-        if forward.samples:  # The module has received data, so the fallback is not needed.
+        if forward.has_data:  # The fallback is not needed then.
             self.unclaimed = 0
         for node in nodes:
             node.register_prehook(partial(_reach, forward))
@@ -123,7 +123,8 @@ class BackwardMeter:
         samples = 0
         parameters: dict[int, Tensor] = {}
         for forward in self.reached:
-            samples += forward.samples
+            if forward.has_data:
+                samples += forward.batch_size
             parameters |= forward.parameters
         if samples:  # The pass has gone through modules that received data.
             # Earlier passes on this batch, in which no data was seen, belonged to penalty terms.
@@ -151,8 +152,8 @@ class BackwardMeter:
         """
         # A backward pass reaches the module that was called first at its end.
         for forward in reversed(self.reached):
-            if forward.parameters and forward.first_input is not None:
-                return _batch_size(forward.first_input)
+            if forward.parameters:
+                return forward.batch_size
         return 0
 
     def count_samples(self, count: int) -> None:

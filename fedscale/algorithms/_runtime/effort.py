@@ -8,7 +8,7 @@ records which ones its hooks (methods such as `client_update`) apply, and warns 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -37,7 +37,8 @@ class Effort:
         applied: the keys of the conditions that were applied at least once.
         violated: those that were seen to be undone, even if they were applied at other times.
             It also has `WEIGHT_DECAY` if an optimizer had weight decay although the run has none.
-        used_rates: the lowest and the highest learning rate with which an optimizer has stepped.
+        used_rates: the lowest and the highest learning rate with which an optimizer has stepped,
+            summed over its parameter groups.
         scheduled_rates: the lowest and the highest rate that the schedule gave for those steps.
     """
 
@@ -99,29 +100,37 @@ def active_conditions(run: Any) -> list[str]:
     return [key for key in CONDITIONS if is_active[key]]
 
 
-def ignored_conditions(run: Any, applied: Collection[str], violated: Collection[str]) -> list[str]:
+def ignored_conditions(run: Any, effort: Effort) -> list[str]:
     """Return the keys of the conditions that the run's method did not apply, or has overridden."""
-    unapplied = [key for key in active_conditions(run) if key not in applied]
-    return [key for key in CONDITIONS if key in unapplied or key in violated]
+    ignored = set(active_conditions(run)) - effort.applied
+    ignored |= effort.violated
+    if effort.has_constant_rate:  # The method may have read the schedule without following it.
+        ignored.add(SCHEDULE)
+    return [key for key in CONDITIONS if key in ignored]
 
 
-def condition_warnings(run: Any, applied: Collection[str], violated: Collection[str]) -> list[str]:
+def condition_warnings(run: Any, effort: Effort) -> list[str]:
     """Return the warnings about the settings that an algorithm has ignored in a whole run."""
     # Weight decay that a method adds may be intended, so tables mark it, but the run does not warn.
     active = active_conditions(run)
-    ignored = [key for key in ignored_conditions(run, applied, violated) if key in active]
+    ignored = [key for key in ignored_conditions(run, effort) if key in active]
     warnings = []
     if of_optimizer := [key for key in ignored if key.startswith("optimizer.")]:
         warnings.append(
             f"the algorithm does not use the run's {', '.join(of_optimizer)}; create its optimizer "
             "with client.optimizer(model.parameters()), or call client.train()"
         )
-    if SCHEDULE in violated:
+    if SCHEDULE in effort.violated:
         warnings.append(
             "an optimizer stepped with an earlier round's learning rate, which load_state_dict() "
             "restores; create it with client.optimizer(), or set its rate to client.lr afterwards"
         )
-    elif LEARNING_RATE not in applied or SCHEDULE in ignored:
+    elif SCHEDULE in effort.applied and effort.has_constant_rate:
+        warnings.append(
+            "the optimizer's learning rate stayed constant although the run has a schedule; unless "
+            "that is intended, derive it from client.lr"
+        )
+    elif LEARNING_RATE not in effort.applied or SCHEDULE in ignored:
         warnings.append(
             "the algorithm does not use local.lr or its schedule, so these settings and their "
             "tuning have no effect; use client.lr as the learning rate, or client.optimizer()"

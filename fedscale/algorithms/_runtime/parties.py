@@ -176,10 +176,11 @@ class Party:
         """Record an optimizer's learning rate, to notice if it stays constant under a schedule."""
         if SCHEDULE not in self._setting.conditions.active:
             return
-        rate = optimizer.param_groups[0].get("lr")
+        rates: list[Any] = [group.get("lr") for group in optimizer.param_groups]
         # Some optimizers have no rate, and reading one from a tensor could wait for a GPU.
-        if isinstance(rate, int | float):
-            self._activity.effort.add_rates([float(rate)], [self._scheduled_rate()])
+        if all(isinstance(rate, int | float) for rate in rates):
+            # The sum changes if any parameter group follows the schedule.
+            self._activity.effort.add_rates([float(sum(rates))], [self._scheduled_rate()])
 
     @property
     def step(self) -> int:

@@ -26,6 +26,7 @@ class StepObserver:
     def __init__(self, setting: Setting) -> None:
         self.run = setting.run
         self.conditions = setting.conditions
+        self._context = setting.context
         self.party: Party | None = None  # It is None between the calls of hooks.
         self._had_state_before_step = False
 
@@ -49,7 +50,7 @@ class StepObserver:
         num_stepped = sum(parameter.numel() for parameter in stepped)
         activity.meter.count_weights(num_stepped)
         # A server's optimizer, or one for a few auxiliary weights, may have its own settings.
-        if party._is_in_client_update() and num_stepped > activity.effort.weights / 2:
+        if party._is_in_client_update() and num_stepped > self._context._num_weights / 2:
             self._record_overrides(party, optimizer)
 
         # 2. Record the applied conditions. Suppose that the run has a weight decay of 0.01.
