@@ -525,8 +525,10 @@ class ClientWorker:
         """Return the result of `finalize`, and a report of the backward passes that it took."""
         report = StageReport()
         meter = backward.BackwardMeter(report.effort)
-        # The meter assumes this size for a pass that shows it no data, such as a generator's.
-        meter.load(self.context.run.local.batch_size)
+        run = self.context.run
+        if run.trains:  # A training-free method has no batch size.
+            # The meter assumes this size for a pass that shows it no data, such as a generator's.
+            meter.load(run.local.batch_size)
         with backward.measuring():
             backward.use_meter(meter)
             return self.finalize(*snapshots), report
