@@ -125,7 +125,7 @@ class Benchmark:
                 "hyphens, starting with a letter"
             )
         self.name = name
-        self.settings = dict(settings)
+        given_settings = dict(settings)
         self.objective = objective
         self.about = about
         self.source = source
@@ -133,7 +133,7 @@ class Benchmark:
         self.published = dict(published or {})
         # The baselines may be a single method: its name, its class or an instance.
         is_single = isinstance(baselines, str | type | Part)
-        self.baselines: tuple[Any, ...] = (baselines,) if is_single else tuple(baselines)
+        given_baselines: tuple[Any, ...] = (baselines,) if is_single else tuple(baselines)
         self.hyperparameters = dict(hyperparameters or {})
         self.ranges = dict(ranges or {})
 
@@ -143,10 +143,14 @@ class Benchmark:
         folder = Path(caller.get("__file__", "")).parent
         # The `locate` functions look for a path in the working folder first, and then in `folder`.
         # They return values that are not paths unchanged.
-        stored = _paths.locate(str(file), folder) if file else folder / f"{name}.baselines.jsonl"
-        self.file = Path(stored).expanduser().absolute()
-        self.settings = {k: _paths.locate_setting(k, v, folder) for k, v in self.settings.items()}
-        self.baselines = tuple(_paths.locate_code(method, folder) for method in self.baselines)
+        path = _paths.locate(str(file), folder) if file else folder / f"{name}.baselines.jsonl"
+        self.file = Path(path).expanduser().absolute()
+        self.settings = {
+            key: _paths.locate_setting(key, value, folder) for key, value in given_settings.items()
+        }
+        self.baselines: tuple[Any, ...] = tuple(
+            _paths.locate_code(method, folder) for method in given_baselines
+        )
         self._starts_tuned = True
         self._check()
 
@@ -200,7 +204,7 @@ class Benchmark:
         """Return the stored baselines, or None if there are none."""
         return _baselines.read(str(self.file.parent), self.file.name, with_runs)
 
-    def _starting_values(self, method: str) -> dict[str, Any]:
+    def _hyperparameters_of(self, method: str) -> dict[str, Any]:
         """Return a method's hyperparameters: the tuned ones if they are stored."""
         stored = self._stored() if self._starts_tuned else None
         tuned = stored.tuned(method) if stored else {}
