@@ -86,14 +86,14 @@ def subset_of(run: Mapping[str, Any]) -> Subset | None:
 
     `run` holds the `SETTINGS` and, optionally, the run's `warnings`. Any of them may be missing.
     """
-    run = {key: value for key, value in run.items() if _is_set(value)}
-    if "data.train_size" not in run and "data.test_size" not in run:
+    settings = {key: value for key, value in run.items() if _is_set(value)}
+    if "data.train_size" not in settings and "data.test_size" not in settings:
         return None
-    name = str(run.get("data.name", ""))
-    domains = _domains(run)
-    train = _count(run, domains, train=True)
-    test = _count(run, domains, train=False)
-    if "data.validation" in run:  # The run is evaluated on held-out training samples instead.
+    name = str(settings.get("data.name", ""))
+    domains = _domains(settings)
+    train = _count(settings, domains, train=True)
+    test = _count(settings, domains, train=False)
+    if "data.validation" in settings:  # The run is evaluated on held-out training samples instead.
         test = Count()
     if train.partial or test.partial:
         return Subset(loading.short_name(name), train, test)
@@ -106,32 +106,32 @@ def _is_set(value: Any) -> bool:
     return bool(is_not_nan and value)
 
 
-def _domains(run: Mapping[str, Any]) -> tuple[Domain, ...]:
+def _domains(settings: Mapping[str, Any]) -> tuple[Domain, ...]:
     """Return the sizes of a run's source datasets, or () if they are unknown on this machine."""
     # The built-in image datasets have no hash, and `CATALOGUE` lists their domains.
-    if "data.sha256" not in run:
-        return CATALOGUE.get(run.get("data.name", ""), ())
+    if "data.sha256" not in settings:
+        return CATALOGUE.get(settings.get("data.name", ""), ())
     options = {}
     for key, field in _OPTIONS.items():
-        if key in run:
+        if key in settings:
             # A table may hold an integer as a float, so the value gets the type of its default.
             option_type = type(loading.ReadOptions._field_defaults[field])
-            options[field] = option_type(run[key])
+            options[field] = option_type(settings[key])
     # The metadata is None unless this machine has already read the data with these options.
-    metadata = loading.cached_metadata(run["data.sha256"], loading.ReadOptions(**options))
+    metadata = loading.cached_metadata(settings["data.sha256"], loading.ReadOptions(**options))
     # Custom data is a single domain, whose name does not matter here.
     return (metadata.domain(name=""),) if metadata else ()
 
 
-def _count(run: Mapping[str, Any], domains: tuple[Domain, ...], train: bool) -> Count:
+def _count(settings: Mapping[str, Any], domains: tuple[Domain, ...], train: bool) -> Count:
     """Return how many samples of the training or test set a run uses, and how many there are."""
     key = "train_size" if train else "test_size"
-    asked = int(run.get(f"data.{key}", 0))  # per domain; 0 asks for the whole split
+    requested_per_domain = int(settings.get(f"data.{key}", 0))  # 0 asks for the whole split
     total = sum(domain.size(train) for domain in domains)
 
     # If the run could not use the requested size, a warning lists the actual size of each domain:
     # "data.train_size=505: 500, 500 samples per domain are used". The pattern captures "500, 500".
-    if warning := re.search(ADJUSTED_SIZE.format(key), run.get("warnings", "")):
+    if warning := re.search(ADJUSTED_SIZE.format(key), settings.get("warnings", "")):
         actual_sizes = warning[1].split(",")
         return Count(sum(map(int, actual_sizes)), total)
 
@@ -139,20 +139,20 @@ def _count(run: Mapping[str, Any], domains: tuple[Domain, ...], train: bool) -> 
     # rounds a subset down to a multiple of the class count. The request itself is reported if the
     # domains are unknown, or if it is below the class count, which `Domain.size` would reject.
     if not domains:
-        return Count(asked, total)
-    if 0 < asked < max(domain.classes for domain in domains):
-        return Count(asked, total)
-    return Count(sum(domain.size(train, asked) for domain in domains), total)
+        return Count(requested_per_domain, total)
+    if 0 < requested_per_domain < max(domain.classes for domain in domains):
+        return Count(requested_per_domain, total)
+    return Count(sum(domain.size(train, requested_per_domain) for domain in domains), total)
 
 
 def subset_note(data: Data, dataset: Dataset | None = None) -> str:
     """Return the sample counts of a subset and how to use the whole dataset; "" if it is whole."""
-    run = {key: getattr(data, key.removeprefix("data.")) for key in SETTINGS}
+    settings = {key: getattr(data, key.removeprefix("data.")) for key in SETTINGS}
     # A subclass of `Data` may redeclare one of these settings for its own purposes, so the values
     # that the data is read with come from `read_options`.
-    run |= {key: getattr(data.read_options, name) for key, name in _OPTIONS.items()}
-    run["warnings"] = "; ".join(size_warnings(data, dataset)) if dataset else ""
-    return str(subset_of(run) or "")
+    settings |= {key: getattr(data.read_options, name) for key, name in _OPTIONS.items()}
+    settings["warnings"] = "; ".join(size_warnings(data, dataset)) if dataset else ""
+    return str(subset_of(settings) or "")
 
 
 # `cache` skips a call whose argument it has seen before, so each message is logged only once.

@@ -43,7 +43,7 @@ MAIN_METHODS = ("fedavg", "dfrost", "ssdfl", "fedopal")
 REFERENCE_METHODS = {"graph": "dpsgd", "prompts": "dfrost"}
 """The methods that supply the documented defaults of the components that FedAvg lacks."""
 
-_LinesByNames = dict[tuple[str, ...], list[str]]
+_LinesByClassNames = dict[tuple[str, ...], list[str]]
 """The Markdown list items of a slot's settings, grouped by the classes that have them.
 
 For example, the key ("regular", "erdos_renyi") would have one item for each setting that exactly
@@ -108,7 +108,7 @@ def _run_section(runs: dict[str, RunConfig]) -> list[str]:
     for key in RunConfig.model_fields:
         if key not in omitted:
             values = {method: getattr(runs[method], key) for method in MAIN_METHODS}
-            setting = _with_defaults(key, values["fedavg"], values)
+            setting = _format_defaults(key, values["fedavg"], values)
             lines.append(f"- {setting}: {_description(RunConfig, key)}")
     return lines
 
@@ -122,7 +122,7 @@ def _slot_section(slot: str, component_by_method: dict[str, Any]) -> list[str]:
     """
     classes = _documented_classes(slot)
     default_component = component_by_method[REFERENCE_METHODS.get(slot, "fedavg")]
-    lines_by_names = _setting_lines(classes, component_by_method, default_component)
+    lines_by_class_names = _setting_lines(classes, component_by_method, default_component)
     name_of_class = {cls: name for name, cls in classes.items()}
     if type(default_component) in name_of_class:
         default_name = name_of_class[type(default_component)]
@@ -134,12 +134,12 @@ def _slot_section(slot: str, component_by_method: dict[str, Any]) -> list[str]:
         f"\n## `{slot}`\n",
         lead,
         "",
-        *_class_list(classes, lines_by_names),
-        *_shared_settings(lines_by_names, num_classes=len(classes)),
+        *_class_list(classes, lines_by_class_names),
+        *_shared_settings(lines_by_class_names, num_classes=len(classes)),
     ]
 
 
-def _selector(slot: str) -> str:
+def _selector_key(slot: str) -> str:
     """Return the key of the setting that chooses a slot's class, such as "merge.name"."""
     return f"{slot}.{BASES[slot].selector}"
 
@@ -157,12 +157,12 @@ def _main_choices(
 
 def _default_sentence(slot: str, default_name: str, name_by_method: dict[str, str]) -> str:
     """Say which of a slot's classes is the default, and which the given methods use instead."""
-    return f"The default is {_with_defaults(_selector(slot), default_name, name_by_method)}."
+    return f"The default is {_format_defaults(_selector_key(slot), default_name, name_by_method)}."
 
 
 def _empty_slot_sentence(slot: str, name_of_class: dict[type[Part], str]) -> str:
     """Say that a slot has no component by default, and which one its settings would switch on."""
-    selector = _selector(slot)
+    selector = _selector_key(slot)
     # Setting a key of an optional slot, such as `server.lr`, fills the slot with the component
     # `DEFAULTS[slot]`. The sentence mentions it only if it has a name (`key`) that users can type.
     if slot in OPTIONAL_SLOTS and DEFAULTS[slot].key:
@@ -171,23 +171,29 @@ def _empty_slot_sentence(slot: str, name_of_class: dict[type[Part], str]) -> str
     return f"`{selector}` is unset by default."
 
 
-def _class_list(classes: dict[str, type[Part]], lines_by_names: _LinesByNames) -> list[str]:
+def _class_list(
+    classes: dict[str, type[Part]], lines_by_class_names: _LinesByClassNames
+) -> list[str]:
     """Render the list of a slot's classes, each with the settings that no other class has."""
     lines = []
     for name, cls in classes.items():
         lines.append(f"- **`{name}`**: {_first_line(cls)}")
-        own_lines = lines_by_names.get((name,), [])
+        own_lines = lines_by_class_names.get((name,), [])
         lines += [f"    {line}" for line in own_lines]
     return lines
 
 
-def _shared_settings(lines_by_names: _LinesByNames, num_classes: int) -> list[str]:
+def _shared_settings(lines_by_class_names: _LinesByClassNames, num_classes: int) -> list[str]:
     """Render the settings that several classes share, starting with the most widely shared."""
     lines: list[str] = []
-    groups = [names for names in lines_by_names if len(names) > 1]
-    for names in sorted(groups, key=len, reverse=True):
-        scope = "all" if len(names) == num_classes else ", ".join(f"`{name}`" for name in names)
-        lines += [f"\nShared by {scope}:\n", *lines_by_names[names]]
+    groups = [class_names for class_names in lines_by_class_names if len(class_names) > 1]
+    for class_names in sorted(groups, key=len, reverse=True):
+        scope = (
+            "all"
+            if len(class_names) == num_classes
+            else ", ".join(f"`{name}`" for name in class_names)
+        )
+        lines += [f"\nShared by {scope}:\n", *lines_by_class_names[class_names]]
     return lines
 
 
@@ -225,23 +231,23 @@ def _setting_lines(
     classes: dict[str, type[Part]],
     component_by_method: dict[str, Any],
     default_component: Part | None,
-) -> _LinesByNames:
+) -> _LinesByClassNames:
     """Render one Markdown list item for each setting of a slot's `classes`."""
     # First find out which classes have each setting.
-    names_by_setting: dict[_Setting, list[str]] = {}
-    for name, cls in classes.items():
+    class_names_by_setting: dict[_Setting, list[str]] = {}
+    for class_name, cls in classes.items():
         for setting in _settings_of(cls, default_component):
-            names_by_setting.setdefault(setting, []).append(name)
+            class_names_by_setting.setdefault(setting, []).append(class_name)
 
     # Then render each setting once, and file it under the names of those classes.
-    lines_by_names: _LinesByNames = {}
-    for setting, names in names_by_setting.items():
-        owners = [classes[name] for name in names]
+    lines_by_class_names: _LinesByClassNames = {}
+    for setting, class_names in class_names_by_setting.items():
+        owners = [classes[class_name] for class_name in class_names]
         key = f"{owners[0].slot}.{setting.name}"
         exceptions = _differing_presets(setting, owners, component_by_method)
-        line = f"- {_with_defaults(key, setting.default, exceptions)}: {setting.description}"
-        lines_by_names.setdefault(tuple(names), []).append(line)
-    return lines_by_names
+        line = f"- {_format_defaults(key, setting.default, exceptions)}: {setting.description}"
+        lines_by_class_names.setdefault(tuple(class_names), []).append(line)
+    return lines_by_class_names
 
 
 def _settings_of(cls: type[Part], default_component: Part | None) -> list[_Setting]:
@@ -284,7 +290,7 @@ def _preset_value(component: Part, name: str) -> Any:
     return type(component).model_fields[name].default
 
 
-def _with_defaults(key: str, default: Any, by_method: dict[str, Any]) -> str:
+def _format_defaults(key: str, default: Any, by_method: dict[str, Any]) -> str:
     """Format a setting with its default and the methods that differ: "`rounds=30` (dfrost: 24)"."""
     exceptions: dict[str, list[str]] = {}
     for method, value in by_method.items():

@@ -40,19 +40,19 @@ class _File:
     """A user's file loaded as a module, with the sibling modules it imports.
 
     Attributes:
-        beside: its siblings, the modules from the same folder that it has imported so far, by name.
-        imported_at_load: the siblings that it imported while it was executed. `beside` also has
+        siblings: the modules from the same folder that it has imported so far, by name.
+        imported_at_load: the siblings that it imported while it was executed. `siblings` also has
             those that its functions import later.
     """
 
     module: types.ModuleType
-    beside: dict[str, types.ModuleType] = field(default_factory=dict)
+    siblings: dict[str, types.ModuleType] = field(default_factory=dict)
     imported_at_load: tuple[types.ModuleType, ...] = ()
 
     @property
     def changed(self) -> bool:
         """Whether the user's file or a sibling module it imports has changed since loading."""
-        namespaces = [vars(module) for module in (self.module, *self.beside.values())]
+        namespaces = [vars(module) for module in (self.module, *self.siblings.values())]
         # `modules.digest` hashes a file as it is now, and the attribute `modules.HASH` holds the
         # hash from the time of loading.
         return any(
@@ -160,22 +160,26 @@ def check_overrides_hook(kind: type[Part]) -> None:
         for name, value in vars(base).items()
         if hasattr(value, "__get__") and not name.startswith(("_", "model_"))
     }
-    custom_methods = {
+    method_names = {
         name for name, value in custom_members.items() if isinstance(value, types.FunctionType)
     }
-    # These are the names that fedscale's component classes define, including all hooks.
-    inherited = {name for base in builtin_bases if issubclass(base, Part) for name in vars(base)}
-    overrides_nothing = custom_members.keys().isdisjoint(inherited)
-    if custom_methods and overrides_nothing:
-        raise _no_hook_error(kind, custom_methods, inherited)
+    # The hooks are among the members of fedscale's component classes.
+    inherited_names = {
+        name for base in builtin_bases if issubclass(base, Part) for name in vars(base)
+    }
+    overrides_nothing = custom_members.keys().isdisjoint(inherited_names)
+    if method_names and overrides_nothing:
+        raise _no_hook_error(kind, method_names, inherited_names)
 
     # A method that overrides nothing and is never called may be a misspelling of a hook that the
     # class does not override. `names_used` returns the names to which a class's code refers.
     hooks_not_overridden = [
-        name for name in inherited - custom_members.keys() if callable(getattr(kind, name, None))
+        name
+        for name in inherited_names - custom_members.keys()
+        if callable(getattr(kind, name, None))
     ]
-    referenced = {name for base in kind.__mro__ for name in names_used(base)}
-    unused_methods = custom_methods - inherited - referenced
+    referenced_names = {name for base in kind.__mro__ for name in names_used(base)}
+    unused_methods = method_names - inherited_names - referenced_names
     for method in sorted(unused_methods):
         for hook in difflib.get_close_matches(method, hooks_not_overridden, n=1, cutoff=0.8):
             warnings.warn(
@@ -184,17 +188,19 @@ def check_overrides_hook(kind: type[Part]) -> None:
             )
 
 
-def _no_hook_error(kind: type[Part], methods: set[str], inherited: set[str]) -> ConfigError:
-    """Return the error for a class whose `methods` override none of the `inherited` members."""
-    first_method = min(methods)  # Only the alphabetically first one gets a suggestion.
-    matches = difflib.get_close_matches(first_method, inherited, n=1)
-    page = "algorithms" if getattr(kind, "slot", "") == "algorithm" else "components"
+def _no_hook_error(
+    cls: type[Part], method_names: set[str], inherited_names: set[str]
+) -> ConfigError:
+    """Return the error for a class whose methods override none of the inherited members."""
+    first_method = min(method_names)  # Only the alphabetically first one gets a suggestion.
+    matches = difflib.get_close_matches(first_method, inherited_names, n=1)
+    page = "algorithms" if getattr(cls, "slot", "") == "algorithm" else "components"
     advice = (
         f"did you mean {matches[0]}?" if matches else f"see docs/{page}.md for the available hooks"
     )
     return ConfigError(
-        f"the custom class {kind.__name__} has {', '.join(sorted(methods))}, which is never "
-        f"called because it overrides no method of the base class; {advice}"
+        f"the custom class {cls.__name__} has {', '.join(sorted(method_names))}, which is "
+        f"never called because it overrides no method of the base class; {advice}"
     )
 
 
@@ -220,14 +226,14 @@ def _from_file(location: str) -> types.ModuleType:
     file = _File(module)
     # The module carries its siblings and its hash, for the code that detects changes to its source.
     vars(module).update(
-        {"__file__": str(path), modules.SIBLINGS: file.beside, modules.HASH: digest}
+        {"__file__": str(path), modules.SIBLINGS: file.siblings, modules.HASH: digest}
     )
     linecache.checkcache(str(path))  # Tracebacks must not quote an earlier version of the file.
     # Pydantic resolves annotations through sys.modules while the classes are created.
     sys.modules[module.__name__] = module
     try:
-        # The file may import the modules in its folder, which are collected in `file.beside`.
-        with modules.import_from_folder(str(path.parent), file.beside):
+        # The file may import the modules in its folder, which are collected in `file.siblings`.
+        with modules.import_from_folder(str(path.parent), file.siblings):
             try:
                 # With `dont_inherit`, the file does not get this module's `__future__` import.
                 exec(compile(content, str(path), "exec", dont_inherit=True), vars(module))
@@ -241,7 +247,7 @@ def _from_file(location: str) -> types.ModuleType:
         raise ConfigError(locate_user_error(error, str(path)) or f"{location}: {error}") from None
     finally:
         sys.modules.pop(module.__name__, None)
-    file.imported_at_load = tuple(file.beside.values())
+    file.imported_at_load = tuple(file.siblings.values())
     _files[str(path)] = file
     return module
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from fedscale.algorithms._runtime.base import Algorithm
 from fedscale.algorithms._runtime.declarations import protocol
@@ -111,23 +111,23 @@ def preset(
         >>> config.rounds, config.merge.epsilon
         (6, 0.1)
     """
-    changes = {**(overrides or {}), **more}
+    user_overrides = {**(overrides or {}), **more}
     # `scale` may also be the name of a benchmark. The result is None for an ordinary scale.
     chosen_benchmark = _benchmarks.choose(scale, benchmark)
     for key in ("method", "scale"):
-        if key in changes:
+        if key in user_overrides:
             raise ConfigError(
-                f"{key}={changes[key]}: the {key} is not a setting that can be overridden; change "
-                f"it in its own argument, as in `fedscale run {method} --scale {scale}`"
+                f"{key}={user_overrides[key]}: the {key} is not a setting that can be overridden; "
+                f"change it in its own argument, as in `fedscale run {method} --scale {scale}`"
             )
 
     # A custom `Algorithm` runs as FedAvg with one override that selects it. For a class MyMethod,
     # `custom_method` returns ("MyMethod", {"algorithm.name": MyMethod}). For the name of a built-in
     # method, it returns None.
-    name, algorithm_overrides = custom_method(method) or (str(method), {})
-    base_method = "fedavg" if algorithm_overrides else name
-    changes = {**algorithm_overrides, **changes}
-    check_method(base_method)
+    recorded_name, algorithm_overrides = custom_method(method) or (str(method), {})
+    built_in_method = "fedavg" if algorithm_overrides else recorded_name
+    all_overrides = {**algorithm_overrides, **user_overrides}
+    check_method(built_in_method)
     custom_class = _selected_class(algorithm_overrides)
     # `protocol` returns the communication protocol that a class declares, such as "gossip", or "".
     # Such a class determines its own preset, so its declarations are validated first.
@@ -135,11 +135,13 @@ def preset(
         custom_class._check_class()
 
     if chosen_benchmark is None:
-        return _at_scale(base_method, name, custom_class, scale, changes, spare)
-    values = starting_values(chosen_benchmark, name, custom_class, changes)
-    run = build(values, changes, spare)  # This applies the overrides and validates the result.
+        _check_scale(built_in_method, scale)
+        scale_preset = _scale_preset(_definition(built_in_method, custom_class), scale)
+        return _build_at_scale(scale_preset, recorded_name, scale, all_overrides, spare)
+    fields = starting_values(chosen_benchmark, recorded_name, custom_class, all_overrides)
+    run = build(fields, all_overrides, spare)
     # Whether a method tunes prompts is read from its usual backbone, not from the benchmark's.
-    usual_backbone = SCALES[METHODS[base_method].family]["offline"]["backbone"]
+    usual_backbone = SCALES[METHODS[built_in_method].family]["offline"]["backbone"]
     _check_prompts(run, usual_backbone)
     return run
 
@@ -151,42 +153,56 @@ def _selected_class(algorithm_overrides: Mapping[str, Any]) -> type[Algorithm] |
     return algorithm_overrides.get("algorithm.name") or type(algorithm_overrides["algorithm"])
 
 
-def _at_scale(
-    method: str,
-    name: str,
-    custom_class: type[Algorithm] | None,
+def _definition(built_in_method: str, custom_class: type[Algorithm] | None) -> Method:
+    """Return a custom class's definition if it declares a protocol, or else the built-in one."""
+    if custom_class and protocol(custom_class):
+        return Method._from_algorithm(custom_class)
+    return METHODS[built_in_method]
+
+
+class _ScalePreset(NamedTuple):
+    """A method's defaults at one scale."""
+
+    fields: dict[str, Any]
+    """Fields of `RunConfig`, such as "rounds". Those that hold a component are called slots."""
+    dotted_settings: dict[str, Any]
+    """Single settings of components, such as "merge.epsilon"."""
+
+
+def _scale_preset(definition: Method, scale: str) -> _ScalePreset:
+    """Merge the family's scale, the method, and the method's settings for this scale."""
+    layers = (SCALES[definition.family][scale], definition.parts, definition.at.get(scale, {}))
+    fields: dict[str, Any] = {"backbone": DEFAULTS["backbone"]}
+    dotted_settings: dict[str, Any] = {}
+    for layer in layers:  # Later layers win.
+        for key, value in layer.items():
+            is_slot = key in BASES
+            if is_slot:  # A component inherits the shared settings of the one that it replaces.
+                fields[key] = combine(fields.get(key), value)
+            elif "." in key:
+                dotted_settings[key] = value
+            else:
+                fields[key] = value
+    return _ScalePreset(fields, dotted_settings)
+
+
+def _build_at_scale(
+    scale_preset: _ScalePreset,
+    recorded_name: str,
     scale: str,
-    changes: Mapping[str, Any],
+    overrides: Mapping[str, Any],
     spare: list[str] | None,
 ) -> RunConfig:
-    """Return a method's configuration at a scale, with the user's overrides, `changes`.
-
-    The run is recorded under `name`, and its preset is that of the built-in `method`. A
-    `custom_class` that declares a protocol provides its own preset instead.
-    """
-    _check_scale(method, scale)
-    if custom_class and protocol(custom_class):
-        definition = Method._from_algorithm(custom_class)
-    else:
-        definition = METHODS[method]
-
-    # Later layers win: the family's scale, the method, and the method's settings for this scale.
-    layers = (SCALES[definition.family][scale], definition.parts, definition.at.get(scale, {}))
-    values: dict[str, Any] = {"backbone": DEFAULTS["backbone"]}
-    for layer in layers:
-        for key, value in layer.items():
-            # The keys of `BASES` are the slots, such as "merge", each of which holds a component.
-            # With `combine`, a component inherits the shared settings of the one that it replaces.
-            values[key] = combine(values.get(key), value) if key in BASES else value
-
-    # `build` takes single settings of components, such as "merge.epsilon", only as overrides. They
-    # are therefore moved out of `values`, and placed before the user's overrides.
-    dotted = {key: values.pop(key) for key in list(values) if "." in key}
+    """Apply the user's overrides to a preset, and return the validated configuration."""
+    # `build` takes dotted settings only as overrides, so the preset's are placed before the user's.
     preset_settings = {
-        key: value for key, value in dotted.items() if _still_applies(key, values, dotted, changes)
+        key: value
+        for key, value in scale_preset.dotted_settings.items()
+        if _still_applies(key, scale_preset, overrides)
     }
-    run = build({**values, "method": name, "scale": scale}, {**preset_settings, **changes}, spare)
-    _check_prompts(run, values["backbone"])
+    fields = {**scale_preset.fields, "method": recorded_name, "scale": scale}
+    run = build(fields, {**preset_settings, **overrides}, spare)
+    _check_prompts(run, fields["backbone"])
     return run
 
 
@@ -205,35 +221,28 @@ def _check_prompts(run: RunConfig, preset_backbone: Part) -> None:
         )
 
 
-def _still_applies(
-    key: str, parts: Mapping[str, Any], dotted: Mapping[str, Any], changes: Mapping[str, Any]
-) -> bool:
+def _still_applies(key: str, scale_preset: _ScalePreset, overrides: Mapping[str, Any]) -> bool:
     """Return whether a preset's setting, such as `merge.epsilon`, survives the user's overrides.
 
     The setting is dropped if the overrides select another component than the one it was meant for.
-
-    Args:
-        key: the setting's dotted key.
-        parts: the preset's components, by slot.
-        dotted: the preset's single settings, by dotted key.
-        changes: the user's overrides.
     """
+    fields, dotted_settings = scale_preset
     slot, _, name = key.partition(".")
     selector = f"{slot}.{BASES[slot].selector}"  # the key that chooses the class, as `merge.name`
 
     # The user may pass a whole component, as in `merge=Trimmed()`. The setting then applies only if
     # that object has the preset's class and does not set it itself.
-    replacement = changes.get(slot)
+    replacement = overrides.get(slot)
     if isinstance(replacement, Part):
-        if selector in dotted:  # The preset selects its class by name, so `parts` does not have it.
+        if selector in dotted_settings:  # The preset names its class, so `fields` lacks it.
             return False
-        has_preset_class = type(replacement) is type(parts.get(slot))
+        has_preset_class = type(replacement) is type(fields.get(slot))
         return has_preset_class and name not in replacement.model_fields_set
 
     # The user may also choose by name, as in `merge.name=median`. The setting then applies only if
     # that is the name of the preset's own component.
-    preset_choice = dotted.get(selector, parts.get(slot, DEFAULTS[slot]).display_name)
-    if slot in changes:  # The whole slot is replaced by something other than a component object.
+    preset_choice = dotted_settings.get(selector, fields.get(slot, DEFAULTS[slot]).display_name)
+    if slot in overrides:  # The whole slot is replaced by something other than a component object.
         return False
-    is_same_choice: bool = changes.get(selector, preset_choice) == preset_choice
+    is_same_choice: bool = overrides.get(selector, preset_choice) == preset_choice
     return is_same_choice

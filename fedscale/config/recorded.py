@@ -2,6 +2,9 @@
 
 Results store the names of custom components but not their code, and reading them never runs code.
 To rebuild such a run, the caller passes its custom components again.
+
+A custom component stores the hash of its code as the setting "code". A built-in one stores nothing
+there, unless a bug fix has changed its results: it then stores `CORRECTION_PREFIX` and a label.
 """
 
 from __future__ import annotations
@@ -40,32 +43,8 @@ def restore_component(slot: str, written: Any, own: Any = None) -> Part:
         )
     # `selector` is the setting that chooses the class, usually "name", as in `optimizer.name=sgd`.
     name = str(written.get(base.selector))
-    as_setting = f"{slot}.{base.selector}={name}"
-
-    # A custom component stores the hash of its code as "code". A built-in one stores nothing there,
-    # unless a bug fix has changed its results: it then stores `CORRECTION_PREFIX` and a label.
     code = str(written.get("code") or "")
-    has_custom_code = bool(code) and not code.startswith(CORRECTION_PREFIX)
-    built_in_class: type[Part] | None = None
-    if not has_custom_code:
-        # `choices` has the classes with fixed names, and `class_for` creates one for a name such as
-        # "timm:resnet18". Both give None for an unknown name.
-        built_in_class = choices(base).get(name) or base.class_for(name)
-
-    # The class must come from exactly one place: either it is built in, or the caller passes it.
-    if built_in_class is not None and own is not None:
-        raise ConfigError(
-            f"{slot}={own}: the run used the built-in {as_setting}; omit this argument, "
-            "which is only needed to restore a custom component"
-        )
-    if built_in_class is None and own is None:
-        raise ConfigError(
-            f"{as_setting}: results do not store custom code, so this component cannot be "
-            f"restored; pass it again as {slot}=…, giving either the object or 'FILE.py:Class'"
-        )
-    # `resolve_component` builds a component from `own`. Only its class is used, because the
-    # settings must be the stored ones.
-    cls = built_in_class or type(resolve_component(slot, DEFAULTS[slot], own))
+    cls = _stored_class(slot, name, code, custom_component=own)
 
     # `LATER` maps each setting that a later release added to the value that gives the earlier
     # behaviour. A stored run can have that value even if its class lacks the setting, and the class
@@ -83,6 +62,31 @@ def restore_component(slot: str, written: Any, own: Any = None) -> Part:
     if not code and hasattr(component, "without_correction"):
         component = component.without_correction()
     return component
+
+
+def _stored_class(slot: str, name: str, code: str, custom_component: Any) -> type[Part]:
+    """Return the class of a stored component, which is either built in or passed by the caller."""
+    base = BASES[slot]
+    as_setting = f"{slot}.{base.selector}={name}"
+    has_custom_code = bool(code) and not code.startswith(CORRECTION_PREFIX)
+    built_in_class: type[Part] | None = None
+    if not has_custom_code:
+        # `choices` has the classes with fixed names, and `class_for` creates one for a name such as
+        # "timm:resnet18". Both give None for an unknown name.
+        built_in_class = choices(base).get(name) or base.class_for(name)
+
+    if built_in_class is not None and custom_component is not None:
+        raise ConfigError(
+            f"{slot}={custom_component}: the run used the built-in {as_setting}; omit this "
+            "argument, which is only needed to restore a custom component"
+        )
+    if built_in_class is None and custom_component is None:
+        raise ConfigError(
+            f"{as_setting}: results do not store custom code, so this component cannot be "
+            f"restored; pass it again as {slot}=…, giving either the object or 'FILE.py:Class'"
+        )
+    # Only the class of the caller's component is used, because the settings must be as stored.
+    return built_in_class or type(resolve_component(slot, DEFAULTS[slot], custom_component))
 
 
 @backward_compatible("calls.from_json")

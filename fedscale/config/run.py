@@ -189,27 +189,21 @@ class RunConfig(PortableModel):
         """Build every component, adapt them to each other, and set the unused ones to None."""
         if not isinstance(values, Mapping):
             return values
-        values = {**values}
         # These two settings are stored as text, because they may be "auto", but accept numbers.
-        for key in ("clients_per_worker", "gpus_per_worker"):
-            if isinstance(values.get(key), int | float) and not isinstance(values[key], bool):
-                values[key] = repr(values[key])
-        # `with_defaults` adds the default component of each missing slot that is not optional, and
-        # `fill_slot` turns a mapping of settings into a component.
-        parts = {slot: fill_slot(slot, value) for slot, value in with_defaults(values).items()}
-        # The task and the data must agree on whether the labels are classes, numbers or masks.
-        parts["task"], parts["data"] = reconcile_task_and_data(parts["task"], parts["data"])  # type: ignore[arg-type]
-        # Unless the user has chosen how prompts are initialized, they get the model's default.
-        parts["prompts"] = parts["prompts"].suited(parts["backbone"])  # type: ignore[attr-defined]
-        # A graph that refers to clients by name looks those names up in the dataset.
-        parts["graph"] = parts["graph"]._for_data(parts["data"])  # type: ignore[attr-defined]
+        numbers_as_text = {
+            key: repr(values[key])
+            for key in ("clients_per_worker", "gpus_per_worker")
+            if isinstance(values.get(key), int | float) and not isinstance(values[key], bool)
+        }
+        fields = {**values, **numbers_as_text}
+        parts = _compatible_components(fields)
         # A component can make others unnecessary, as a server does the graph. `call_config_hook`
         # calls the method with `parts`, and turns an error in custom code into a ConfigError.
         unused = {
             slot for part in parts.values() for slot in call_config_hook(part.unused_slots, parts)
         }
         # `BASES` maps every slot to the base class of its components.
-        return values | {slot: None if slot in unused else parts.get(slot) for slot in BASES}
+        return fields | {slot: None if slot in unused else parts.get(slot) for slot in BASES}
 
     @model_validator(mode="after")
     def _check(self) -> RunConfig:
@@ -252,23 +246,23 @@ class RunConfig(PortableModel):
         """Return the range of client IDs assigned to each worker (one range when `workers=0`)."""
         clients = self.data.clients
         per_worker = self.clients_per_worker
-        count = self.workers
+        num_workers = self.workers
         if per_worker != "auto":
-            count = -(-clients // int(per_worker))  # rounded up
-            if self.workers not in (0, count):
+            num_workers = -(-clients // int(per_worker))  # rounded up
+            if self.workers not in (0, num_workers):
                 raise ValueError(
-                    f"clients_per_worker={per_worker}: {clients} clients need {count} workers, but "
-                    f"workers={self.workers}; set only one of the two"
+                    f"clients_per_worker={per_worker}: {clients} clients need {num_workers} "
+                    f"workers, but workers={self.workers}; set only one of the two"
                 )
-        if count > clients:
+        if num_workers > clients:
             raise ValueError(
-                f"workers={count}: there are more workers than clients; use at most {clients}"
+                f"workers={num_workers}: there are more workers than clients; use at most {clients}"
             )
         if per_worker == "auto":  # The ranges are as equal as possible.
-            num_ranges = max(count, 1)
+            num_ranges = max(num_workers, 1)
             bounds = [i * clients // num_ranges for i in range(num_ranges + 1)]
         else:  # The last worker gets the remainder.
-            bounds = [min(i * int(per_worker), clients) for i in range(count + 1)]
+            bounds = [min(i * int(per_worker), clients) for i in range(num_workers + 1)]
         return [range(a, b) for a, b in pairwise(bounds)]
 
     @property
@@ -407,6 +401,22 @@ class RunConfig(PortableModel):
         return build({k: value for k, value in fields if value is not None}, overrides, spare)
 
 
+def _compatible_components(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the components in a run's `fields` by slot, built and adapted to each other."""
+    # `with_defaults` adds the default component of each missing slot that is not optional, and
+    # `fill_slot` turns a mapping of settings into a component.
+    parts: dict[str, Any] = {
+        slot: fill_slot(slot, value) for slot, value in with_defaults(fields).items()
+    }
+    # The task and the data must agree on whether the labels are classes, numbers or masks.
+    task, data = reconcile_task_and_data(parts["task"], parts["data"])
+    # Unless the user has chosen how prompts are initialized, they get the model's default.
+    prompts = parts["prompts"].suited(parts["backbone"])
+    # A graph that refers to clients by name looks those names up in the dataset.
+    graph = parts["graph"]._for_data(data)
+    return parts | {"task": task, "data": data, "prompts": prompts, "graph": graph}
+
+
 def _check_case_and_rounds(run: RunConfig) -> None:
     """Raise a ValueError if the case label or the number of rounds is invalid."""
     if not run.case.isprintable():
@@ -490,8 +500,8 @@ def build(
     Raises:
         ConfigError: names the key, its value and the remedy.
     """
-    # `typed` has the overrides as the user typed them. What happens to an override that does not
-    # apply to the run depends on `spare`, here and in all the helpers below:
+    # What happens to an override that does not apply to the run depends on `spare`, which the
+    # helpers below call `inapplicable_keys`:
     #
     # - A single run passes None, and such an override raises a ConfigError.
     # - A sweep passes a list, because it gives the same overrides to all of its methods. For
@@ -501,7 +511,7 @@ def build(
     switched_values, overrides = switch_optional_slots(values, typed, spare)
 
     # 2. Apply the overrides. Only then is it known which of them have no effect on the run.
-    run = _create_run(values, switched_values, overrides, spare)
+    run = _create_run(values, switched_values, overrides, inapplicable_keys=spare)
     ignored = _ignored_overrides(run, overrides)
     if not ignored:
         return run
@@ -523,32 +533,23 @@ def _create_run(
     base_values: Mapping[str, Any],
     switched_values: Mapping[str, Any],
     overrides: Mapping[str, Any],
-    spare: list[str] | None,
+    inapplicable_keys: list[str] | None,
 ) -> RunConfig:
     """Apply `overrides` to `switched_values`, and return the validated run.
 
     `switched_values` are the run's fields after optional components were switched on or off.
     `base_values` are its fields from before that, and serve only to find out what has changed.
     """
-    parts = with_defaults(switched_values)
     task = requested_task(overrides)  # It is None unless the overrides select a task.
-    if task:
-        # `reading` returns data settings that parse the labels in the way that the task needs.
-        is_regression = task._target_type == "continuous"
-        is_segmentation = task._target_type == "masks"
-        parts["data"] = parts["data"].reading(is_regression, is_segmentation)
+    initial_parts = _initial_components(switched_values, task)
+    grouped = _group_overrides(overrides, initial_parts)
+    parts = _overridden_components(initial_parts, grouped, inapplicable_keys)
+    is_sweep = inapplicable_keys is not None
+    if is_sweep:  # `_reject_unused_components` reports the overrides of a dropped component.
+        parts = without_unsupported_additions(parts, base_values, grouped.by_slot)
 
-    grouped = _group_overrides(overrides, parts)
     run_settings = {key: value for key, value in switched_values.items() if key not in BASES}
     run_settings |= grouped.top_level
-    parts |= grouped.components
-    for slot, settings in grouped.by_slot.items():
-        if settings:
-            parts[slot] = _override(parts[slot], settings, spare)
-
-    is_sweep = spare is not None
-    if is_sweep:  # `_reject_unused_components` reports the overrides of a dropped one as spare.
-        parts = without_unsupported_additions(parts, base_values, grouped.by_slot)
     is_on_benchmark = base_values.get("overridden") is not None
     if is_on_benchmark:
         run_settings["overridden"] = overridden_keys(
@@ -556,8 +557,18 @@ def _create_run(
         )
 
     run = _validate(run_settings, parts, task)
-    _reject_unused_components(run, parts, grouped.by_slot, spare)
+    _reject_unused_components(run, parts, grouped.by_slot, inapplicable_keys)
     return run
+
+
+def _initial_components(values: Mapping[str, Any], task: Task | None) -> dict[str, Any]:
+    """Return the components before any override, with labels parsed for the user's `task`."""
+    parts = with_defaults(values)
+    if not task:
+        return parts
+    is_regression = task._target_type == "continuous"
+    is_segmentation = task._target_type == "masks"
+    return parts | {"data": parts["data"].reading(is_regression, is_segmentation)}
 
 
 class _GroupedOverrides(NamedTuple):
@@ -590,17 +601,30 @@ def _group_overrides(overrides: Mapping[str, Any], parts: Mapping[str, Part]) ->
     return _GroupedOverrides(top_level, components, by_slot)
 
 
-def _override(component: Part, settings: Mapping[str, Any], spare: list[str] | None) -> Part:
+def _overridden_components(
+    initial_parts: dict[str, Any], grouped: _GroupedOverrides, inapplicable_keys: list[str] | None
+) -> dict[str, Any]:
+    """Return the components with whole ones replaced first, and single settings changed second."""
+    parts = initial_parts | grouped.components
+    for slot, settings in grouped.by_slot.items():
+        if settings:
+            parts[slot] = _override(parts[slot], settings, inapplicable_keys)
+    return parts
+
+
+def _override(
+    component: Part, settings: Mapping[str, Any], inapplicable_keys: list[str] | None
+) -> Part:
     """Return a copy of a component, such as the optimizer, with the given settings changed.
 
-    If `spare` is a list, unknown keys are appended to it instead of raising an error.
+    If `inapplicable_keys` is a list, unknown keys are appended to it instead of raising an error.
     """
     base = BASES[component.slot]
-    if spare is not None:
+    if inapplicable_keys is not None:
         # The settings may also select another class, whose fields then apply.
         new_class = find_component_class(base, settings.get(base.selector, type(component)))
         known = {base.selector, *new_class.model_fields}
-        spare += [f"{base.slot}.{name}" for name in settings if name not in known]
+        inapplicable_keys += [f"{base.slot}.{name}" for name in settings if name not in known]
         settings = {name: value for name, value in settings.items() if name in known}
     return apply_overrides(component, base, settings)
 
@@ -634,19 +658,19 @@ def _reject_unused_components(
     run: RunConfig,
     parts: dict[str, Any],
     by_slot: Mapping[str, Mapping[str, Any]],
-    spare: list[str] | None,
+    inapplicable_keys: list[str] | None,
 ) -> None:
     """Raise a ConfigError for overrides of an unused component, such as a graph in FedAvg.
 
-    `by_slot` groups the overrides by kind of component. If `spare` is a list, their keys are
-    appended to it instead.
+    `by_slot` groups the overrides by kind of component. If `inapplicable_keys` is a list, their
+    keys are appended to it instead.
     """
     for slot, settings in by_slot.items():
         if getattr(run, slot) is not None:
             continue
         # `settings` is empty if the user passed a whole component and none of its dotted keys.
-        if spare is not None:
-            spare += [f"{slot}.{name}" for name in settings] if settings else [slot]
+        if inapplicable_keys is not None:
+            inapplicable_keys += [f"{slot}.{name}" for name in settings] if settings else [slot]
             continue
         cause = next(part for part in parts.values() if slot in part.unused_slots(parts))
         # The message names the first overridden setting, or else the choice of the component.

@@ -125,48 +125,49 @@ def make_component(kind: type[Part], values: Mapping[str, Any]) -> Any:
         if name not in kind.model_fields:
             raise ConfigError(f"{kind.slot}.{name}={value}: {_explain_unknown_setting(kind, name)}")
     try:
-        part = kind(**{name: _literal_option(kind, name, value) for name, value in values.items()})
+        settings = {name: _literal_option(kind, name, value) for name, value in values.items()}
+        component = kind(**settings)
     except ValidationError as error:
         raise ConfigError(format_validation_error(error, f"{kind.slot}.")) from None
-    for name, value in iter_settings(part):
+    for name, value in iter_settings(component):
         if type(value) not in (bool, int, float, str):
             raise ConfigError(
-                f"{kind.slot}.{name}={value!r}: a setting of {part.display_name} must be a "
+                f"{kind.slot}.{name}={value!r}: a setting of {component.display_name} must be a "
                 "number, a string or a boolean; use 0 or '' for None, and a string or one setting "
                 "per item for a sequence"
             )
         if type(value) is int and not -(2**63) <= value < 2**63:
             raise ConfigError(f"{kind.slot}.{name}={value}: the value must fit in a 64-bit integer")
-    return part
+    return component
 
 
-def _literal_option(kind: type[Part], name: str, value: Any) -> Any:
+def _literal_option(cls: type[Part], name: str, value: Any) -> Any:
     """Convert a string to the matching option of a Literal field, such as "2" to 2.
 
     Any other value is returned unchanged.
     """
-    annotation = kind.model_fields[name].annotation
+    annotation = cls.model_fields[name].annotation
     options = get_args(annotation) if get_origin(annotation) is Literal else ()
     return next((option for option in options if str(option) == value), value)
 
 
-def _explain_unknown_setting(kind: type[Part], name: str) -> str:
+def _explain_unknown_setting(cls: type[Part], name: str) -> str:
     """Explain why a component rejects a setting, and suggest alternatives."""
-    base = slot_base_class(kind)
+    base = slot_base_class(cls)
     # Only a custom class has an `origin`, which records where it was loaded from.
-    class_name = kind.origin.name if kind.origin else kind.key
+    class_name = cls.origin.name if cls.origin else cls.key
     classes_with_it = [key for key, other in choices(base).items() if name in other.model_fields]
     # A class may wrap a user's function, whose parameters then become its settings. If a parameter
     # cannot be one, `unsettable_reason` says why, for example because its default is a list.
-    if reason := unsettable_reason(kind, name):
+    if reason := unsettable_reason(cls, name):
         return f"cannot be set: it {reason}"
     if not classes_with_it:
-        keys = [f"{kind.slot}.{field}" for field in (base.selector, *kind.model_fields)]
-        return f"unknown key; {suggest_keys(f'{kind.slot}.{name}', keys)}"
+        keys = [f"{cls.slot}.{field}" for field in (base.selector, *cls.model_fields)]
+        return f"unknown key; {suggest_keys(f'{cls.slot}.{name}', keys)}"
     return (
-        f"{kind.slot}.{base.selector}={class_name} has no such setting; "
-        f"it has {', '.join(kind.model_fields) or 'no settings'}; "
-        f"{name} belongs to {kind.slot}.{base.selector}={' or '.join(classes_with_it)}"
+        f"{cls.slot}.{base.selector}={class_name} has no such setting; "
+        f"it has {', '.join(cls.model_fields) or 'no settings'}; "
+        f"{name} belongs to {cls.slot}.{base.selector}={' or '.join(classes_with_it)}"
     )
 
 

@@ -177,12 +177,11 @@ def fill_slot(slot: str, value: Any) -> Part:
 
 
 def requested_task(typed: Mapping[str, Any]) -> Task | None:
-    """Return the task, such as regression, that the user's overrides select, or None."""
-    # `typed` has the overrides as the user wrote them, such as {"task.name": "regression"}.
-    value = typed.get("task", typed.get("task.name"))
-    if value is None:
+    """Return the task, such as regression, that the overrides `typed` select, or None."""
+    choice = typed.get("task", typed.get("task.name"))
+    if choice is None:
         return None
-    return resolve_component("task", DEFAULTS["task"], value)  # type: ignore[return-value]
+    return resolve_component("task", DEFAULTS["task"], choice)  # type: ignore[return-value]
 
 
 def reconcile_task_and_data(task: Task, data: Data) -> tuple[Task, Data]:
@@ -219,8 +218,8 @@ def _read_for_task(data: Data, is_regression: bool, is_segmentation: bool) -> Da
     """Return a copy of the data component that has read its labels as the task requires."""
     # `reading` only changes the settings. A data component reads its dataset when it is validated,
     # and `apply_overrides` returns a validated copy, even without any overrides.
-    settings = data.reading(is_regression, is_segmentation)
-    return apply_overrides(settings, Data, {})  # type: ignore[return-value]
+    unread_data = data.reading(is_regression, is_segmentation)
+    return apply_overrides(unread_data, Data, {})  # type: ignore[return-value]
 
 
 def resolve_component(slot: str, old: Part, value: Any) -> Part:
