@@ -33,13 +33,13 @@ class Node:
     value: Any
     folder: str
     """Directory of the code that refers to the object; paths are hashed relative to it."""
-    reader: str
-    """The object's location for warnings, such as "TABLE of my_loss" if `my_loss` reads TABLE."""
-    words: bytes = b""
-    """The object's label, such as its type and its scalar properties, encoded as UTF-8."""
-    parts: list[int | bytes] = field(default_factory=list)
-    """The children. A scalar is stored as bytes, and any other as the index of its node."""
-    places: list[Variable | None] = field(default_factory=list)
+    location: str
+    """How warnings refer to the object, such as "TABLE of my_loss" if `my_loss` reads TABLE."""
+    label: bytes = b""
+    """A text such as the object's type and its scalar properties, encoded as UTF-8."""
+    children: list[int | bytes] = field(default_factory=list)
+    """A scalar child is stored as bytes, and any other as the index of its node."""
+    variables: list[Variable | None] = field(default_factory=list)
     """For each child, the variable that holds it, or None if no variable does."""
     ordered: bool = True
     """Whether the order of the children affects the hash."""
@@ -60,12 +60,12 @@ def hash_graph(nodes: list[Node]) -> GraphHash:
     that call each other.
     """
     variable_hashes: dict[Variable, bytes] = {}  # `_hash_node` fills it.
-    acyclic = _hash_acyclic_nodes(nodes, variable_hashes)
-    if 0 in acyclic:  # The root reaches all nodes, so the graph has no cycle.
-        return GraphHash(acyclic[0].hex(), variable_hashes)
-    cyclic = [index for index in range(len(nodes)) if index not in acyclic]
-    before, after = _refine_hashes(nodes, cyclic, acyclic, variable_hashes)
-    return GraphHash(_combine_hashes(cyclic, before, after), variable_hashes)
+    acyclic_hashes = _hash_acyclic_nodes(nodes, variable_hashes)
+    if 0 in acyclic_hashes:  # The root reaches all nodes, so the graph has no cycle.
+        return GraphHash(acyclic_hashes[0].hex(), variable_hashes)
+    cyclic_indices = [index for index in range(len(nodes)) if index not in acyclic_hashes]
+    before, after = _refine_hashes(nodes, cyclic_indices, acyclic_hashes, variable_hashes)
+    return GraphHash(_combine_hashes(cyclic_indices, before, after), variable_hashes)
 
 
 def _hash_acyclic_nodes(
@@ -76,9 +76,9 @@ def _hash_acyclic_nodes(
     parents: dict[int, list[int]] = {}
     pending_children = [0] * len(nodes)
     for index, node in enumerate(nodes):
-        children = {part for part in node.parts if isinstance(part, int)}
-        pending_children[index] = len(children)
-        for child in children:
+        child_indices = {child for child in node.children if isinstance(child, int)}
+        pending_children[index] = len(child_indices)
+        for child in child_indices:
             parents.setdefault(child, []).append(index)
     # A node is ready to be hashed once all its children are. One that reaches a cycle never is.
     ready = [index for index, count in enumerate(pending_children) if count == 0]
@@ -94,44 +94,46 @@ def _hash_acyclic_nodes(
 
 def _refine_hashes(
     nodes: list[Node],
-    cyclic: list[int],
-    acyclic: dict[int, bytes],
+    cyclic_indices: list[int],
+    acyclic_hashes: dict[int, bytes],
     variable_hashes: dict[Variable, bytes],
 ) -> tuple[dict[int, bytes], dict[int, bytes]]:
-    """Hash the nodes `cyclic` iteratively, as in the Weisfeiler–Lehman algorithm.
+    """Hash the nodes that reach a cycle iteratively, as in the Weisfeiler–Lehman algorithm.
 
-    These nodes all start with the same empty hash, whereas the others keep their final hashes from
-    `acyclic`. Each iteration rehashes them from their labels and their children's previous hashes.
+    These nodes all start with the same empty hash, whereas the others keep their final hashes.
+    Each iteration rehashes them from their labels and their children's previous hashes.
     The hashes themselves never stop changing. However, once an iteration tells no more nodes apart
     than the one before, no later one can, and so the loop ends.
 
     Return the hashes of all nodes by index, before and after the last iteration.
     """
-    before = acyclic | dict.fromkeys(cyclic, b"")
+    before = acyclic_hashes | dict.fromkeys(cyclic_indices, b"")
     distinct_before = 0
     while True:
-        after = acyclic | {
-            index: _hash_node(nodes[index], before, variable_hashes) for index in cyclic
+        after = acyclic_hashes | {
+            index: _hash_node(nodes[index], before, variable_hashes) for index in cyclic_indices
         }
-        distinct_after = len({after[index] for index in cyclic})
+        distinct_after = len({after[index] for index in cyclic_indices})
         if distinct_after == distinct_before:
             return before, after
         before = after
         distinct_before = distinct_after
 
 
-def _combine_hashes(cyclic: list[int], before: dict[int, bytes], after: dict[int, bytes]) -> str:
+def _combine_hashes(
+    cyclic_indices: list[int], before: dict[int, bytes], after: dict[int, bytes]
+) -> str:
     """Return one hash for the whole graph from the last two iterations of `_refine_hashes`.
 
     The root's hash alone is not enough, because each iteration looks only one edge further. If the
     root f calls g, g calls h, and h calls f, then after two iterations the hash of f does not yet
-    depend on h. The result therefore covers all nodes in `cyclic`.
+    depend on h. The result therefore covers all nodes in `cyclic_indices`.
 
     The result must also cover the edges. The `after` hash of f was computed from the `before` hash
     of g. Pairing each node's two hashes records which node that `before` hash belongs to.
     """
     # The pairs are sorted, so that the numbering of the nodes does not matter.
-    hash_pairs = sorted({before[index] + after[index] for index in cyclic})
+    hash_pairs = sorted({before[index] + after[index] for index in cyclic_indices})
     root_hash = after[0]
     return hashlib.sha256(b"".join([root_hash, *hash_pairs])).hexdigest()
 
@@ -141,9 +143,9 @@ def _hash_node(
 ) -> bytes:
     """Hash a node's label and children, and record the hashes of its variables."""
     child_hashes = []
-    for part, variable in zip(node.parts, node.places, strict=True):
+    for child, variable in zip(node.children, node.variables, strict=True):
         # A scalar's encoding serves as its hash. Any other child is given by its node's index.
-        child_hash = part if isinstance(part, bytes) else hashes[part]
+        child_hash = child if isinstance(child, bytes) else hashes[child]
         if variable:
             # `fingerprint` compares these before and after a run, to find the modified variables.
             variable_hashes[variable] = child_hash
@@ -153,4 +155,4 @@ def _hash_node(
         child_hashes.append(child_hash)
     if not node.ordered:
         child_hashes.sort()
-    return hashlib.sha256(b"\0".join([node.words, *child_hashes])).digest()
+    return hashlib.sha256(b"\0".join([node.label, *child_hashes])).digest()

@@ -6,7 +6,7 @@ functions deserialized in another process.
 `normalize_bytecode` is the entry point. Its result goes into the run ID, so that a change to custom
 code gives a new run. For `def f(x): return helpers.scale(x, 2)`, the result has the instructions as
 text, the constant 2, and `Reference("helpers", ("scale",))`, which tells the caller what else to
-hash. In this module, `steps` is a function's list of normalized instructions.
+hash.
 """
 
 from __future__ import annotations
@@ -104,8 +104,12 @@ def normalize_bytecode(code: CodeType) -> Code:
         lines, constants, bodies = _collect_bytecode(_with_assertions(code))
         # Imports are found first, because a nested function may use a name that another one
         # imports.
-        imported = {name: ref for steps in bodies for name, ref in _import_statements(steps)}
-        reads = dict.fromkeys(ref for steps in bodies for ref in _references(steps, imported))
+        imported = {
+            name: ref for instructions in bodies for name, ref in _import_statements(instructions)
+        }
+        reads = dict.fromkeys(
+            ref for instructions in bodies for ref in _references(instructions, imported)
+        )
         _cache[id(code)] = code, Code("\n".join(lines), tuple(constants), tuple(reads))
     return _cache[id(code)][1]
 
@@ -118,19 +122,19 @@ def _collect_bytecode(code: CodeType) -> _Bytecode:
     signature = (code.co_argcount, code.co_posonlyargcount, code.co_flags & SIGNATURE_FLAGS)
     lines = [f"code {signature} {code.co_varnames[:parameter_count]}"]
     constants: list[Any] = []
-    steps, exception_table = _disassemble(code)
-    bodies = [steps]
-    for name, value in steps:
+    instructions, exception_table = _disassemble(code)
+    bodies = [instructions]
+    for opname, value in instructions:
         if isinstance(value, CodeType):
             nested = _collect_bytecode(value)
-            lines += [name, *nested.lines]
+            lines += [opname, *nested.lines]
             constants += nested.constants
             bodies += nested.bodies
-        elif name in ("LOAD_CONST", "RETURN_CONST", "LOAD_SMALL_INT", "KW_NAMES"):
-            lines.append("LOAD_CONST" if name == "LOAD_SMALL_INT" else name)
+        elif opname in ("LOAD_CONST", "RETURN_CONST", "LOAD_SMALL_INT", "KW_NAMES"):
+            lines.append("LOAD_CONST" if opname == "LOAD_SMALL_INT" else opname)
             constants.append(value)
         else:
-            lines.append(f"{name} {value}")
+            lines.append(f"{opname} {value}")
     lines.append(f"end {exception_table}")
     return _Bytecode(lines, constants, bodies)
 
@@ -140,17 +144,20 @@ def _disassemble(code: CodeType) -> tuple[list[Instruction], list[Any]]:
 
     Jump targets are given as instruction indices rather than byte offsets.
     """
-    steps, index_by_offset = _effective_instructions(code)
+    instructions, index_by_offset = _effective_instructions(code)
     cells = {*code.co_cellvars, *code.co_freevars}
     jumps = {dis.opname[opcode] for opcode in (*dis.hasjrel, *dis.hasjabs)}
-    for index, (name, value) in enumerate(steps):
-        if name == "LOAD_FAST" and value in cells:  # Python 3.13's form of LOAD_CLOSURE
-            steps[index] = Instruction("LOAD_CLOSURE", value)
-        elif name in jumps:
-            steps[index] = Instruction(name, index_by_offset.get(value, 0))
+    for index, (opname, value) in enumerate(instructions):
+        if opname == "LOAD_FAST" and value in cells:  # Python 3.13's form of LOAD_CLOSURE
+            instructions[index] = Instruction("LOAD_CLOSURE", value)
+        elif opname in jumps:
+            instructions[index] = Instruction(opname, index_by_offset.get(value, 0))
     # Line breaks can affect whether the compiler collapses a jump to a jump.
-    steps = [_normalize_jump(step, steps) if step.name in jumps else step for step in steps]
-    return steps, _exception_table(code, index_by_offset, len(steps))
+    instructions = [
+        _normalize_jump(instruction, instructions) if instruction.name in jumps else instruction
+        for instruction in instructions
+    ]
+    return instructions, _exception_table(code, index_by_offset, len(instructions))
 
 
 def _effective_instructions(code: CodeType) -> tuple[list[Instruction], dict[int, int]]:
@@ -159,26 +166,26 @@ def _effective_instructions(code: CodeType) -> tuple[list[Instruction], dict[int
     Also return the index in that list for each byte offset. The offset of an omitted instruction
     maps to the next one that is kept.
     """
-    instructions = list(dis.get_instructions(code))
-    skipped = _source_attribute_values(instructions)
-    steps: list[Instruction] = []
+    raw_instructions = list(dis.get_instructions(code))
+    skipped = _source_attribute_values(raw_instructions)
+    instructions: list[Instruction] = []
     index_by_offset: dict[int, int] = {}
-    for position, instruction in enumerate(instructions):
-        index_by_offset[instruction.offset] = len(steps)
+    for position, instruction in enumerate(raw_instructions):
+        index_by_offset[instruction.offset] = len(instructions)
         if instruction.opname in NO_OPS or position in skipped:
             continue
         if _stores_source_attribute(instruction):
             continue
-        name = EQUIVALENT_OPCODES.get(instruction.opname, instruction.opname)
+        opname = EQUIVALENT_OPCODES.get(instruction.opname, instruction.opname)
         value = instruction.argval
-        if isinstance(value, tuple) and name.count("_FAST") == 2:
+        if isinstance(value, tuple) and opname.count("_FAST") == 2:
             # Split a fused pair such as STORE_FAST_LOAD_FAST, which forms only within one line.
-            first_end = name.index("_FAST") + len("_FAST")
-            steps.append(Instruction(name[:first_end], value[0]))
-            steps.append(Instruction(name[first_end + 1 :], value[1]))
+            first_end = opname.index("_FAST") + len("_FAST")
+            instructions.append(Instruction(opname[:first_end], value[0]))
+            instructions.append(Instruction(opname[first_end + 1 :], value[1]))
         else:
-            steps.append(Instruction(name, value))
-    return steps, index_by_offset
+            instructions.append(Instruction(opname, value))
+    return instructions, index_by_offset
 
 
 def _stores_source_attribute(instruction: dis.Instruction) -> bool:
@@ -199,22 +206,22 @@ def _source_attribute_values(instructions: Sequence[dis.Instruction]) -> set[int
     }
 
 
-def _normalize_jump(step: Instruction, steps: Sequence[Instruction]) -> Instruction:
+def _normalize_jump(jump: Instruction, instructions: Sequence[Instruction]) -> Instruction:
     """Normalize a bytecode jump so that equivalent control flow gets the same hash.
 
     The result points to the final target of any chain of unconditional jumps, and its opcode name
     has no `_FORWARD` or `_BACKWARD`.
     """
     seen: set[int] = set()  # an empty infinite loop jumps to itself
-    position = step.value
+    position = jump.value
     while (
         position not in seen
-        and position < len(steps)
-        and steps[position].name in _UNCONDITIONAL_JUMPS
+        and position < len(instructions)
+        and instructions[position].name in _UNCONDITIONAL_JUMPS
     ):
         seen.add(position)
-        position = steps[position].value
-    return Instruction(step.name.replace("_FORWARD", "").replace("_BACKWARD", ""), position)
+        position = instructions[position].value
+    return Instruction(jump.name.replace("_FORWARD", "").replace("_BACKWARD", ""), position)
 
 
 def _exception_table(code: CodeType, index_by_offset: dict[int, int], end: int) -> list[list[int]]:
@@ -237,57 +244,57 @@ def _exception_table(code: CodeType, index_by_offset: dict[int, int], end: int) 
     return merged
 
 
-def _import_statements(steps: Sequence[Instruction]) -> Iterator[tuple[str, Reference]]:
-    """Find the import statements in a function's bytecode instructions (`steps`).
+def _import_statements(instructions: Sequence[Instruction]) -> Iterator[tuple[str, Reference]]:
+    """Find the import statements in a function's instructions.
 
     For each one, yield the local variable that it assigns and a reference to what it imports.
     """
-    for index, (name, module) in enumerate(steps):
+    for index, (name, module) in enumerate(instructions):
         if name != "IMPORT_NAME":
             continue
         # IMPORT_NAME follows two constants: the number of leading dots and the imported names.
-        level = steps[index - 2].value
-        names = steps[index - 1].value
-        rest = steps[index + 1 :]
+        level = instructions[index - 2].value
+        imported_names = instructions[index - 1].value
+        following = instructions[index + 1 :]
         # `from a import b, c` continues with an IMPORT_FROM and a STORE for each name, whereas
         # `import a.b` has no names.
-        if names:
-            for position, (opname, value) in enumerate(rest):
+        if imported_names:
+            for position, (opname, value) in enumerate(following):
                 if opname == "IMPORT_FROM":
-                    variable = rest[position + 1].value
+                    variable = following[position + 1].value
                     yield variable, Reference(module, (value,), level)
                 elif not opname.startswith("STORE_"):
                     break
         else:
-            has_alias = rest[0].name == "IMPORT_FROM"  # import a.b as c
-            stored = next((value for opname, value in rest if opname.startswith("STORE_")), "")
+            has_alias = following[0].name == "IMPORT_FROM"  # import a.b as c
+            stored = next((value for opname, value in following if opname.startswith("STORE_")), "")
             yield stored, Reference(module, (), level, top=not has_alias)
 
 
 def _references(
-    steps: Sequence[Instruction], imported: dict[str, Reference]
+    instructions: Sequence[Instruction], imported: dict[str, Reference]
 ) -> Iterator[Reference]:
-    """Yield the globals and imported modules that `steps` load, with the attributes accessed.
+    """Yield the globals and imported modules that a function loads, with the attributes accessed.
 
     `imported` maps the variables that import statements assign to what they import.
     """
-    for index, (name, value) in enumerate(steps):
-        if name in ("LOAD_GLOBAL", "LOAD_NAME"):
+    for index, (opname, value) in enumerate(instructions):
+        if opname in ("LOAD_GLOBAL", "LOAD_NAME"):
             root = imported.get(value) or Reference(value)
-        elif value in imported and name.startswith(("LOAD_FAST", "LOAD_DEREF")):
+        elif value in imported and opname.startswith(("LOAD_FAST", "LOAD_DEREF")):
             root = imported[value]
         else:
             continue
         # In `a.b.c`, the load of `a` is followed by one LOAD_ATTR each for `b` and `c`.
-        rest = steps[index + 1 :]
-        accesses = takewhile(lambda step: step.name == "LOAD_ATTR", rest)
-        chain = [access.value for access in accesses]
-        yield root._replace(attributes=(*root.attributes, *chain))
+        following = instructions[index + 1 :]
+        accesses = takewhile(lambda instruction: instruction.name == "LOAD_ATTR", following)
+        attribute_names = [access.value for access in accesses]
+        yield root._replace(attributes=(*root.attributes, *attribute_names))
 
         # A call such as `importlib.import_module(".helpers")` is a reference to that module.
-        last_name = chain[-1] if chain else value
-        if last_name in IMPORTS and len(rest) > len(chain):
-            argument = rest[len(chain)]
+        last_name = attribute_names[-1] if attribute_names else value
+        if last_name in IMPORTS and len(following) > len(attribute_names):
+            argument = following[len(attribute_names)]
             if argument.name == "LOAD_CONST" and isinstance(argument.value, str):
                 module = argument.value.lstrip(".")
                 leading_dots = len(argument.value) - len(module)

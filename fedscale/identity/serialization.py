@@ -167,9 +167,9 @@ def _pickler_class() -> Any:
         Modules that import each other are supported.
         """
 
-        def __init__(self, stream: io.BytesIO, read: Mapping[str, set[str]]) -> None:
+        def __init__(self, stream: io.BytesIO, used_attributes: Mapping[str, set[str]]) -> None:
             super().__init__(stream)
-            self.read = read  # The result of `_used_attributes`.
+            self.used_attributes = used_attributes
 
         def reducer_override(self, value: Any) -> Any:
             is_user_python_module = (
@@ -180,7 +180,7 @@ def _pickler_class() -> Any:
             if not is_user_python_module:
                 return super().reducer_override(value)
             # A module for which the analysis has recorded nothing is sent whole.
-            used_names = self.read.get(value.__name__, {"*"})
+            used_names = self.used_attributes.get(value.__name__, {"*"})
             if "*" in used_names:
                 used_names = set(vars(value))
             state = {

@@ -53,6 +53,7 @@ _DESCRIPTORS = (
     types.GetSetDescriptorType, types.MemberDescriptorType, types.MethodDescriptorType,
     types.WrapperDescriptorType, types.ClassMethodDescriptorType,
 )  # fmt: skip
+_OUTPUT_STREAMS = ("stdout", "stderr", "__stdout__", "__stderr__")
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,}")
 
 
@@ -88,19 +89,19 @@ def encode_scalar(value: Any, folder: str) -> bytes | None:
     Raises:
         UnhashableValueError: the value is a string that contains a memory address.
     """
-    kind = type(value)
-    if kind is str:
+    cls = type(value)
+    if cls is str:
         if " at 0x" in value and _ADDRESS.search(value):
             raise UnhashableValueError(
                 "a string in the custom code cannot be part of the run ID because it contains a "
                 "memory address, which differs between processes; replace it with a fixed name"
             )
         return b"s" + _relative_to(value, folder).encode("utf-8", "surrogatepass")
-    if kind in (int, float, bool, complex, type(None), type(Ellipsis), type(NotImplemented)):
-        return f"{kind.__name__[0]}{value!r}".encode()
-    if kind is bytes:
+    if cls in (int, float, bool, complex, type(None), type(Ellipsis), type(NotImplemented)):
+        return f"{cls.__name__[0]}{value!r}".encode()
+    if cls is bytes:
         return b"b" + value
-    if kind is Name:
+    if cls is Name:
         return b"n" + value.encode("utf-8", "surrogatepass")
     return None
 
@@ -122,16 +123,18 @@ def describe_value(value: Any) -> Description:
     Raises:
         UnhashableValueError: the value cannot be hashed reproducibly.
     """
-    kind = type(value)
-    for described_types, describe in _DESCRIBERS:  # The table is at the end of this file.
+    cls = type(value)
+    # `_DESCRIBERS`, at the end of this file, pairs each common type with one of the `_describe_…`
+    # functions below. An object of any other type is described by what pickle would save.
+    for described_types, describe in _DESCRIBERS:
         if isinstance(value, described_types):
             return describe(value)
-    if kind.__module__.partition(".")[0] in STATELESS_PACKAGES or isinstance(value, _LOCKS):
+    if cls.__module__.partition(".")[0] in STATELESS_PACKAGES or isinstance(value, _LOCKS):
         # Only the type is hashed.
-        return Description(f"silent {kind.__qualname__}")
+        return Description(f"silent {cls.__qualname__}")
     if global_name := _global_name(value):
         return Description(f"installed {global_name}")
-    return _of_pickle_state(value)
+    return _describe_pickle_state(value)
 
 
 def _elements(items: Iterable[Any]) -> list[tuple[str, Any]]:
@@ -140,25 +143,25 @@ def _elements(items: Iterable[Any]) -> list[tuple[str, Any]]:
 
 def _entries(pairs: Iterable[tuple[Any, Any]]) -> list[tuple[str, Any]]:
     """Return the keys and values of a mapping as alternating children."""
-    parts = []
+    children = []
     for key, item in pairs:
-        parts += [("a key", key), (f"[{_key_label(key)}]", item)]
-    return parts
+        children += [("a key", key), (f"[{_key_label(key)}]", item)]
+    return children
 
 
-def _of_set(value: Iterable[Any]) -> Description:
+def _describe_set(value: Iterable[Any]) -> Description:
     return Description(type(value).__name__, _elements(value), ordered=False)
 
 
-def _of_list(value: Sequence[Any]) -> Description:
+def _describe_list(value: Sequence[Any]) -> Description:
     if type(value) not in (list, tuple):  # a subclass may have more state
-        return _of_pickle_state(value)
+        return _describe_pickle_state(value)
     return Description(type(value).__name__, [("", item) for item in value])
 
 
-def _of_dict(value: Mapping[Any, Any]) -> Description:
+def _describe_dict(value: Mapping[Any, Any]) -> Description:
     if type(value) not in (dict, types.MappingProxyType):
-        return _of_pickle_state(value)
+        return _describe_pickle_state(value)
     return Description("dict", _entries(value.items()))
 
 
@@ -167,17 +170,17 @@ def _key_label(key: Any) -> str:
     return repr(key)[:40] if isinstance(key, str | int) else type(key).__name__
 
 
-def _of_path(value: PurePath) -> Description:
+def _describe_path(value: PurePath) -> Description:
     return Description("path", [("", str(value))])
 
 
-def _of_method(value: types.MethodType) -> Description:
+def _describe_method(value: types.MethodType) -> Description:
     return Description(
         "method", [(value.__func__.__name__, value.__func__), ("self", value.__self__)]
     )
 
 
-def _of_builtin(value: types.BuiltinFunctionType) -> Description:
+def _describe_builtin(value: types.BuiltinFunctionType) -> Description:
     """Describe a function written in C, such as `len`, `dict.fromkeys` or `my_list.append`."""
     owner = value.__self__
     if owner is None or isinstance(owner, types.ModuleType):
@@ -187,20 +190,20 @@ def _of_builtin(value: types.BuiltinFunctionType) -> Description:
     return Description(f"builtin {value.__name__}", [("self", owner)])
 
 
-def _is_installed_class(kind: type) -> bool:
+def _is_installed_class(cls: type) -> bool:
     # `is_installed_module` takes a module's namespace, for which the name alone stands in here.
-    return is_installed_module({"__name__": kind.__module__})
+    return is_installed_module({"__name__": cls.__module__})
 
 
-def _of_property(value: property) -> Description:
+def _describe_property(value: property) -> Description:
     return Description("property", [("get", value.fget), ("set", value.fset), ("del", value.fdel)])
 
 
-def _of_field(value: dataclasses.Field[Any]) -> Description:
+def _describe_field(value: dataclasses.Field[Any]) -> Description:
     return Description("field", [("", value.default), ("", value.default_factory)])
 
 
-def _of_model(value: pydantic.BaseModel) -> Description:
+def _describe_pydantic_model(value: pydantic.BaseModel) -> Description:
     # A setting added in a later release is left out while it keeps the old behaviour, so that
     # existing run IDs stay valid.
     names = [name for name in type(value).model_fields if not is_neutral_addition(value, name)]
@@ -211,19 +214,19 @@ def _of_model(value: pydantic.BaseModel) -> Description:
     return Description("model", [("its class", type(value)), *fields])
 
 
-def _of_wrapper(value: Any) -> Description:
+def _describe_wrapper(value: Any) -> Description:
     inside = value.func if isinstance(value, functools.cached_property) else value.__wrapped__
     return Description(type(value).__name__, [("", inside)])
 
 
-def _of_array(value: np.ndarray) -> Description:
+def _describe_array(value: np.ndarray) -> Description:
     label = f"array {value.dtype.str} {value.shape}"
     if value.dtype.names:  # a structured array
         return Description(label, [(name, value[name]) for name in value.dtype.names])
     if value.dtype.hasobject:
         return Description(label, _elements(value.ravel().tolist()))
     if type(value) not in (np.ndarray, np.memmap):
-        return _of_pickle_state(value)
+        return _describe_pickle_state(value)
     return Description(f"{label} {_hash_array(value)}")
 
 
@@ -232,28 +235,28 @@ def _hash_array(value: np.ndarray) -> str:
     return hashlib.sha256(content.data).hexdigest()
 
 
-def _of_number(value: np.generic) -> Description:
+def _describe_numpy_scalar(value: np.generic) -> Description:
     return Description("number", [("", np.asarray(value))])
 
 
-def _of_pickle_state(value: Any) -> Description:
+def _describe_pickle_state(value: Any) -> Description:
     """Describe an object for hashing by what pickle would save: its class, arguments and state."""
-    kind = type(value)
+    cls = type(value)
     try:
-        reduce = copyreg.dispatch_table.get(kind)
+        reduce = copyreg.dispatch_table.get(cls)
         reduced = reduce(value) if reduce else value.__reduce_ex__(4)  # pickle protocol 4
     except Exception:  # unpicklable classes raise many exception types
         raise UnhashableValueError(
-            f"an instance of {kind.__qualname__} cannot be hashed because it cannot be pickled"
+            f"an instance of {cls.__qualname__} cannot be hashed because it cannot be pickled"
         ) from None
     if isinstance(reduced, str):  # Pickle would save only the name of a global variable.
-        return Description(f"installed {stable_name(kind.__module__, reduced)}")
+        return Description(f"installed {stable_name(cls.__module__, reduced)}")
     # The last three elements of the result of `__reduce_ex__` are optional.
     constructor, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
-    parts = [("its class", constructor), ("its arguments", arguments), *_attributes(state)]
-    parts += _elements(items or ())
-    parts += _entries(pairs or ())
-    return Description("object", parts)
+    children = [("its class", constructor), ("its arguments", arguments), *_attributes(state)]
+    children += _elements(items or ())
+    children += _entries(pairs or ())
+    return Description("object", children)
 
 
 def _attributes(state: Any) -> Iterator[tuple[str, Any]]:
@@ -288,9 +291,6 @@ def _global_name(value: Any) -> str:
     return ""
 
 
-_OUTPUT_STREAMS = ("stdout", "stderr", "__stdout__", "__stderr__")
-
-
 def _namespace(module: str) -> dict[str, Any]:
     return getattr(sys.modules.get(module), "__dict__", {})
 
@@ -311,19 +311,19 @@ def _global_names_by_id(package: str, module_count: int) -> dict[int, str]:
 
 
 _DESCRIBERS: tuple[tuple[Any, Callable[[Any], Description]], ...] = (
-    (set | frozenset, _of_set),
-    (list | tuple, _of_list),
-    (dict | types.MappingProxyType, _of_dict),
-    (PurePath, _of_path),
-    (types.MethodType, _of_method),
-    (types.BuiltinFunctionType, _of_builtin),
-    (property, _of_property),
-    (dataclasses.Field, _of_field),
-    (pydantic.BaseModel, _of_model),
-    (staticmethod | classmethod | functools.cached_property, _of_wrapper),
-    (functools._lru_cache_wrapper, _of_wrapper),
-    (np.ndarray, _of_array),
-    (np.generic, _of_number),
+    (set | frozenset, _describe_set),
+    (list | tuple, _describe_list),
+    (dict | types.MappingProxyType, _describe_dict),
+    (PurePath, _describe_path),
+    (types.MethodType, _describe_method),
+    (types.BuiltinFunctionType, _describe_builtin),
+    (property, _describe_property),
+    (dataclasses.Field, _describe_field),
+    (pydantic.BaseModel, _describe_pydantic_model),
+    (staticmethod | classmethod | functools.cached_property, _describe_wrapper),
+    (functools._lru_cache_wrapper, _describe_wrapper),
+    (np.ndarray, _describe_array),
+    (np.generic, _describe_numpy_scalar),
     (_DESCRIPTORS, lambda descriptor: Description(f"installed {descriptor.__qualname__}")),
     (weakref.ref, lambda reference: Description("weak", [("", reference())])),
 )

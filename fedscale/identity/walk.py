@@ -45,7 +45,7 @@ _UNDEFINED = Name("nothing")
 class _Global:
     """A global variable's value, with the `id` of the namespace that holds it."""
 
-    owner: int
+    owner_id: int
     value: Any
 
 
@@ -79,21 +79,21 @@ class Walk:
         """Return a hash of `value` and of all functions, classes and values that it refers to."""
         self._node_index(value, folder="", location="")  # This adds the root, `nodes[0]`.
         for node in self.nodes:  # `_add_children` appends new nodes, which the loop then visits.
-            # A `Description` has a label (`words`) and (name, value) pairs of children (`parts`).
             try:
                 description = self._describe_node(node)
             except UnhashableValueError as error:
                 description = self._describe_unhashable(node, error)
-            node.words = description.words.encode("utf-8", "surrogatepass")
-            node.ordered = description.ordered
-            self._add_children(node, description.parts)
+            label, children, ordered = description
+            node.label = label.encode("utf-8", "surrogatepass")
+            node.ordered = ordered
+            self._add_children(node, children)
         graph_hash = hash_graph(self.nodes)
         self.seen.update(graph_hash.variable_hashes)
         return graph_hash.digest
 
     def _describe_unhashable(self, node: Node, error: UnhashableValueError) -> Description:
         """Give an object a label that no other object or process has, so that no run is reused."""
-        self._record_unhashable(location=node.reader, error=error)
+        self._record_unhashable(location=node.location, error=error)
         _unhashable[id(node.value)] = node.value
         return Description(f"only here {PROCESS} {id(node.value)}")
 
@@ -101,8 +101,8 @@ class Walk:
         """Record why the value at a location, such as "TABLE of my_loss", cannot be hashed."""
         self.strange.setdefault(location, str(error))  # The caller turns these into warnings.
 
-    def _add_children(self, node: Node, parts: Sequence[tuple[str, Any]]) -> None:
-        """Add the (name, value) pairs in `parts` as children of `node` in the graph being hashed.
+    def _add_children(self, node: Node, children: Sequence[tuple[str, Any]]) -> None:
+        """Add `children`, which are (name, value) pairs, to `node` in the graph being hashed.
 
         Scalars are stored directly as bytes. Other values become nodes that are visited later.
         """
@@ -116,11 +116,11 @@ class Walk:
         # reads the list TABLE, that list has the location "TABLE of my_loss". The children of a
         # plain value inherit its location, so the items of the list are "TABLE of my_loss" too.
         is_code = isinstance(parent, _CODE_TYPES)
-        parent_location = parent.__qualname__ if is_code else node.reader
+        parent_location = parent.__qualname__ if is_code else node.location
 
-        for name, part in parts:
-            child, variable = _child_and_variable(parent, name, part)
-            node.places.append(variable)
+        for name, described_value in children:
+            child, variable = _child_and_variable(parent, name, described_value)
+            node.variables.append(variable)
 
             # A scalar, such as a number or a string, is stored in the parent as bytes.
             try:
@@ -131,14 +131,14 @@ class Walk:
                 encoded = f"only here {PROCESS}".encode()  # No other process gets the same hash.
             if encoded is not None:
                 # The length prefix keeps adjacent scalars apart.
-                node.parts.append(b"%d:%b" % (len(encoded), encoded))
+                node.children.append(b"%d:%b" % (len(encoded), encoded))
                 continue
 
             # Any other child gets a node of its own, and the parent stores that node's index.
             # Some children, such as the implementations of a `singledispatch` function, have the
             # name "", which is left out of their location.
             location = f"{name} of {parent_location}" if is_code and name else parent_location
-            node.parts.append(self._node_index(child, folder, location))
+            node.children.append(self._node_index(child, folder, location))
 
     def _node_index(self, value: Any, folder: str, location: str) -> int:
         """Return the index of the node of `value`, which is added to the graph if it is new."""
@@ -175,8 +175,8 @@ class Walk:
             return Description(f"installed {stable_module(module.__name__)}")
         self._record_access(module, "*")
         names = sorted(name for name in vars(module) if not name.startswith("__"))
-        parts = [(name, _Global(id(vars(module)), vars(module)[name])) for name in names]
-        return Description(f"module {names}", parts)
+        children = [(name, _Global(id(vars(module)), vars(module)[name])) for name in names]
+        return Description(f"module {names}", children)
 
     def _record_access(self, module: types.ModuleType, name: str) -> None:
         """Record for the caller that the code reads the attribute `name` of a user's module."""
@@ -195,66 +195,69 @@ class Walk:
             # A `functools.singledispatch` function is defined by its implementations.
             return Description("by type", [("", dict(function.registry))])
         # What remains is user code, or an installed function that its name does not identify, such
-        # as a decorator's wrapper. `body` has the bytecode as `text`, its `constants`, and the
-        # global variables and imports that it `reads`.
-        body = code.normalize_bytecode(function.__code__)
-        parts = [("a constant", constant) for constant in body.constants]
-        parts += [("a default", default) for default in function.__defaults__ or ()]
-        parts += sorted((function.__kwdefaults__ or {}).items())
+        # as a decorator's wrapper.
+        bytecode = code.normalize_bytecode(function.__code__)
+        children = [("a constant", constant) for constant in bytecode.constants]
+        children += [("a default", default) for default in function.__defaults__ or ()]
+        children += sorted((function.__kwdefaults__ or {}).items())
         cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-        parts += [(name, _cell_content(cell)) for name, cell in cells]
-        parts += sorted(vars(function).items())
+        children += [(name, _cell_content(cell)) for name, cell in cells]
+        children += sorted(vars(function).items())
         if is_user_code:  # The global variables of installed code are not followed.
             defining_module = str(namespace.get("__name__"))
             self.homes.add(defining_module)
-            parts += [self._resolve_reference(reference, namespace) for reference in body.reads]
-        return Description(f"function {[name for name, _ in parts]} {body.text}", parts)
+            children += [
+                self._resolve_reference(reference, namespace) for reference in bytecode.reads
+            ]
+        return Description(f"function {[name for name, _ in children]} {bytecode.text}", children)
 
-    def _resolve_reference(self, read: Reference, namespace: Mapping[str, Any]) -> tuple[str, Any]:
+    def _resolve_reference(
+        self, reference: Reference, namespace: Mapping[str, Any]
+    ) -> tuple[str, Any]:
         """Look up a global variable or import used by a function that is being hashed.
 
         Return its name and current value, so that the value becomes part of the hash.
 
-        For the expression `config.lr`, `read.name` is "config" and `read.attributes` is ("lr",). If
+        The expression `config.lr` is a reference with the name "config" and the attribute "lr". If
         `config` is a user module or a namespace, the result is only `lr`, so its other attributes
         do not affect the hash. If it is any other object, the result is all of `config`.
         """
-        value = self._resolve_root(read, namespace)
-        owner = id(namespace)
-        name = read.name
+        value = self._resolve_root(reference, namespace)
+        owner_id = id(namespace)
+        name = reference.name
         # The loop follows the attributes for as long as they lead through namespaces of the user.
-        for attribute in read.attributes:
+        for attribute in reference.attributes:
             if not isinstance(value, _NAMESPACES):
                 break
             if isinstance(value, types.ModuleType):
                 if modules.is_installed_module(vars(value)):
                     break
                 self._record_access(value, attribute)
-            owner = id(value)
+            owner_id = id(value)
             name = attribute
             value = getattr(value, attribute, _UNDEFINED)
-        return name, _Global(owner, value)
+        return name, _Global(owner_id, value)
 
-    def _resolve_root(self, read: Reference, namespace: Mapping[str, Any]) -> Any:
+    def _resolve_root(self, reference: Reference, namespace: Mapping[str, Any]) -> Any:
         """Return the global variable or module at which a chain of attribute accesses starts."""
         # For an import statement, `level` counts its leading dots. Otherwise, it is −1.
-        is_global_variable = read.level < 0
+        is_global_variable = reference.level < 0
         if is_global_variable:
-            return _global_variable(read.name, namespace)
-        return self._imported_module(read, namespace)
+            return _global_variable(reference.name, namespace)
+        return self._imported_module(reference, namespace)
 
-    def _imported_module(self, read: Reference, namespace: Mapping[str, Any]) -> Any:
+    def _imported_module(self, reference: Reference, namespace: Mapping[str, Any]) -> Any:
         """Return the user module that a function imports in its body, or a `Name` for any other."""
         # `resolve_import` imports only the user's own modules. For an installed or missing module,
         # it returns just the name.
-        module = modules.resolve_import(read.name, read.level, namespace)
+        module = modules.resolve_import(reference.name, reference.level, namespace)
         if isinstance(module, str):
             return Name(module)
         # If the module is `a.b`, this stores both `a` and `a.b` in the dict `self.late`.
         self._record_import(module, namespace)
         # After `import a.b`, the function reads attributes of the package `a`. After
         # `from a.b import c`, it reads an attribute of the module `a.b`.
-        binds_top_level_package = read.top
+        binds_top_level_package = reference.top
         if binds_top_level_package:
             top_level_name = module.__name__.partition(".")[0]
             return self.late[top_level_name]
@@ -275,47 +278,49 @@ class Walk:
         # The module counts as used even if the function reads none of its attributes.
         self._record_access(module, "__name__")
 
-    def _describe_class(self, kind: type) -> Description:
+    def _describe_class(self, cls: type) -> Description:
         """Describe a class by its name if it is installed, or else by its bases and members."""
-        if _is_importable_from_package(kind):
-            return Description(f"installed {stable_name(kind.__module__, kind.__qualname__)}")
-        defining_module = kind.__module__
+        if _is_importable_from_package(cls):
+            return Description(f"installed {stable_name(cls.__module__, cls.__qualname__)}")
+        defining_module = cls.__module__
         self.homes.add(defining_module)
-        parts: list[tuple[str, Any]] = [("a base", base) for base in kind.__bases__]
+        children: list[tuple[str, Any]] = [("a base", base) for base in cls.__bases__]
         # If the user passes a function or module as the model, fedscale generates a class around
         # it. Such a class has the marker attribute `__made__`, and keeps the user's object in its
         # attribute `source`. That object is hashed instead of the class's members.
-        is_generated_wrapper = "__made__" in vars(kind)
+        is_generated_wrapper = "__made__" in vars(cls)
         if is_generated_wrapper:
-            return Description("made", [*parts, ("", vars(kind)["source"])])
-        parts += [("its metaclass", hashed_metaclass(kind)), *pydantic_fields(kind)]
-        members = hashed_members(kind)
-        parts += sorted(members.items())
-        return Description(f"class {kind.__name__} {sorted(members)}", parts)
+            return Description("made", [*children, ("", vars(cls)["source"])])
+        children += [("its metaclass", hashed_metaclass(cls)), *pydantic_fields(cls)]
+        members = hashed_members(cls)
+        children += sorted(members.items())
+        return Description(f"class {cls.__name__} {sorted(members)}", children)
 
 
-def _child_and_variable(parent: Any, name: str, part: Any) -> tuple[Any, Variable | None]:
+def _child_and_variable(
+    parent: Any, name: str, described_value: Any
+) -> tuple[Any, Variable | None]:
     """Return a child's value, and the variable that holds it, which a run may later modify."""
-    if type(part) is _Global:  # For example, `my_loss` reads the global variable TABLE.
-        return part.value, (part.owner, name)
+    if type(described_value) is _Global:  # For example, `my_loss` reads the global variable TABLE.
+        return described_value.value, (described_value.owner_id, name)
     if isinstance(parent, _CODE_TYPES):  # For example, the child is a class attribute.
-        return part, (id(parent), name)
-    return part, None  # For example, an item of TABLE is no variable of its own.
+        return described_value, (id(parent), name)
+    return described_value, None  # For example, an item of TABLE is no variable of its own.
 
 
-def _is_importable_from_package(item: Any) -> bool:
+def _is_importable_from_package(definition: Any) -> bool:
     """Return whether a function or class is importable by name from an installed package.
 
     The import must give this very object, because a decorator's wrapper copies the name of the
     function that it wraps.
     """
-    module: Any = sys.modules.get(item.__module__)
+    module: Any = sys.modules.get(definition.__module__)
     if module is None or not modules.is_installed_module(vars(module)):
         return False
     imported = module
-    for name in item.__qualname__.split("."):
+    for name in definition.__qualname__.split("."):
         imported = getattr(imported, name, None)
-    return imported is item
+    return imported is definition
 
 
 def _cell_content(cell: types.CellType) -> Any:
